@@ -21,8 +21,10 @@ from rehearsal.calibration.torch_engine.validation import find_comm_mismatches, 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_peak
-from rehearsal.simulator.prediction.resolve import automatic_values
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Bytes, format_memory
@@ -61,7 +63,7 @@ class DryRun:
         predicted, measured: Communication tables, summed over all ranks.
         model_state_memory: For each pipeline rank, during the optimizer step.
         peak_memory: Peak tensor memory of each pipeline rank.
-        changes: Plan keys replaced in both the run and the prediction.
+        changes: ResolvedPlan keys replaced in both the run and the prediction.
     """
 
     name: str
@@ -135,9 +137,8 @@ class DryRunValidation:
 
 def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation:
     """Dry-run named plans, after checking that all of them are supported."""
-    for _, plan in plans:
-        _resolve_and_check(plan)
-    return DryRunValidation([dry_run(name, plan) for name, plan in plans])
+    checked = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
+    return DryRunValidation([_dry_run_resolved(*arguments) for arguments in checked])
 
 
 def dry_run(name: str, plan: Plan) -> DryRun:
@@ -147,8 +148,11 @@ def dry_run(name: str, plan: Plan) -> DryRun:
         MissingOptional: torch is not installed.
         PlanError: The plan uses a feature that real runs lack.
     """
+    return _dry_run_resolved(name, plan, _resolve_and_check(plan))
+
+
+def _dry_run_resolved(name: str, plan: Plan, full_plan: ResolvedPlan) -> DryRun:
     require_torch()
-    full_plan = _resolve_and_check(plan)
     short_plan = _with_fewest_microbatches(full_plan)
     changes = list_backend_overrides(plan)
     if short_plan.batch != full_plan.batch:
@@ -174,7 +178,7 @@ def dry_run(name: str, plan: Plan) -> DryRun:
     # The one rank that ran in each stage stands for all ranks of that stage.
     return DryRun(
         name=name,
-        predicted=tuple(simulate(short_plan).ledger),
+        predicted=tuple(simulate(short_plan.source).ledger),
         measured=build_comm_table([step.report for step in steps] * ranks_per_stage),
         model_state_memory=tuple(
             MemoryComparison(memory.states, step.model_state_bytes)
@@ -188,23 +192,27 @@ def dry_run(name: str, plan: Plan) -> DryRun:
     )
 
 
-def _resolve_and_check(plan: Plan) -> Plan:
+def _resolve_and_check(plan: Plan) -> ResolvedPlan:
     """Return the plan as it will run, with its automatic choices made explicit."""
     if plan.synchronization.scheme != "all-reduce":
         problem = f"--dry-run needs all-reduce, not {plan.synchronization.scheme}"
         hint = "remove --dry-run, or change the scheme"
         raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
-    if plan.build_model().is_captured:
+    resolved = resolve_plan(apply_backend_overrides(plan))
+    if resolved.built_model.is_captured:
         problem = "--dry-run builds the model itself, and a capture holds no code"
         hint = "use --module FILE.py:FUNCTION instead"
         raise PlanError([PlanIssue("model.file", problem, hint)])
-    plan = apply_backend_overrides(plan)
-    plan = plan.replace(automatic_values(plan))
-    check_runnable(plan)
-    return plan
+    check_runnable(resolved)
+    return _with_keys(resolved, automatic_values(resolved))
 
 
-def _with_fewest_microbatches(plan: Plan) -> Plan:
+def _with_keys(plan: ResolvedPlan, values: dict[str, Any]) -> ResolvedPlan:
+    # The automatic choices are among `values` or already explicit, so none is left to make.
+    return freeze_plan(plan.source.replace(values), model=plan.built_model)
+
+
+def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
     """Reduce the number of micro-batches as far as predicted memory is unchanged."""
     parallelism, target_peaks = plan.parallelism, _predict_peak_memory(plan)
     # Pin this key, so that the smaller batch cannot change its default.
@@ -214,12 +222,12 @@ def _with_fewest_microbatches(plan: Plan) -> Plan:
     ):
         with suppress(PlanError):  # too few for the schedule
             global_batch_size = num_microbatches * plan.batch.micro * parallelism.data
-            short_plan = plan.replace({"batch.global": global_batch_size, **pinned_keys})
+            short_plan = _with_keys(plan, {"batch.global": global_batch_size, **pinned_keys})
             if _predict_peak_memory(short_plan) == target_peaks:
                 return short_plan
     return plan
 
 
-def _predict_peak_memory(plan: Plan) -> list[Bytes]:
+def _predict_peak_memory(plan: ResolvedPlan) -> list[Bytes]:
     job, ranks = build_job(plan), range(plan.parallelism.pipeline)
     return [round(find_peak(job, ranks=(rank,)).breakdown.allocated) for rank in ranks]

@@ -106,7 +106,7 @@ def with_stage_boundaries(task: TrainingTask) -> TrainingTask:
     plan = task.plan
     if plan.parallelism.num_stages == 1:
         return task
-    model, dtype = plan.build_model(), TORCH_DTYPES[plan.training.precision]
+    model, dtype = plan.built_model, TORCH_DTYPES[plan.training.precision]
     network = build_module(model, dtype=dtype, device="meta")
     with _fake_rank(task, 0) as groups, torch.no_grad():
         activations = cast_inputs(make_random_batch(model, plan.batch.micro)[0], dtype)

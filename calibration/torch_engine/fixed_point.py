@@ -29,7 +29,7 @@ from rehearsal.calibration.torch_engine.compression.reductions import (
     ReductionSteps,
     sum_by_all_to_all,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 FIXED_POINT_DTYPES = {"fixed16": torch.int16, "fixed8": torch.int8}
 
@@ -73,7 +73,7 @@ class FixedPointFormat:
         return rounded.clamp_(limits.min, limits.max)
 
 
-def build_fixed_point_format(plan: Plan, device: str, seed: int) -> FixedPointFormat:
+def build_fixed_point_format(plan: ResolvedPlan, device: str, seed: int) -> FixedPointFormat:
     """Build the plan's format; by default, half of the bits are fractional."""
     int_dtype, fraction_bits = FIXED_POINT_DTYPES[plan.training.precision], plan.training.fraction
     generator = torch.Generator(device).manual_seed(seed)

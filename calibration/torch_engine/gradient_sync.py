@@ -32,11 +32,11 @@ from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 
-def has_sharded_gradients(plan: Plan) -> bool:
+def has_sharded_gradients(plan: ResolvedPlan) -> bool:
     """Return whether gradients are sharded across data-parallel ranks."""
     parallelism = plan.parallelism
     return parallelism.num_replicas > 1 and parallelism.zero > 0 and not uses_zero_redundancy(plan)

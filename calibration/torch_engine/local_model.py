@@ -63,7 +63,7 @@ from rehearsal.simulator.lowering.layers.early_stop import (
     uses_early_stop,
 )
 from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Axis
@@ -183,7 +183,7 @@ def build_local_model(
     """
     plan = task.plan
     parallelism = plan.parallelism
-    model = plan.build_model()
+    model = plan.built_model
     param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
     network = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
     for parameter in network.parameters():
@@ -235,7 +235,7 @@ def _expert_parameters(
     return [weight for weight, _ in iter_expert_weights(sharded_layers) if weight.requires_grad]
 
 
-def reduces_in_buckets(plan: Plan) -> bool:
+def reduces_in_buckets(plan: ResolvedPlan) -> bool:
     """Return whether gradient buckets are all-reduced during the backward pass."""
     parallelism = plan.parallelism
     has_full_gradients = not parallelism.zero or uses_zero_redundancy(plan)
@@ -245,7 +245,7 @@ def reduces_in_buckets(plan: Plan) -> bool:
     return is_all_reduced and plan.synchronization.overlap
 
 
-def encodes_gradients(plan: Plan) -> bool:
+def encodes_gradients(plan: ResolvedPlan) -> bool:
     """Return whether unsharded gradients are reduced compressed or in fixed point."""
     if plan.training.precision in FIXED_POINT_DTYPES:
         return plan.parallelism.num_replicas > 1
@@ -285,7 +285,7 @@ def _maybe_wrap_in_ddp(
     return wrap_in_ddp(chunk, replica_group, plan.synchronization.bucket, grad_dtype, experts)
 
 
-def _apply_mixed_precision(chunks: Iterable[StageModule], plan: Plan) -> None:
+def _apply_mixed_precision(chunks: Iterable[StageModule], plan: ResolvedPlan) -> None:
     """Set the compute and gradient dtypes, as `MixedPrecisionPolicy` does for FSDP."""
     compute_dtype = TORCH_DTYPES[plan.training.precision]
     for chunk in chunks:
@@ -308,7 +308,7 @@ def _unsharded_parameters(
     return [parameters for parameters in trainable_by_layer if parameters]
 
 
-def _build_fsdp_config(plan: Plan, groups: ProcessGroups) -> FsdpConfig:
+def _build_fsdp_config(plan: ResolvedPlan, groups: ProcessGroups) -> FsdpConfig:
     parallelism, training = plan.parallelism, plan.training
     reduce_precision = plan.synchronization.compression or training.gradient_precision
     dtypes = (TORCH_DTYPES[training.precision], TORCH_DTYPES[reduce_precision])
@@ -323,7 +323,7 @@ def _build_fsdp_config(plan: Plan, groups: ProcessGroups) -> FsdpConfig:
 
 
 def _shard_final_layers_by_neuron(
-    network: ModelModule, plan: Plan, groups: ProcessGroups
+    network: ModelModule, plan: ResolvedPlan, groups: ProcessGroups
 ) -> StageModule | None:
     """Shard the final dense layers by output feature; None if the plan does not."""
     num_layers = len(neuron_split_layers(plan.parallelism, network.model))
@@ -341,7 +341,7 @@ def get_layers(chunk: StageModule) -> list[LayerModule]:
 
 
 def parallelize_chunk(
-    chunk: StageModule, plan: Plan, groups: ProcessGroups
+    chunk: StageModule, plan: ResolvedPlan, groups: ProcessGroups
 ) -> dict[str, ShardDims]:
     """Apply TP, EP, CP and activation checkpointing; return the shard dimensions."""
     parallelism = plan.parallelism
@@ -381,10 +381,10 @@ def _require_input_grad(_: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...
 
 
 def _apply_tensor_parallel(
-    layers: list[LayerModule], plan: Plan, groups: ProcessGroups
+    layers: list[LayerModule], plan: ResolvedPlan, groups: ProcessGroups
 ) -> Iterator[tuple[nn.Parameter, int]]:
     """Apply tensor parallelism; yield the sharded parameters with their dimension."""
-    parallelism, model = plan.parallelism, plan.build_model()
+    parallelism, model = plan.parallelism, plan.built_model
     if parallelism.tensor == 1:
         return
     if model.smallest_spatial_output is not None:
@@ -401,7 +401,7 @@ def _apply_tensor_parallel(
 
 
 def _apply_expert_parallel(
-    layers: list[LayerModule], plan: Plan, groups: ProcessGroups
+    layers: list[LayerModule], plan: ResolvedPlan, groups: ProcessGroups
 ) -> Iterator[tuple[nn.Parameter, ShardDims]]:
     """Shard the experts; yield each weight with its shard dimensions."""
     parallelism = plan.parallelism
@@ -418,7 +418,7 @@ def _apply_expert_parallel(
             yield parameter, (*ep_dims, *tp_dims)
 
 
-def apply_activation_checkpointing(layer: LayerModule, plan: Plan) -> None:
+def apply_activation_checkpointing(layer: LayerModule, plan: ResolvedPlan) -> None:
     """Configure a layer to recompute activations as the plan specifies."""
     recompute = resolve_layer_settings(plan.parallelism, layer.layer).recompute
     is_full = recompute == "full"
@@ -432,21 +432,21 @@ def apply_activation_checkpointing(layer: LayerModule, plan: Plan) -> None:
         layer.forward = partial(layer.run_checkpointed, layer.forward)  # type: ignore[method-assign]
 
 
-def get_cp_token_indices(plan: Plan, device: str) -> list[torch.Tensor]:
+def get_cp_token_indices(plan: ResolvedPlan, device: str) -> list[torch.Tensor]:
     """Return the sequence positions that each context-parallel rank holds."""
-    seq_len, cp_size = plan.build_model().tokens_per_sample, plan.parallelism.context
+    seq_len, cp_size = plan.built_model.tokens_per_sample, plan.parallelism.context
     return shard_sequence_positions(
         seq_len, cp_size, device, is_balanced=_is_cp_load_balanced(plan)
     )
 
 
-def _is_cp_load_balanced(plan: Plan) -> bool:
-    is_causal = plan.build_model().attention == "causal"
+def _is_cp_load_balanced(plan: ResolvedPlan) -> bool:
+    is_causal = plan.built_model.attention == "causal"
     return plan.parallelism.context_balanced and is_causal
 
 
 def _find_tied_embedding(
-    network: ModelModule, chunks: Mapping[int, StageModule], plan: Plan
+    network: ModelModule, chunks: Mapping[int, StageModule], plan: ResolvedPlan
 ) -> str | None:
     """Return the name of the embedding that is tied across pipeline ranks, if any."""
     placement = plan.parallelism.placement
@@ -468,7 +468,7 @@ def _find_tied_embedding(
     return None
 
 
-def build_loss_fn(model: Model, plan: Plan, groups: ProcessGroups) -> Any:
+def build_loss_fn(model: Model, plan: ResolvedPlan, groups: ProcessGroups) -> Any:
     """Build the micro-batch loss function, on vocabulary-parallel logits under TP."""
     loss_fn = get_loss_function(model)
     is_vocab_parallel = plan.parallelism.tensor > 1 and model.layers[-1].role == "head"

@@ -13,7 +13,7 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import devic
 from rehearsal.calibration.torch_engine.plan_keys import KeyChange
 from rehearsal.calibration.torch_engine.processes.failures import WorkerExit
 from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, build_comm_table
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
@@ -57,7 +57,7 @@ class RunMeasurement:
         worker_steps_per_s: Throughput of each worker until the first one finishes.
         staleness: Histogram of the server updates between a pull and its push.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
-        changes: Plan keys that the backend replaced.
+        changes: ResolvedPlan keys that the backend replaced.
     """
 
     step_times: tuple[Seconds, ...]
@@ -132,7 +132,7 @@ class RunMeasurement:
 
 
 def aggregate_reports(
-    plan: Plan, warm_up: int, rank_results: Sequence[RankReport | WorkerExit]
+    plan: ResolvedPlan, warm_up: int, rank_results: Sequence[RankReport | WorkerExit]
 ) -> RunMeasurement:
     """Combine the reports of all ranks into one measurement.
 
@@ -169,7 +169,7 @@ def aggregate_reports(
         warm_up=warm_up,
         world_size=plan.world_size,
         samples=plan.batch.global_,
-        tokens=plan.batch.global_ * plan.build_model().tokens_per_sample,
+        tokens=plan.batch.global_ * plan.built_model.tokens_per_sample,
         comm_table=build_comm_table(reports),
         flop=sum(report.flop for report in worker_reports),
         parameters=sum(report.parameters for report in worker_reports),

@@ -43,7 +43,7 @@ from rehearsal.models.captured.file_format import parse_capture
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.planning.model_source import resolve_model_source
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _MAX_BUCKET_BYTES = 1e12
 """A DDP bucket size that holds all gradients."""
@@ -223,7 +223,7 @@ def _register_shared_on_root(traced: _TracedModule) -> set[nn.Parameter]:
     return set(shared)
 
 
-def _build_and_trace(plan: Plan, target: str) -> _TracedModule:
+def _build_and_trace(plan: ResolvedPlan, target: str) -> _TracedModule:
     """Build the module, and trace it to recover the structure of its capture.
 
     Raises:
@@ -243,7 +243,7 @@ def _build_and_trace(plan: Plan, target: str) -> _TracedModule:
     ]
     num_trainable = sum(module.get_parameter(name).numel() for name in trainable_names)
     block_paths = [segment.path for segment in trace.segments if segment.path]
-    model = plan.build_model()
+    model = plan.built_model
     num_captured_blocks = sum(
         bool(layer.measurements and layer.measurements.is_block) for layer in model.layers
     )

@@ -13,7 +13,7 @@ from typing_extensions import override
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, MixedPrecisionOptimizer
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import is_mixed_precision
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _LEARNING_RATE = 0.05  # small enough to keep a few steps of any small model stable
 
@@ -21,7 +21,7 @@ OptimizerSpec = tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]
 
 
 def make_optimizer(
-    plan: Plan,
+    plan: ResolvedPlan,
     parameters: list[nn.Parameter],
     loss_scaler: LossScaler | None = None,
     *,
@@ -46,7 +46,7 @@ def _group_by_tensor_type(parameters: list[nn.Parameter]) -> list[dict[str, Any]
     return [{"params": group} for group in groups.values()]
 
 
-def get_optimizer_spec(plan: Plan, loss_scaler: LossScaler | None = None) -> OptimizerSpec:
+def get_optimizer_spec(plan: ResolvedPlan, loss_scaler: LossScaler | None = None) -> OptimizerSpec:
     """Return the optimizer's constructor, with master weights, and its arguments."""
     optimizer_class, optimizer_kwargs = _base_optimizer_spec(plan)
     if loss_scaler is None and not is_mixed_precision(param_storage_precision(plan)):
@@ -57,7 +57,7 @@ def get_optimizer_spec(plan: Plan, loss_scaler: LossScaler | None = None) -> Opt
     ), optimizer_kwargs
 
 
-def _base_optimizer_spec(plan: Plan) -> OptimizerSpec:
+def _base_optimizer_spec(plan: ResolvedPlan) -> OptimizerSpec:
     match plan.training.optimizer:
         case "adam":
             foreach = plan.training.foreach or None

@@ -21,7 +21,7 @@ from rehearsal.simulator.lowering.data_parallel.model_states import param_storag
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
@@ -39,7 +39,7 @@ _ALLOWED_VALUES: dict[str, tuple[object, ...]] = {
 }
 
 
-def check_module_support(plan: Plan, module: str | None) -> None:
+def check_module_support(plan: ResolvedPlan, module: str | None) -> None:
     """Raise `PlanError` if a capture lacks its module, or the plan cannot run it."""
     if issues := list(_module_issues(plan, module)):
         raise PlanError(issues)
@@ -57,8 +57,8 @@ def resolve_module_target(module: str) -> str:
     return f"{file.absolute()}:{function}"
 
 
-def _module_issues(plan: Plan, module: str | None) -> Iterator[PlanIssue]:
-    is_captured = plan.build_model().is_captured
+def _module_issues(plan: ResolvedPlan, module: str | None) -> Iterator[PlanIssue]:
+    is_captured = plan.built_model.is_captured
     if module is None:
         if is_captured:
             problem = "a capture holds no code to run"
@@ -78,13 +78,13 @@ def _module_issues(plan: Plan, module: str | None) -> Iterator[PlanIssue]:
         yield PlanIssue("parallelism.layers", problem, "remove them")
 
 
-def is_routing_balanced(plan: Plan) -> bool:
+def is_routing_balanced(plan: ResolvedPlan) -> bool:
     """Return whether every rank routes equally many tokens to each expert.
 
     In a real run, copy j of token i goes to expert (i k + j) mod E, so the balance depends on which
     sequence positions a rank holds.
     """
-    model = plan.build_model()
+    model = plan.built_model
     routings = {
         operator.function
         for layer in model.layers
@@ -98,7 +98,7 @@ def is_routing_balanced(plan: Plan) -> bool:
     )
 
 
-def _token_indices_by_rank(plan: Plan, model: Model) -> Iterator[list[int]]:
+def _token_indices_by_rank(plan: ResolvedPlan, model: Model) -> Iterator[list[int]]:
     """Yield the sequence positions of each context- and sequence-parallel rank."""
     parallelism = plan.parallelism
     seq_len, cp_size = model.tokens_per_sample, parallelism.context
@@ -125,11 +125,11 @@ def _routes_evenly(token_indices: list[int], routing: Routing) -> bool:
     )
 
 
-def check_runnable(plan: Plan, *, is_timed: bool = False) -> None:
+def check_runnable(plan: ResolvedPlan, *, is_timed: bool = False) -> None:
     """Raise `PlanError` with every feature of the plan that real runs lack.
 
     Args:
-        plan: The result of `apply_backend_overrides`.
+        plan: Resolved after `apply_backend_overrides`.
         is_timed: Whether steps sleep for their predicted duration.
     """
     issues = list(_plan_issues(plan))
@@ -145,11 +145,11 @@ def check_runnable(plan: Plan, *, is_timed: bool = False) -> None:
         raise PlanError(issues)
 
 
-def _plan_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism = plan.parallelism
     if plan.synchronization.spec.has_independent_workers:
         yield from async_plan_issues(plan)
-    yield from unsupported_key_issues(plan)
+    yield from unsupported_key_issues(plan.source)
     yield from _parameter_server_issues(plan)
     yield from _compression_issues(plan)
     yield from _fixed_point_issues(plan)
@@ -159,10 +159,10 @@ def _plan_issues(plan: Plan) -> Iterator[PlanIssue]:
     yield from _zero_issues(plan)
     yield from _simulation_only_issues(plan)
     yield from _fsdp_pipeline_issues(plan)
-    if parallelism.num_replicas == 1 and neuron_split_layers(parallelism, plan.build_model()):
+    if parallelism.num_replicas == 1 and neuron_split_layers(parallelism, plan.built_model):
         problem = "splitting a layer by neurons needs more than one data-parallel rank"
         yield PlanIssue("parallelism.layers", problem, 'remove split = "neurons"')
-    layers = plan.build_model().layers
+    layers = plan.built_model.layers
     has_full_recompute = any(
         resolve_layer_settings(parallelism, layer).recompute == "full" for layer in layers
     )
@@ -177,14 +177,14 @@ def _plan_issues(plan: Plan) -> Iterator[PlanIssue]:
     has_full_gradient = (
         is_model_unsharded and not parallelism.zero and not uses_parameter_servers(plan)
     )
-    has_neuron_sharding = bool(neuron_split_layers(parallelism, plan.build_model()))
+    has_neuron_sharding = bool(neuron_split_layers(parallelism, plan.built_model))
     has_full_gradient |= plan.synchronization.has_central_servers  # which run the optimizer
     if plan.training.optimizer == "lbfgs" and (has_neuron_sharding or not has_full_gradient):
         problem = "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
         yield PlanIssue("training.optimizer", problem, "choose another optimizer")
 
 
-def _parameter_server_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues of synchronous parameter servers with multi-device workers."""
     if not uses_parameter_servers(plan):
         return
@@ -201,7 +201,7 @@ def _parameter_server_issues(plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("synchronization.sum_on", problem, 'use "device" or "host"')
 
 
-def _compression_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     sync, parallelism = plan.synchronization, plan.parallelism
     if sync.compression is None:
         return
@@ -220,7 +220,7 @@ def _compression_issues(plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("synchronization.compression", problem, "remove the key")
 
 
-def _fixed_point_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _fixed_point_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues unless fixed point is combined with plain data parallelism."""
     training, parallelism, sync = plan.training, plan.parallelism, plan.synchronization
     if not training.precision.startswith("fixed"):
@@ -243,9 +243,9 @@ def _fixed_point_issues(plan: Plan) -> Iterator[PlanIssue]:
         )
 
 
-def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues for operators and dtypes that have no torch implementation."""
-    model = plan.build_model()
+    model = plan.built_model
     for operator in (op for layer in model.layers for op in layer.operators):
         if (
             isinstance(operator, Elementwise)
@@ -270,11 +270,11 @@ def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("training.master_weights", problem, "set it to true, or use bf16")
 
 
-def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _sequence_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues of sequence parallelism, context parallelism and MoE routing."""
     parallelism = plan.parallelism
     is_sequence_sharded = parallelism.sequence or parallelism.context > 1
-    for layer in plan.build_model().layers:
+    for layer in plan.built_model.layers:
         input_names = {name for names in layer.operator_inputs.values() for name in names}
         if input_names & {FIRST_TOKEN, LAST_TOKEN} and is_sequence_sharded:
             key = "parallelism.sequence" if parallelism.sequence else "parallelism.context"
@@ -300,13 +300,13 @@ def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("parallelism.expert_tensor", problem, "remove the key")
 
 
-def _tensor_parallel_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _tensor_parallel_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues of spatial partitioning and of attention heads under TP."""
     parallelism, tp_size = plan.parallelism, plan.parallelism.tensor
-    if tp_size > 1 and parallelism.pipeline > 1 and plan.build_model().smallest_spatial_output:
+    if tp_size > 1 and parallelism.pipeline > 1 and plan.built_model.smallest_spatial_output:
         problem = f"a pipeline of spatially partitioned layers {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.pipeline", problem, "set it to 1")
-    for layer in plan.build_model().layers:
+    for layer in plan.built_model.layers:
         for previous, operator in pairwise(layer.operators):
             function = getattr(operator, "function", None)
             if isinstance(function, LatentHeads) and tp_size > 1:
@@ -337,7 +337,7 @@ def _tensor_parallel_issues(plan: Plan) -> Iterator[PlanIssue]:
                 return
 
 
-def _per_layer_zero_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _per_layer_zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism, training = plan.parallelism, plan.training
     for index, rule in enumerate(parallelism.layers):
         if rule.zero is None or rule.zero == parallelism.zero or parallelism.num_replicas == 1:
@@ -361,7 +361,7 @@ def _per_layer_zero_issues(plan: Plan) -> Iterator[PlanIssue]:
             yield PlanIssue(key, problem, 'set precision = "fp32"')
 
 
-def _zero_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism = plan.parallelism
     yield from _per_layer_zero_issues(plan)
     has_sharded_buckets = parallelism.zero == 2 or (
@@ -379,7 +379,7 @@ def _zero_issues(plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("parallelism.shard", problem, "set zero = 0")
 
 
-def _fsdp_pipeline_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _fsdp_pipeline_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism = plan.parallelism
     if parallelism.zero < 3 or parallelism.pipeline == 1 or parallelism.num_replicas == 1:
         return
@@ -392,13 +392,13 @@ def _fsdp_pipeline_issues(plan: Plan) -> Iterator[PlanIssue]:
             "PyTorch cannot compute deferred weight gradients after the parameters are resharded"
         )
         yield PlanIssue("parallelism.reshard", problem, "set it to false")
-    is_tied = any(layer.tied_to is not None for layer in plan.build_model().layers)
+    is_tied = any(layer.tied_to is not None for layer in plan.built_model.layers)
     if is_tied and set(parallelism.placement[0]) & set(parallelism.placement[-1]):
         problem = "two stages on one rank share tied embeddings, which FSDP would shard twice"
         yield PlanIssue("parallelism.zero", problem, "set zero = 0 or 1")
 
 
-def _simulation_only_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _simulation_only_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     parallelism, scheme = plan.parallelism, plan.synchronization.scheme
     if plan.model.adapter_rank and scheme != "all-reduce":
         problem = f"LoRA with the {scheme} scheme {UNSUPPORTED_MESSAGE}"

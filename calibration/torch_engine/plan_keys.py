@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
@@ -116,7 +115,8 @@ def _override_gradient_buffers(plan: Plan, requested: str | None) -> str | None:
     )
     if not has_buckets or (requested is None and training.library is None):
         return None
-    return max(training.gradient_precision, param_storage_precision(plan), key=get_dtype_bytes)
+    param_precision = training.parameter_precision or training.precision
+    return max(training.gradient_precision, param_precision, key=get_dtype_bytes)
 
 
 def _section_keys(section: str, names: str, handling: KeyHandling) -> dict[str, KeyHandling]:

@@ -70,8 +70,9 @@ from rehearsal.calibration.torch_engine.task import (
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.topologies.units import Seconds
@@ -84,7 +85,7 @@ _MAX_RANKS_PER_CORE = 8  # each holds torch and its part of the model
 _MAX_LOCAL_RANKS = 256  # each needs file descriptors, and select() allows 1,024
 
 
-def compute_rank_order(plan: Plan, node_by_rank: Sequence[str]) -> list[int]:
+def compute_rank_order(plan: ResolvedPlan, node_by_rank: Sequence[str]) -> list[int]:
     """Return the launcher's rank for each of the plan's processes.
 
     Raises:
@@ -150,7 +151,9 @@ def _file_digest(path: Path) -> str:
         return ""
 
 
-def check_device_support(task: TrainingTask, global_plan: Plan, backend: Backend | None) -> None:
+def check_device_support(
+    task: TrainingTask, global_plan: ResolvedPlan, backend: Backend | None
+) -> None:
     """Raise `UnrunnableError` if the device or the backend cannot run the plan."""
     if task.device == "cpu":
         if backend == "nccl":
@@ -168,11 +171,11 @@ def check_device_support(task: TrainingTask, global_plan: Plan, backend: Backend
         )
 
 
-def find_p2p_feature(task: TrainingTask, global_plan: Plan) -> str:
+def find_p2p_feature(task: TrainingTask, global_plan: ResolvedPlan) -> str:
     """Name a feature that sends GPU tensors point to point; empty if there is none."""
     parallelism, sync = task.plan.parallelism, global_plan.synchronization
     per_layer_settings = (
-        resolve_layer_settings(parallelism, layer) for layer in task.plan.build_model().layers
+        resolve_layer_settings(parallelism, layer) for layer in task.plan.built_model.layers
     )
     features = {
         "pipeline parallelism": parallelism.pipeline > 1,
@@ -196,7 +199,7 @@ class RunOptions:
         network: This machine's network, or an emulation of the plan's topology.
         compute: Whether kernels run, or ranks sleep for their predicted duration.
         backend: Defaults to NCCL on GPUs and Gloo on CPUs.
-        patience: Timeout of a rank that waits for another rank [s].
+        timeout: Timeout of a rank that waits for another rank [s].
         is_profiled: Whether an extra step runs under the profiler.
         data: File or directory of samples. Defaults to synthetic data.
         checkpoint: File to which asynchronous and local-update schemes save.
@@ -210,7 +213,7 @@ class RunOptions:
     compute: ComputeMode = "real"
     device: DeviceName = "cpu"
     backend: Backend | None = None
-    patience: Seconds = 60.0
+    timeout: Seconds = 60.0
     seed: int = 0
     is_profiled: bool = True
     data: Path | None = None
@@ -232,26 +235,38 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
         PlanError: The plan uses a feature that real runs lack.
         RankError: A rank failed.
     """
+    return run_resolved(plan, resolve_plan(plan_for_backend(plan, options)), options)
+
+
+def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
+    """Apply the backend's overrides, unless the run only replays the predicted messages."""
+    return plan if replays_messages(plan, options) else apply_backend_overrides(plan)
+
+
+def replays_messages(plan: Plan, options: RunOptions) -> bool:
+    """Return whether the run sends the predicted messages instead of training a model."""
+    return options.compute == "timed" and not plan.synchronization.spec.has_independent_workers
+
+
+def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
+    """Run `plan`, the resolved `plan_for_backend(user_plan, options)`; see `run`."""
     require_torch()
     _check_checkpoint_options(plan, options)
     if options.module and (options.data or options.compute == "timed"):
         raise UnrunnableError(
             "--module computes on its own example inputs; remove --data and --compute"
         )
-    is_async = plan.synchronization.spec.has_independent_workers
-    is_timed = options.compute == "timed"
     if options.network == "emulated" and detect_launch() is not None:
         raise UnrunnableError(
             "--network emulated starts its own ranks; run it without torchrun or srun"
         )
-    if is_timed and not is_async:
-        return _run_timed(apply_auto_defaults(plan), options)
-    measured = _run_training(apply_auto_defaults(apply_backend_overrides(plan)), options)
-    return replace(measured, changes=list_backend_overrides(plan))
+    if replays_messages(user_plan, options):
+        return _run_timed(plan, options)
+    return replace(_run_training(plan, options), changes=list_backend_overrides(user_plan))
 
 
-def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
-    """Run a plan whose backend overrides and defaults have been applied."""
+def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
+    """Train the model on the ranks of a local or a launched world."""
     is_async = plan.synchronization.spec.has_independent_workers
     is_timed = options.compute == "timed"
     check_module_support(plan, options.module)
@@ -265,7 +280,7 @@ def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
     samples = None
     if options.data is not None:
         total_steps = num_steps + (checkpoint.steps if checkpoint else 0)
-        batch_size, model = plan.batch.global_, plan.build_model()
+        batch_size, model = plan.batch.global_, plan.built_model
         samples = load_dataset(options.data, model, batch_size, total_steps, options.seed)
     target_step_times = sample_step_times(plan, options.seed, num_steps) if is_timed else ()
     job = build_job(build_local_plan(plan) if is_async else plan)
@@ -276,7 +291,7 @@ def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
         warm_up=warm_up,
         seed=options.seed,
         samples=samples,
-        timeout=options.patience,
+        timeout=options.timeout,
         is_profiled=options.is_profiled and not is_timed,
         periods=dynamic_worker_periods(plan, options.seed),
         target_step_times=target_step_times,
@@ -304,20 +319,26 @@ def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
     return local_result or rank0_result
 
 
-def _join_launched_job(plan: Plan, options: RunOptions) -> tuple[LaunchedWorld | None, list[int]]:
+def _join_launched_job(
+    plan: ResolvedPlan, options: RunOptions
+) -> tuple[LaunchedWorld | None, list[int]]:
     """Return the launcher's world, if any, and the order of the ranks."""
     launch = detect_launch()
     if launch is None:
         _check_local_capacity(plan, options)
         return None, list(range(num_processes(plan)))
-    world = LaunchedWorld(launch, options.patience)
+    world = LaunchedWorld(launch, options.timeout)
     order = compute_rank_order(plan, world.nodes)
     require_shared_files(world, options.checkpoint, options.resume)
     return world, order
 
 
 def _select_backend(
-    job: Job, plan: Plan, options: RunOptions, world: LaunchedWorld | None, rank_order: list[int]
+    job: Job,
+    plan: ResolvedPlan,
+    options: RunOptions,
+    world: LaunchedWorld | None,
+    rank_order: list[int],
 ) -> str:
     """Select the backend, and check that the ranks fit in device memory."""
     if options.device != "cuda":
@@ -331,7 +352,7 @@ def _select_backend(
     return backend
 
 
-def _check_checkpoint_options(plan: Plan, options: RunOptions) -> None:
+def _check_checkpoint_options(plan: ResolvedPlan, options: RunOptions) -> None:
     """Raise `UnrunnableError` if `--checkpoint` or `--resume` cannot be used."""
     paths_by_flag = {"--checkpoint": options.checkpoint, "--resume": options.resume}
     for flag in (flag for flag, path in paths_by_flag.items() if path is not None):
@@ -349,7 +370,7 @@ def _check_checkpoint_options(plan: Plan, options: RunOptions) -> None:
         raise UnrunnableError(f"--checkpoint {path}: the path is not writable")
 
 
-def _resume_hint(path: Path | None, plan: Plan) -> str:
+def _resume_hint(path: Path | None, plan: ResolvedPlan) -> str:
     """Return a hint on resuming after a failed run; empty without a checkpoint."""
     if path is None or not path.exists():
         return ""
@@ -366,7 +387,7 @@ def check_process_count(num_ranks: int) -> None:
         )
 
 
-def _check_local_capacity(plan: Plan, options: RunOptions) -> None:
+def _check_local_capacity(plan: ResolvedPlan, options: RunOptions) -> None:
     """Raise `UnrunnableError` if the plan has too many ranks for this machine."""
     check_process_count(num_processes(plan))
     num_cores = os.cpu_count() or 1
@@ -379,9 +400,9 @@ def _check_local_capacity(plan: Plan, options: RunOptions) -> None:
 
 
 @contextmanager
-def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
+def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]:
     """Start a plan's ranks, on this machine or in the hosts of an emulated network."""
-    timeouts = WorldTimeouts(collective=options.patience, heartbeat=5 * options.patience)
+    timeouts = WorldTimeouts(collective=options.timeout, heartbeat=5 * options.timeout)
     if options.network == "host":
         host_label = "server on" if plan.synchronization.has_central_servers else "host of"
         rank_slots = (
@@ -394,7 +415,7 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
         return
     timed_runner = import_module("rehearsal.calibration.torch_engine.timed.runner")
     emulation = import_module("rehearsal.calibration.emulation.network")
-    cluster = plan.build_cluster()
+    cluster = plan.built_cluster
     num_hosts, num_nodes = build_process_layout(plan).num_hosts, plan.cluster.nodes
     is_dedicated = plan.synchronization.dedicated_servers
     num_dedicated = build_process_layout(plan).num_servers if is_dedicated else 0
@@ -419,7 +440,7 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
             yield world
 
 
-def _run_timed(plan: Plan, options: RunOptions) -> RunMeasurement:
+def _run_timed(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     """Send a plan's messages over an emulated network, and sleep for its kernels."""
     if options.data is not None:
         raise UnrunnableError("--compute timed reads no data; remove --data")

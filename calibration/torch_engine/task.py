@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, cast
 from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
 from rehearsal.calibration.torch_engine.datasets import DiskDataset
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.schedules.actions import Schedule
@@ -60,7 +60,7 @@ class TrainingTask:
         boundaries: Inputs of all virtual stages and the last output, in a dry run.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     schedule: Schedule
     stage_layer_ranges: tuple[tuple[int, int], ...]
     device: DeviceName = "cpu"
@@ -178,7 +178,7 @@ def build_task(job: Job, **task_fields: Any) -> TrainingTask:
     layer_ranges = tuple(pairwise(layer_offsets))
     all_reduce_specs = tuple(iter_all_reduce_specs(job))
     return TrainingTask(
-        plan=job.plan,
+        plan=job.resolved,
         schedule=job.schedule,
         stage_layer_ranges=layer_ranges,
         all_reduce_specs=all_reduce_specs,

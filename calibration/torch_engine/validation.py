@@ -9,11 +9,17 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
 from rehearsal.calibration.torch_engine.run_report import format_comm_row, format_environment
-from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
+from rehearsal.calibration.torch_engine.runner import (
+    RunOptions,
+    plan_for_backend,
+    replays_messages,
+    run_resolved,
+)
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
@@ -156,11 +162,9 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
 
 def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
     """Predict a plan, then run it."""
-    is_real = options.compute == "real" or plan.synchronization.spec.has_independent_workers
-    predicted = simulate(
-        apply_backend_overrides(plan) if is_real else plan, is_folded=is_real, seed=options.seed
-    )
-    return RunComparison(name, predicted, run(plan, options))
+    is_folded = not replays_messages(plan, options)
+    predicted = simulate(plan_for_backend(plan, options), is_folded=is_folded, seed=options.seed)
+    return RunComparison(name, predicted, run_resolved(plan, get_resolved_plan(predicted), options))
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,6 @@ def _add_run_options(function: _Function) -> _Function:
         json_option,
         click.option(
             "--timeout",
-            "patience",
             type=click.FloatRange(min=1),
             default=60.0,
             show_default=True,

@@ -126,7 +126,7 @@ class WorldPool:
         DDP rebuilds its buckets in the second step, so the third one is recorded.
         """
         task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0, return_parameters=True)
-        reports = self.run(partial(train, task), num_processes(plan))
+        reports = self.run(partial(train, task), num_processes(freeze_plan(plan)))
         return reports, self.reference_parameters(task)
 
     def reference_parameters(self, task):

@@ -36,7 +36,7 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noq
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
@@ -59,23 +59,27 @@ def train_and_kill(rank_context, task, plan, victim):
         if rank_context.rank == 0 and progress == "step 3":
             os.kill(pids[victim], signal.SIGKILL)
 
-    return train_async(task, plan, replace(rank_context, report_progress=kill_at_step_3))
+    return train_async(
+        task, freeze_plan(plan), replace(rank_context, report_progress=kill_at_step_3)
+    )
 
 
 def run_with_killed_rank(victim, plan=BACKUP_WORKER_PLAN, **task_fields):
     """Run three workers and any servers, kill `victim`, and return the results."""
     task = build_task(
-        build_job(freeze_plan(build_local_plan(plan))), warm_up=1, steps=4, **task_fields
+        build_job(build_local_plan(freeze_plan(plan))), warm_up=1, steps=4, **task_fields
     )
-    with LocalWorld((*local_slots(3), *host_slots(num_processes(plan) - 3, "server on"))) as world:
+    with LocalWorld(
+        (*local_slots(3), *host_slots(num_processes(freeze_plan(plan)) - 3, "server on"))
+    ) as world:
         rank_fn = partial(train_and_kill, task=task, plan=plan, victim=victim)
-        return world.run(rank_fn, expendable=expendable_ranks(plan))
+        return world.run(rank_fn, expendable=expendable_ranks(freeze_plan(plan)))
 
 
 def test_run_survives_a_killed_worker_and_reports_it():
     results = run_with_killed_rank(1)
     assert results[1] == WorkerExit(1, "was killed by SIGKILL")
-    measured = aggregate_reports(BACKUP_WORKER_PLAN, 1, results)
+    measured = aggregate_reports(freeze_plan(BACKUP_WORKER_PLAN), 1, results)
     assert len(measured.step_times) == 4
     assert measured.to_json()["deaths"] == [{"rank": 1, "how": results[1].how}]
     assert "rank 1 was killed by SIGKILL; the other ranks continued" in format_run_report(measured)
@@ -109,7 +113,7 @@ def test_checkpoint_survives_a_killed_server(tmp_path):
     path = tmp_path / "learnt.npz"
     with pytest.raises(RankError, match=r"rank 3 \(server on node 0\): was killed by"):
         run_with_killed_rank(3, checkpoint_path=path)
-    assert 1 <= load_checkpoint(path, BACKUP_WORKER_PLAN).steps <= 4
+    assert 1 <= load_checkpoint(path, freeze_plan(BACKUP_WORKER_PLAN)).steps <= 4
 
 
 @pytest.mark.parametrize(
@@ -128,14 +132,14 @@ def test_resumed_run_matches_an_uninterrupted_run(tmp_path, worlds, scheme, opti
     plan = make_plan(MLP).replace(overrides | device_override)
 
     def train_steps(steps, **task_fields):
-        job = build_job(freeze_plan(build_local_plan(plan)))
+        job = build_job(build_local_plan(freeze_plan(plan)))
         task = build_task(job, warm_up=0, steps=steps, return_parameters=True, **task_fields)
-        rank_fn = partial(train_async, task, plan)
-        return worlds.run(rank_fn, num_processes(plan))[0].trained_parameters
+        rank_fn = partial(train_async, task, freeze_plan(plan))
+        return worlds.run(rank_fn, num_processes(freeze_plan(plan)))[0].trained_parameters
 
     uninterrupted = train_steps(3)
     train_steps(1, checkpoint_path=path)
-    resumed = train_steps(1, resume_checkpoint=load_checkpoint(path, plan))
+    resumed = train_steps(1, resume_checkpoint=load_checkpoint(path, freeze_plan(plan)))
     assert max_relative_error(resumed, uninterrupted) < TOLERANCE
 
 
@@ -143,8 +147,8 @@ def test_format_1_checkpoint_loads_without_optimizer_state(tmp_path):
     path = tmp_path / "learnt.npz"
     weights = np.ones(STALE_SYNCHRONOUS_PLAN.build_model().parameters, np.float32)
     np.savez(path, format=1, steps=3, weights=weights)
-    assert load_checkpoint(path, STALE_SYNCHRONOUS_PLAN).steps == 3
-    assert not load_checkpoint(path, STALE_SYNCHRONOUS_PLAN).optimizer_states
+    assert load_checkpoint(path, freeze_plan(STALE_SYNCHRONOUS_PLAN)).steps == 3
+    assert not load_checkpoint(path, freeze_plan(STALE_SYNCHRONOUS_PLAN)).optimizer_states
 
 
 @pytest.mark.parametrize(
@@ -174,7 +178,7 @@ def test_checkpoint_is_replaced_atomically(tmp_path):
     save_checkpoint(path, TrainingCheckpoint(2, weights))
     with pytest.raises(ValueError, match="no number"):
         save_checkpoint(path, TrainingCheckpoint(3, {"a.weight": UnwritableArray()}))
-    assert load_checkpoint(path, STALE_SYNCHRONOUS_PLAN).steps == 2
+    assert load_checkpoint(path, freeze_plan(STALE_SYNCHRONOUS_PLAN)).steps == 2
     assert list(tmp_path.iterdir()) == [path]
 
 

@@ -44,7 +44,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # n
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -358,10 +358,10 @@ def make_scheme_plan(scheme, sync_keys, overrides):
 
 def train_reference(plan, exchange):
     """Train all workers in one process, and return the parameters of every device."""
-    model, devices_per_replica = plan.build_model(), devices_per_worker(plan)
+    model, devices_per_replica = plan.build_model(), devices_per_worker(freeze_plan(plan))
     num_workers = plan.world_size // devices_per_replica
     networks = [build_network(plan) for _ in range(num_workers)]
-    optimizers = [make_optimizer(plan, list(net.parameters())) for net in networks]
+    optimizers = [make_optimizer(freeze_plan(plan), list(net.parameters())) for net in networks]
     microbatches_per_worker, loss_fn = (
         devices_per_replica * plan.num_microbatches,
         get_loss_function(model),
@@ -400,21 +400,23 @@ def train_reference(plan, exchange):
 def test_scheme_matches_reference_and_predicted_communication(worlds, case):
     sync_keys, overrides, exchange = CASES[case]
     plan = make_scheme_plan(case.partition(",")[0], sync_keys, overrides)
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     is_nondeterministic = exchange is None  # depends on the order of pushes
     task = build_task(
-        build_job(freeze_plan(build_local_plan(plan))),
+        build_job(build_local_plan(freeze_plan(plan))),
         warm_up=WARM_UP,
         steps=1,
         return_parameters=True,
         is_profiled="bound" in sync_keys,  # profile with pushes in flight
     )
-    reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
+    reports = worlds.run(
+        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
+    )
     if not is_nondeterministic:
         worker_reports = reports[: plan.world_size]
         for report, expected in zip(worker_reports, train_reference(plan, exchange), strict=True):
             assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
-    measured = aggregate_reports(plan, WARM_UP, reports)
+    measured = aggregate_reports(freeze_plan(plan), WARM_UP, reports)
     assert measured.comm_table
     assert not RunComparison(case, simulate(plan), measured).comm_mismatches
 
@@ -425,22 +427,24 @@ def test_dynamic_steps_give_stragglers_fewer_steps(worlds):
     plan = make_scheme_plan(
         "asynchronous-diloco", sync_keys, THREE_DEVICES_SGD | THREE_NODES | straggler
     )
-    check_runnable(plan, is_timed=True)
-    periods = dynamic_worker_periods(plan, 0)
+    check_runnable(freeze_plan(plan), is_timed=True)
+    periods = dynamic_worker_periods(freeze_plan(plan), 0)
     assert periods == (4, 4, 2)
     task = build_task(
-        build_job(freeze_plan(build_local_plan(plan))), warm_up=1, steps=1, periods=periods
+        build_job(build_local_plan(freeze_plan(plan))), warm_up=1, steps=1, periods=periods
     )
-    reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
+    reports = worlds.run(
+        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
+    )
     assert [len(report.losses) for report in reports[:3]] == [12, 12, 6]
-    measured = aggregate_reports(plan, 1, reports)
+    measured = aggregate_reports(freeze_plan(plan), 1, reports)
     assert not RunComparison("", simulate(plan), measured).comm_mismatches
 
 
 def replicate_shard(rank_context, plan):
     """Return a server's replica of the other server's shard; empty on workers."""
     groups = ProcessGroups(plan.parallelism.parallel_dims, rank_context.rank, "cpu")
-    connections = connect_server_replicas(plan, groups)
+    connections = connect_server_replicas(freeze_plan(plan), groups)
     if rank_context.rank < plan.world_size:
         return {}
     replicator = ShardReplicator(connections, shard_sizes=(3, 3))
@@ -460,7 +464,7 @@ def test_server_replicas_converge_to_the_last_published_shard(worlds):
 def test_optimizer_state_survives_sharding_by_whole_variables():
     sync_keys = PROJECT_ADAM | {"servers": 3, "whole_variables": True}
     plan = make_scheme_plan("asynchronous", sync_keys | {"copies": None}, {})
-    sharding = build_server_sharding(plan, 3)
+    sharding = build_server_sharding(freeze_plan(plan), 3)
     assert sharding.shard_sizes == (544 + 330, 1056, 1056)
     flat_state = {"exp_avg": np.arange(2986.0), "step": np.array(7.0)}
     shards = [get_state_shard(flat_state, sharding, server) for server in range(3)]
@@ -542,10 +546,10 @@ def test_hogwild_loses_no_updates_with_a_lock_or_write_order(worlds, writes):
 def test_hogwild_threads_share_weights_and_send_nothing(worlds):
     cpu_overrides = {"cluster__device": "xeon-8180", "cluster__devices_per_node": 1}
     plan = make_scheme_plan("hogwild", {}, {**cpu_overrides, "cluster__cores": 2})
-    check_runnable(plan)
-    process_plan = threads_as_processes(plan)
+    check_runnable(freeze_plan(plan))
+    process_plan = threads_as_processes(freeze_plan(plan))
     task = build_task(
-        build_job(freeze_plan(build_local_plan(process_plan))),
+        build_job(build_local_plan(process_plan)),
         warm_up=1,
         steps=3,
         return_parameters=True,
@@ -568,9 +572,9 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
     plan = make_scheme_plan(
         "project-adam", PROJECT_ADAM | {"threads": True}, overrides | cpu_overrides
     )
-    check_runnable(plan)
-    process_plan = threads_as_processes(plan)
-    job = build_job(freeze_plan(build_local_plan(process_plan)))
+    check_runnable(freeze_plan(plan))
+    process_plan = threads_as_processes(freeze_plan(plan))
+    job = build_job(build_local_plan(process_plan))
     task = build_task(job, warm_up=WARM_UP, steps=1, return_parameters=True)
     reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
     first, second = (report.trained_parameters for report in reports[:2])
@@ -597,5 +601,5 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
 )
 def test_unsupported_scheme_combination_is_rejected_by_key(scheme, sync_keys, overrides, key):
     with pytest.raises(PlanError) as caught:
-        check_runnable(make_scheme_plan(scheme, sync_keys, overrides))
+        check_runnable(freeze_plan(make_scheme_plan(scheme, sync_keys, overrides)))
     assert [issue.key for issue in caught.value.faults] == [f"synchronization.{key}"]

@@ -19,7 +19,7 @@ from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noq
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles import compressed_training  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
@@ -39,7 +39,7 @@ def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):
 
 
 def train_and_check_communication(worlds, plan):
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     task = build_task(
         build_job(freeze_plan(plan)), warm_up=STEPS - 1, steps=0, return_parameters=True
     )
@@ -107,17 +107,17 @@ def test_compressed_pushes_match_the_reference(worlds, method):
     plan = make_compressed_plan(
         method, sync_keys=sync_keys, cluster__devices_per_node=1, batch__global=8
     )
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     task = build_task(
-        build_job(freeze_plan(build_local_plan(plan))),
+        build_job(build_local_plan(freeze_plan(plan))),
         warm_up=STEPS - 2,
         steps=1,
         return_parameters=True,
     )
-    reports = worlds.run(partial(train_async, task, plan), 2)
+    reports = worlds.run(partial(train_async, task, freeze_plan(plan)), 2)
     assert_matches_reference(reports[:1], compressed_training.train_reference(plan, STEPS), method)
     assert not RunComparison(
-        "", simulate(plan), aggregate_reports(plan, 2, reports)
+        "", simulate(plan), aggregate_reports(freeze_plan(plan), 2, reports)
     ).comm_mismatches
 
 

@@ -15,7 +15,7 @@ from rehearsal.calibration.torch_engine.datasets import load_dataset  # noqa: E4
 from rehearsal.calibration.torch_engine.task import build_task, total_num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, train_single_process  # noqa: E402
 

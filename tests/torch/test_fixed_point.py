@@ -21,7 +21,7 @@ from rehearsal.calibration.torch_engine.task import build_comm_table, build_task
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.simulator.analyses.learning.problems.digits import read_digits  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
@@ -69,7 +69,7 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
     fraction_bits = 12
     plan = make_plan(MLP, **FIXED_POINT, training__fraction=fraction_bits)
     plan = plan.replace({"synchronization.bucket": "2 kB"})
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     task_fields = {"warm_up": 2, "steps": 0, "return_parameters": True}
     worlds = WorldPool()
     try:
@@ -95,5 +95,5 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
 )
 def test_unsupported_fixed_point_setting_is_rejected_by_key(key, value):
     with pytest.raises(PlanError) as caught:
-        check_runnable(make_plan(MLP, **FIXED_POINT).replace({key: value}))
+        check_runnable(freeze_plan(make_plan(MLP, **FIXED_POINT).replace({key: value})))
     assert [issue.key for issue in caught.value.faults] == [key]

@@ -18,7 +18,7 @@ from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # 
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.step_profiler import events_to_spans  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 
@@ -64,7 +64,7 @@ def test_step_times_and_memory_peaks_come_from_the_device():
     order = "set_device tf32 reset_peak_memory " + "synchronize measure_time " * 2 + "peak_memory"
     assert [call[0] for call in calls[:8]] == order.split()
     assert calls[1][1] == {"enabled": True}
-    measured = aggregate_reports(plan, 1, [rank_report])
+    measured = aggregate_reports(freeze_plan(plan), 1, [rank_report])
     document = measured.to_json()
     assert (document["step_time_s"], document["memory_peak_bytes"]) == (0.25, 3e9)
     assert document["environment"] == {

@@ -31,6 +31,7 @@ from rehearsal.calibration.torch_engine.runner import (
     require_shared_files,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import load_profile
 
 TIMEOUT = 2
@@ -74,11 +75,11 @@ def test_incomplete_launcher_environment_is_rejected(env_override, message):
 
 def test_rank_order_keeps_servers_on_their_nodes():
     server_plan = make_plan(MLP, synchronization__scheme="parameter-server", **TWO_NODES)
-    assert compute_rank_order(server_plan, "aaabbb") == [0, 1, 3, 4, 2, 5]
-    assert compute_rank_order(server_plan, "ababab") == [0, 2, 1, 3, 4, 5]
-    assert compute_rank_order(server_plan, "aaaaaa") == list(range(6))
+    assert compute_rank_order(freeze_plan(server_plan), "aaabbb") == [0, 1, 3, 4, 2, 5]
+    assert compute_rank_order(freeze_plan(server_plan), "ababab") == [0, 2, 1, 3, 4, 5]
+    assert compute_rank_order(freeze_plan(server_plan), "aaaaaa") == list(range(6))
     with pytest.raises(UnrunnableError, match=r"6 ranks \(4 workers and 2 for"):
-        compute_rank_order(server_plan, "aabb")
+        compute_rank_order(freeze_plan(server_plan), "aabb")
 
 
 def test_hogwild_requires_a_single_node():
@@ -90,7 +91,7 @@ def test_hogwild_requires_a_single_node():
         cluster__cores=1,
     )
     with pytest.raises(UnrunnableError, match="start them on one node"):
-        compute_rank_order(plan, "ab")
+        compute_rank_order(freeze_plan(plan), "ab")
 
 
 def test_checkpoints_need_a_shared_file_system(tmp_path):

@@ -12,6 +12,7 @@ from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_keys import apply_backend_overrides  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
 LORA = {"model__adapter_rank": 4}
@@ -42,7 +43,7 @@ def test_lora_and_chunked_loss_match_one_process_and_prediction(case, worlds):
     plan_toml, overrides = CASES[case]
     plan = apply_backend_overrides(make_plan(plan_toml, **overrides))
     assert plan.model.loss_chunks == overrides.get("model__loss_chunks")
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 2e-5
     assert simulate(plan).ledger == build_comm_table(reports)

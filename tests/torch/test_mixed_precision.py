@@ -18,7 +18,7 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import build_trainer, train  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import params_to_numpy  # noqa: E402
 
@@ -131,7 +131,7 @@ def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_va
     """100 updates of 0.05 x 0.01, each an eighth of bf16's spacing below 1."""
     plan = make_plan(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
     weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
-    optimizer = make_optimizer(plan, [weight])
+    optimizer = make_optimizer(freeze_plan(plan), [weight])
     for _ in range(100):
         weight.grad = torch.full_like(weight, 0.01)
         optimizer.step()
@@ -140,7 +140,7 @@ def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_va
 
 def test_master_weights_reload_overwritten_parameters():
     weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
-    optimizer = make_optimizer(make_plan(MLP, **BF16), [weight])
+    optimizer = make_optimizer(freeze_plan(make_plan(MLP, **BF16)), [weight])
     optimizer.reload_changed_weights = True
     weight.data[0] = 3.0
     weight.grad = torch.zeros_like(weight)

@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.process_layout import 
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -52,12 +52,14 @@ def make_worker_plan(
 
 def train_and_check_communication(worlds, plan):
     """Return the workers' reports, after checking the predicted communication."""
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     task = build_task(
-        build_job(freeze_plan(build_local_plan(plan))), warm_up=2, steps=1, return_parameters=True
+        build_job(build_local_plan(freeze_plan(plan))), warm_up=2, steps=1, return_parameters=True
     )
-    reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
-    measured = aggregate_reports(plan, 2, reports)
+    reports = worlds.run(
+        partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
+    )
+    measured = aggregate_reports(freeze_plan(plan), 2, reports)
     assert measured.comm_table
     assert not RunComparison("", simulate(plan), measured).comm_mismatches
     return reports[: plan.world_size]

@@ -26,7 +26,7 @@ from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError
 from rehearsal.calibration.torch_engine.parallelism import ring_attention  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import find_p2p_feature  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES  # noqa: E402
@@ -155,7 +155,10 @@ def test_plan_obeys_nccl_rules(worlds, name):
     plan = build_named_plan(name)
     is_async = plan.synchronization.spec.has_independent_workers
     p2p_feature = find_p2p_feature(
-        build_task(build_job(freeze_plan(build_local_plan(plan) if is_async else plan))), plan
+        build_task(
+            build_job(build_local_plan(freeze_plan(plan)) if is_async else freeze_plan(plan))
+        ),
+        freeze_plan(plan),
     )
     assert bool(find_violations(result.logs, "gloo")) == bool(p2p_feature)
     assert all(torch.tensor(result.comparison.measured.losses).isfinite())

@@ -13,6 +13,7 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
 # Three fp32 steps with layout- and CPU-dependent summation order: about a hundred rounding errors
@@ -445,7 +446,7 @@ def test_unsupported_per_layer_setting_is_rejected(overrides, rule, problem):
         LLAMA, **overrides, parallelism__layers=[{"match": "block", "blocks": "0", **rule}]
     )
     with pytest.raises(PlanError) as caught:
-        check_runnable(plan)
+        check_runnable(freeze_plan(plan))
     (issue,) = caught.value.faults
     (key,) = rule.keys() - {"match", "blocks"}
     assert issue.key == f"parallelism.layers[0].{key}"

@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import a
 from rehearsal.calibration.torch_engine.processes.slots import host_slots, local_slots  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
@@ -117,7 +117,7 @@ def make_server_plan(plan_toml, **overrides):
 def test_parameter_servers_match_one_process_and_predicted_communication(worlds, case):
     plan_toml, overrides, expected_processes = CASES[case]
     plan = make_server_plan(plan_toml, **overrides)
-    assert num_processes(plan) == expected_processes
+    assert num_processes(freeze_plan(plan)) == expected_processes
     reports, expected = worlds.train_with_reference(plan)
     for report in reports[: plan.world_size]:
         assert set(expected) - set(report.trained_parameters) <= {"layers.5.logits.weight"}
@@ -187,7 +187,10 @@ def test_whole_variable_placement_matches_the_simulator(plan_toml):
 def test_error_names_a_killed_host():
     plan = make_server_plan(MLP, **TWO_NODES)
     task = build_task(build_job(freeze_plan(plan)))
-    rank_slots = (*local_slots(plan.world_size), *host_slots(build_process_layout(plan).num_hosts))
+    rank_slots = (
+        *local_slots(plan.world_size),
+        *host_slots(build_process_layout(freeze_plan(plan)).num_hosts),
+    )
     with (
         LocalWorld(rank_slots) as world,
         pytest.raises(RankError, match=r"rank 3 \(host of node 1\): was killed by"),

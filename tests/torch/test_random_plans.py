@@ -11,6 +11,7 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
 # Twice the usual tolerance, because some plans have more reductions.
@@ -45,7 +46,7 @@ UNSUPPORTED_PLANS = {
 @pytest.mark.parametrize(("generator", "seed"), REGRESSION_SEEDS)
 def test_random_plan_matches_one_process_and_predicted_communication(worlds, generator, seed):
     plan = generator(seed)
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
     assert (
         max(max_relative_error(report.trained_parameters, expected) for report in reports)
@@ -57,5 +58,5 @@ def test_random_plan_matches_one_process_and_predicted_communication(worlds, gen
 @pytest.mark.parametrize("key", UNSUPPORTED_PLANS)
 def test_unsupported_plan_is_rejected_by_key(key):
     with pytest.raises(PlanError) as caught:
-        check_runnable(make_plan(MLP, **UNSUPPORTED_PLANS[key]))
+        check_runnable(freeze_plan(make_plan(MLP, **UNSUPPORTED_PLANS[key])))
     assert [issue.key for issue in caught.value.faults] == [key]

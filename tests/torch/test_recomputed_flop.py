@@ -9,7 +9,7 @@ from test_modules import count_step_flops  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.results.utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
@@ -39,6 +39,6 @@ def test_recomputed_flops_match_the_flop_counter(case, early_stop):
     job = build_job(freeze_plan(plan))
     network = build_module(job.model)
     for layer in network.layers:
-        apply_activation_checkpointing(layer, plan)
+        apply_activation_checkpointing(layer, freeze_plan(plan))
     forward_flop, backward_flop, _ = count_step_flops(job.model, network, plan.batch.global_)
     assert hardware_flop(job) == forward_flop + backward_flop

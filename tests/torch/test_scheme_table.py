@@ -22,6 +22,7 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS, Scheme, schemes_accepting
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 
@@ -54,7 +55,7 @@ def test_every_scheme_simulates_and_reduces_the_loss_in_a_real_run(scheme, world
     assert simulate(plan).run.steps_per_s > 0
     problem = learning_curves.build_problem(plan, 0)
     curve, batches = learning_curves.simulate_curve(plan, problem, 0, steps)
-    plan = threads_as_processes(plan)
+    plan = threads_as_processes(freeze_plan(plan))
     world = worlds(num_processes(plan))
     real_points = measure_real_curve(plan, problem, batches, 0, steps, world)
     for points in (curve.points, real_points):

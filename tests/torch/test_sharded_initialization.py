@@ -16,7 +16,7 @@ from rehearsal.calibration.torch_engine.local_model import (  # noqa: E402
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
 from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 # Matrices of several tiles, whose edges are not those of the shards.

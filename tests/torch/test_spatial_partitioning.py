@@ -11,6 +11,7 @@ from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.single_process import params_to_numpy  # noqa: E402
 
 slow = pytest.mark.slow
@@ -27,7 +28,7 @@ def test_spatial_partitioning_matches_one_process(worlds, tp_size, dp_size):
     plan = make_plan(
         LOCALLY_CONNECTED, parallelism__tensor=tp_size, cluster__devices_per_node=tp_size * dp_size
     )
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
     initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:

@@ -121,6 +121,7 @@ from pathlib import Path
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 def print_namespaces(network, world):
     from contextlib import nullcontext
@@ -129,7 +130,7 @@ def print_namespaces(network, world):
     return nullcontext()
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
-job = build_job(Plan.load(sys.argv[1]), is_folded=False)
+job = build_job(resolve_plan(Plan.load(sys.argv[1])), is_folded=False)
 run_timed(job, run_context=print_namespaces)
 """
 

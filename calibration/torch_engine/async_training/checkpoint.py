@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zipfile import BadZipFile
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.process.atomic_write import atomic_write
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def save_checkpoint(path: Path, checkpoint: TrainingCheckpoint) -> None:
         np.savez(file, **arrays)
 
 
-def load_checkpoint(path: Path, plan: Plan) -> TrainingCheckpoint:
+def load_checkpoint(path: Path, plan: ResolvedPlan) -> TrainingCheckpoint:
     """Load a checkpoint and check it against the plan's model.
 
     Raises:
@@ -76,7 +76,7 @@ def load_checkpoint(path: Path, plan: Plan) -> TrainingCheckpoint:
             f"--resume {path}: the checkpoint has format {version}; this version"
             f" reads format {FORMAT_VERSION} and older"
         )
-    model = plan.build_model()
+    model = plan.built_model
     num_parameters = sum(array.size for array in arrays.values())
     if num_parameters != model.parameters:
         raise UnrunnableError(

@@ -22,7 +22,7 @@ from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank import new_group
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 # The requests of a worker; `ParameterServerClient` has a method for each.
 (
@@ -123,7 +123,9 @@ def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> Peer
     return PeerConnection(rank_pair[groups.rank == rank_pair[0]], control_group, data_group)
 
 
-def connect_workers_and_servers(global_plan: Plan, groups: ProcessGroups) -> ServerConnections:
+def connect_workers_and_servers(
+    global_plan: ResolvedPlan, groups: ProcessGroups
+) -> ServerConnections:
     """Connect each worker's first device to every server; all processes call this."""
     world_size, training = global_plan.world_size, global_plan.training
     server_ranks = range(world_size, world_size + build_process_layout(global_plan).num_hosts)

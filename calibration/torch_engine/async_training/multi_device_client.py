@@ -33,12 +33,12 @@ from rehearsal.calibration.torch_engine.comm_accounting import record_message
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank import new_group
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Pattern
 
 
 def create_intra_worker_group(
-    global_plan: Plan, groups: ProcessGroups, backend: str | None = "gloo"
+    global_plan: ResolvedPlan, groups: ProcessGroups, backend: str | None = "gloo"
 ) -> dist.ProcessGroup | None:
     """Create the group of a worker's devices, whose traffic is not counted.
 
@@ -144,7 +144,7 @@ class PartitionLink(NamedTuple):
         return dist.irecv(values, self.peer, self.group) if len(values) else None
 
 
-def connect_partitions(global_plan: Plan, groups: ProcessGroups) -> list[PartitionLink]:
+def connect_partitions(global_plan: ResolvedPlan, groups: ProcessGroups) -> list[PartitionLink]:
     """Link every device to every server; all processes must call this together."""
     devices = range(global_plan.world_size)
     links = []

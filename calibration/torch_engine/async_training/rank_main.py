@@ -32,11 +32,13 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, req
 from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
 from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 
 
-def train_async(task: TrainingTask, global_plan: Plan, rank_context: RankContext) -> RankReport:
+def train_async(
+    task: TrainingTask, global_plan: ResolvedPlan, rank_context: RankContext
+) -> RankReport:
     """Train as a worker for a few periods, or serve workers; return the report."""
     participant = build_worker_or_server(task, global_plan, rank_context)
     if isinstance(participant, AsyncParameterServer):
@@ -45,7 +47,7 @@ def train_async(task: TrainingTask, global_plan: Plan, rank_context: RankContext
 
 
 def build_worker_or_server(
-    task: TrainingTask, global_plan: Plan, rank_context: RankContext
+    task: TrainingTask, global_plan: ResolvedPlan, rank_context: RankContext
 ) -> AsyncWorker | AsyncParameterServer:
     """Build this process's worker or server, with its groups and connections."""
     select_device(task, rank_context, global_plan.world_size)
@@ -88,7 +90,7 @@ def build_worker_or_server(
     return build_worker(task, global_plan, (groups, local_groups), client, control_group)
 
 
-def _create_worker_groups(global_plan: Plan, groups: ProcessGroups) -> WorkerGroups | None:
+def _create_worker_groups(global_plan: ResolvedPlan, groups: ProcessGroups) -> WorkerGroups | None:
     """Create the groups of a model-parallel worker's device; None on a server."""
     control = create_intra_worker_group(global_plan, groups)
     intra_worker = create_intra_worker_group(global_plan, groups, None)
@@ -102,7 +104,7 @@ def _create_worker_groups(global_plan: Plan, groups: ProcessGroups) -> WorkerGro
     return WorkerGroups(control, intra_worker, inter_worker[groups.rank % num_devices])
 
 
-def _create_server_group(global_plan: Plan) -> dist.ProcessGroup | None:
+def _create_server_group(global_plan: ResolvedPlan) -> dist.ProcessGroup | None:
     """Create the servers' group if they shard L-BFGS; all processes call this."""
     server_ranks = range(global_plan.world_size, num_processes(global_plan))
     if global_plan.training.optimizer != "lbfgs" or len(server_ranks) == 1:
@@ -112,7 +114,7 @@ def _create_server_group(global_plan: Plan) -> dist.ProcessGroup | None:
 
 
 def _create_local_groups(
-    task: TrainingTask, global_plan: Plan, groups: ProcessGroups
+    task: TrainingTask, global_plan: ResolvedPlan, groups: ProcessGroups
 ) -> ProcessGroups:
     """Create the groups within each worker; all workers and servers call this.
 

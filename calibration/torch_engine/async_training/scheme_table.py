@@ -37,7 +37,7 @@ from rehearsal.calibration.torch_engine.async_training.update_policies import (
 )
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.simulator.planning.tables.schemes import Scheme
 
@@ -46,7 +46,7 @@ _PeerExchangeFactory = Callable[
     [SynchronizationSection, _Parameters, ProcessGroups, int], ParameterExchange
 ]
 _ServerExchangeFactory = Callable[
-    [Plan, nn.Module, _Parameters, ParameterServerClient], ParameterExchange
+    [ResolvedPlan, nn.Module, _Parameters, ParameterServerClient], ParameterExchange
 ]
 
 
@@ -114,7 +114,10 @@ def _adapt_exchange_with_workers(
     """Adapt a constructor that also takes the number of workers."""
 
     def build_exchange(
-        global_plan: Plan, _: nn.Module, parameters: _Parameters, client: ParameterServerClient
+        global_plan: ResolvedPlan,
+        _: nn.Module,
+        parameters: _Parameters,
+        client: ParameterServerClient,
     ) -> ParameterExchange:
         num_workers = global_plan.world_size // devices_per_worker(global_plan)
         return exchange_class(global_plan.synchronization, parameters, client, num_workers)
@@ -123,7 +126,7 @@ def _adapt_exchange_with_workers(
 
 
 def _build_project_adam(
-    global_plan: Plan, network: nn.Module, _: _Parameters, client: ParameterServerClient
+    global_plan: ResolvedPlan, network: nn.Module, _: _Parameters, client: ParameterServerClient
 ) -> ParameterExchange:
     return ProjectAdamExchange(global_plan, network, client)
 

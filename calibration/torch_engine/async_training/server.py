@@ -61,7 +61,7 @@ from rehearsal.calibration.torch_engine.optimizers import get_optimizer_spec, ma
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
 from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 
@@ -169,7 +169,7 @@ class AsyncParameterServer:
     def __init__(  # noqa: PLR0913 - one argument per kind of connection
         self,
         task: TrainingTask,
-        global_plan: Plan,
+        global_plan: ResolvedPlan,
         connections: ServerConnections,
         replication: ReplicationConnections,
         *,
@@ -185,7 +185,7 @@ class AsyncParameterServer:
         """
         self.on_update: Callable[[torch.Tensor], None] | None = None
         dtype = TORCH_DTYPES[param_storage_precision(global_plan)]
-        network = build_module(global_plan.build_model(), dtype=dtype, seed=task.seed)
+        network = build_module(global_plan.built_model, dtype=dtype, seed=task.seed)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, dict(network.named_parameters()))
         sharding, shard_index = connections.sharding, connections.shard_index
@@ -213,7 +213,7 @@ class AsyncParameterServer:
         self._to_gradient: Callable[[Tensor], Tensor] = lambda values: values
         if sync.spec.servers_run_gemms:
             slices = assign_operators_to_servers(
-                global_plan.build_model(), len(shards), is_greedy=sync.whole_variables
+                global_plan.built_model, len(shards), is_greedy=sync.whole_variables
             )[shard_index]
             samples_per_push = sync.n_push * global_plan.batch.global_ // len(connections.peers)
             push_size = factor_payload_size(slices, samples_per_push)
@@ -389,7 +389,7 @@ class AsyncParameterServer:
 
 
 def _build_optimizer(
-    global_plan: Plan, shard: nn.Parameter, server_group: dist.ProcessGroup | None
+    global_plan: ResolvedPlan, shard: nn.Parameter, server_group: dist.ProcessGroup | None
 ) -> torch.optim.Optimizer:
     if server_group is None:
         return make_optimizer(global_plan, [shard])
@@ -414,7 +414,7 @@ def _build_channels(
             yield SingleDeviceChannel(connection, template, codec)
 
 
-def server_optimizer_name(global_plan: Plan) -> str:
+def server_optimizer_name(global_plan: ResolvedPlan) -> str:
     """Return the name of the servers' optimizer in checkpoints."""
     if global_plan.synchronization.spec.has_outer_step:
         return "outer"

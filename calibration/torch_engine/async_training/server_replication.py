@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.async_training.connections import (
 )
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
 class ReplicationConnections(NamedTuple):
@@ -35,7 +35,9 @@ class ReplicationConnections(NamedTuple):
     primaries: Mapping[int, PeerConnection] = {}
 
 
-def connect_server_replicas(global_plan: Plan, groups: ProcessGroups) -> ReplicationConnections:
+def connect_server_replicas(
+    global_plan: ResolvedPlan, groups: ProcessGroups
+) -> ReplicationConnections:
     """Connect the servers to each other; all processes must call this together.
 
     The shard of server s is replicated on servers s + 1, s + 2, ..., wrapping around.

@@ -25,7 +25,7 @@ from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
 )
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import unpadded_shard
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.simulator.planning.tables.schemes import ELASTICITY
 
@@ -37,11 +37,11 @@ class ProjectAdamExchange:
     """
 
     def __init__(
-        self, global_plan: Plan, network: nn.Module, client: ParameterServerClient
+        self, global_plan: ResolvedPlan, network: nn.Module, client: ParameterServerClient
     ) -> None:
         self._push_interval, self._client = global_plan.synchronization.n_push, client
         self._parameters = list(network.parameters())
-        model, num_servers = global_plan.build_model(), build_process_layout(global_plan).num_hosts
+        model, num_servers = global_plan.built_model, build_process_layout(global_plan).num_hosts
         is_greedy = global_plan.synchronization.whole_variables
         self._slices_by_server = assign_operators_to_servers(
             model, num_servers, is_greedy=is_greedy

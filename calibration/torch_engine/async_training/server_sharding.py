@@ -16,7 +16,7 @@ import torch
 from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
     assign_operators_to_servers,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 IndexRange = tuple[int, int]
 """Start and end of a contiguous range of the flattened parameters."""
@@ -48,9 +48,9 @@ class ServerSharding(NamedTuple):
         return flat
 
 
-def build_server_sharding(global_plan: Plan, num_servers: int) -> ServerSharding:
+def build_server_sharding(global_plan: ResolvedPlan, num_servers: int) -> ServerSharding:
     """Assign the plan's parameters to `num_servers` servers."""
-    sync, model = global_plan.synchronization, global_plan.build_model()
+    sync, model = global_plan.synchronization, global_plan.built_model
     if sync.whole_variables or sync.spec.servers_run_gemms:
         slices_by_server = assign_operators_to_servers(
             model, num_servers, is_greedy=sync.whole_variables

@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import islice
 
 from rehearsal.calibration.torch_engine.task import TrainingTask
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
 from rehearsal.simulator.prediction.runs.step_times import non_communication_time
@@ -20,14 +20,14 @@ _SEED_OFFSET = 1  # so that a run and its prediction draw different noise
 
 
 def sample_step_times(
-    plan: Plan, seed: int, max_steps: Count, *, includes_communication: bool = True
+    plan: ResolvedPlan, seed: int, max_steps: Count, *, includes_communication: bool = True
 ) -> tuple[tuple[Seconds, ...], ...]:
     """Sample every worker's step times from the simulator's model [s].
 
     Args:
         includes_communication: Whether the times include a step's own communication.
     """
-    simulation = build_run_context(plan, engine="event", seed=seed, profile=None)
+    simulation = build_run_context(plan, engine="event", seed=seed)
     simulation = replace(simulation, seed=seed + _SEED_OFFSET)
     num_samples = int(max_steps) if simulation.has_noise else 1
     step = simulation.median_step
@@ -41,11 +41,11 @@ def sample_step_times(
     )
 
 
-def dynamic_worker_periods(plan: Plan, seed: int) -> tuple[int, ...]:
+def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
     """Return each worker's steps between exchanges; empty if they are all equal."""
     if not plan.synchronization.dynamic_steps:
         return ()
-    return local_steps_per_worker(build_run_context(plan, engine="event", seed=seed, profile=None))
+    return local_steps_per_worker(build_run_context(plan, engine="event", seed=seed))
 
 
 def stagger_start(global_task: TrainingTask, worker: int) -> None:

@@ -50,7 +50,10 @@ from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
     WorkerGroups,
 )
 from rehearsal.calibration.torch_engine.async_training.step_timing import stagger_start
-from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.async_training.worker_plans import (
+    devices_per_worker,
+    with_fixed_period,
+)
 from rehearsal.calibration.torch_engine.batches import get_local_batch
 from rehearsal.calibration.torch_engine.local_model import gather_full_parameters, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import MixedPrecisionOptimizer
@@ -60,10 +63,9 @@ from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.trainer import Trainer
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Seconds
 
-_PERIOD_KEY, _DYNAMIC_STEPS_KEY = "synchronization.period", "synchronization.dynamic_steps"
 _OverlappedExchange = PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging
 
 
@@ -82,7 +84,7 @@ class AsyncWorker(Trainer):
     def __init__(  # noqa: PLR0913 - one argument per kind of connection
         self,
         task: TrainingTask,
-        global_plan: Plan,
+        global_plan: ResolvedPlan,
         group_pair: tuple[ProcessGroups, ProcessGroups],
         client: ParameterServerClient | None,
         thread_group: dist.ProcessGroup | None = None,
@@ -105,7 +107,7 @@ class AsyncWorker(Trainer):
         self._worker_index = global_groups.dp_rank // self._num_devices
         if task.periods:
             period = task.periods[self._worker_index]
-            global_plan = global_plan.replace({_PERIOD_KEY: period, _DYNAMIC_STEPS_KEY: False})
+            global_plan = with_fixed_period(global_plan, period)
         super().__init__(replace(task, all_reduce_specs=()), local_groups, None, progress)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, self.parameters)
@@ -144,7 +146,7 @@ class AsyncWorker(Trainer):
                 get_layers(stage.chunk),
                 global_groups.group("data"),
                 self.optimizer,
-                global_plan.num_microbatches,
+                self.plan.num_microbatches,
             )
         else:
             self._exchange = build_peer_exchange(sync, parameters, global_groups, task.seed)

@@ -3,58 +3,75 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
 
 from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.workers import (
     even_worker_layout,
     is_model_parallel,
     thread_worker_layout,
 )
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 
 _UNBALANCED_GRAPHS = ("wheel", "random")  # some workers send more often than others
 
 
-def build_local_plan(global_plan: Plan) -> Plan:
-    """Build the plan that each worker, or each of its threads, runs locally."""
+def build_local_plan(global_plan: ResolvedPlan) -> ResolvedPlan:
+    """Build the plan that each worker, or each of its threads, runs locally.
+
+    As in the prediction, a worker chooses its own automatic defaults.
+    """
+    return resolve_plan(_derive_local_plan(global_plan.source))
+
+
+def _derive_local_plan(global_plan: Plan) -> Plan:
     sync = global_plan.synchronization
     workers = even_worker_layout(global_plan.cluster, sync.workers or global_plan.parallelism.data)
     has_optimizer = SCHEMES[sync.scheme].has_optimizer
     local_plan = build_worker_plan(
         global_plan.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
     )
-    return build_local_plan(local_plan) if sync.threads else local_plan
+    return _derive_local_plan(local_plan) if sync.threads else local_plan
 
 
-def threads_as_processes(global_plan: Plan) -> Plan:
+def with_fixed_period(global_plan: ResolvedPlan, period: int) -> ResolvedPlan:
+    """Return the plan with one worker's own period, and the same automatic choices."""
+    source = global_plan.source
+    changes = {"synchronization.period": period, "synchronization.dynamic_steps": False}
+    sync = source.replace(changes).synchronization
+    return replace(global_plan, source=source.model_copy(update={"synchronization": sync}))
+
+
+def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
     """Rewrite a plan so that each thread, if it has any, is a single-core device."""
-    sync, cluster = global_plan.synchronization, global_plan.build_cluster()
+    sync, cluster = global_plan.synchronization, global_plan.built_cluster
     if not sync.has_threads:
         return global_plan
-    worker_override = {"synchronization.workers": sync.workers or global_plan.parallelism.data}
-    return global_plan.replace(
-        {
-            **(worker_override if sync.threads else {}),
-            "cluster.devices_per_node": thread_worker_layout(cluster).num_workers
-            // cluster.num_nodes,
-            "cluster.cores": 1,
-            "cluster.fabric": "qpi",
-            "parallelism.data": None,
-        }
-    )
+    changes: dict[str, Any] = {
+        "cluster.devices_per_node": thread_worker_layout(cluster).num_workers // cluster.num_nodes,
+        "cluster.cores": 1,
+        "cluster.fabric": "qpi",
+        "parallelism.data": None,
+    }
+    if sync.threads:
+        changes["synchronization.workers"] = sync.workers or global_plan.parallelism.data
+    return resolve_plan(global_plan.source.replace(changes))
 
 
-def devices_per_worker(global_plan: Plan) -> int:
+def devices_per_worker(global_plan: ResolvedPlan) -> int:
     """Return the number of devices, or of threads, in one worker."""
     num_workers = global_plan.synchronization.workers or global_plan.parallelism.data
     return global_plan.world_size // num_workers
 
 
-def has_model_parallel_workers(global_plan: Plan) -> bool:
+def has_model_parallel_workers(global_plan: ResolvedPlan) -> bool:
     """Return whether a worker's devices shard the model or the sequence."""
     is_multi_device = (
         devices_per_worker(global_plan) > 1 and not global_plan.synchronization.threads
@@ -62,7 +79,7 @@ def has_model_parallel_workers(global_plan: Plan) -> bool:
     return is_multi_device and is_model_parallel(global_plan.parallelism)
 
 
-def expendable_ranks(global_plan: Plan) -> range:
+def expendable_ranks(global_plan: ResolvedPlan) -> range:
     """Return the ranks of the workers whose death the run survives.
 
     In a multi-device worker, the death of any device ends the run.
@@ -73,7 +90,7 @@ def expendable_ranks(global_plan: Plan) -> range:
     return range(global_plan.world_size if is_fault_tolerant else 0)
 
 
-def async_plan_issues(global_plan: Plan) -> Iterator[PlanIssue]:
+def async_plan_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield the features of an asynchronous plan that real runs do not support."""
     sync = global_plan.synchronization
     yield from _multi_device_issues(global_plan)
@@ -97,7 +114,7 @@ def async_plan_issues(global_plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue("synchronization.neighbors", problem + UNSUPPORTED_MESSAGE, hint)
 
 
-def _multi_device_issues(global_plan: Plan) -> Iterator[PlanIssue]:
+def _multi_device_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
     num_devices, parallelism = devices_per_worker(global_plan), global_plan.parallelism
     if num_devices == 1 or global_plan.synchronization.threads:
         return
@@ -121,7 +138,7 @@ def _multi_device_issues(global_plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue(name, problem, f"{hint}, or use one device per worker")
 
 
-def _layerwise_issues(global_plan: Plan) -> Iterator[PlanIssue]:
+def _layerwise_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
     sync, key = global_plan.synchronization, "synchronization.by_layer"
     conflicts = {
         "multi-device workers": devices_per_worker(global_plan) > 1,
@@ -135,8 +152,8 @@ def _layerwise_issues(global_plan: Plan) -> Iterator[PlanIssue]:
         yield PlanIssue(key, problem, "remove the key")
 
 
-def _project_adam_issues(global_plan: Plan) -> Iterator[PlanIssue]:
-    model = global_plan.build_model()
+def _project_adam_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
+    model = global_plan.built_model
     if any(layer.tied_to is not None for layer in model.layers):
         problem = f"sending gradient factors for the tied weights of {model.name} "
         hint = "choose a model without tied weights"

@@ -248,12 +248,12 @@ def _run_on_ranks(
     if launch is None:
         check_process_count(num_ranks)
         backend = _select_backend(task, num_ranks, options, None)
-        timeouts = WorldTimeouts(collective=options.patience, heartbeat=5 * options.patience)
+        timeouts = WorldTimeouts(collective=options.timeout, heartbeat=5 * options.timeout)
         with LocalWorld(local_slots(num_ranks), timeouts=timeouts) as world:
             return world.run(rank_fn, backend=backend)
     if launch.world_size != num_ranks:
         raise UnrunnableError(f"the plan needs {num_ranks} ranks; {launch.world_size} were started")
-    launched_world = LaunchedWorld(launch, options.patience)
+    launched_world = LaunchedWorld(launch, options.timeout)
     reports = launched_world.run(rank_fn, _select_backend(task, num_ranks, options, launched_world))
     return launched_world.all_gather(reports)[0] or []
 

@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.compression.codecs import build_gradient
 from rehearsal.calibration.torch_engine.compression.reductions import Reduction, ReductionSteps
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uncompressed_group_size
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 _CAST_HOOKS: dict[str, Any] = {
@@ -126,7 +126,7 @@ class _CompletedWork(NamedTuple):
 
 
 def build_compressed_reduction(
-    plan: Plan, groups: ProcessGroups, dtype: torch.dtype, bucket: Sequence[nn.Parameter]
+    plan: ResolvedPlan, groups: ProcessGroups, dtype: torch.dtype, bucket: Sequence[nn.Parameter]
 ) -> Reduction:
     """Build one bucket's reduction, which keeps its error feedback between steps."""
     sync = plan.synchronization

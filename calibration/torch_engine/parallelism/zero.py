@@ -29,7 +29,7 @@ from rehearsal.calibration.torch_engine.optimizers import OptimizerSpec, make_op
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 
 
@@ -105,7 +105,7 @@ class Zero2Optimizer:
 
     def __init__(
         self,
-        plan: Plan,
+        plan: ResolvedPlan,
         stage: LocalStage,
         groups: ProcessGroups,
         grad_norm_ids: set[int],

@@ -28,7 +28,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
 )
 from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import pulls_before_forward
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Seconds
 
 
@@ -79,7 +79,7 @@ class PushPullLayout:
         return pulls
 
 
-def build_push_pull_layout(plan: Plan, chunk: StageModule) -> PushPullLayout:
+def build_push_pull_layout(plan: ResolvedPlan, chunk: StageModule) -> PushPullLayout:
     """Build the layout for a plan; `chunk` must hold the full model."""
     sync, training = plan.synchronization, plan.training
     parameters = tuple(chunk.parameters())

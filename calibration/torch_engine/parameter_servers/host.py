@@ -57,7 +57,7 @@ class HostProcess:
         """
         plan = task.plan
         dtype = TORCH_DTYPES[param_storage_precision(plan)]
-        network = build_module(plan.build_model(), dtype=dtype, seed=task.seed)
+        network = build_module(plan.built_model, dtype=dtype, seed=task.seed)
         chunk = StageModule(network, range(len(network.layers)))
         self._layout = build_push_pull_layout(plan, chunk)
         routes = make_route_builder(task, rank, self._layout, chunk, group)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
 class ProcessLayout(NamedTuple):
@@ -46,9 +46,9 @@ class ProcessLayout(NamedTuple):
         return self.host_rank(self.first_server + index)
 
 
-def build_process_layout(plan: Plan) -> ProcessLayout:
+def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
     """Build a plan's process layout, which has only workers if there are no servers."""
-    sync, cluster = plan.synchronization, plan.build_cluster()
+    sync, cluster = plan.synchronization, plan.built_cluster
     num_nodes, num_devices = cluster.num_nodes, cluster.devices_per_node
     num_servers = sync.servers or num_nodes
     if sync.has_central_servers:
@@ -66,6 +66,6 @@ def build_process_layout(plan: Plan) -> ProcessLayout:
     return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
 
 
-def num_processes(plan: Plan) -> int:
+def num_processes(plan: ResolvedPlan) -> int:
     """Return the number of worker, host and server processes of a plan."""
     return plan.world_size + build_process_layout(plan).num_hosts

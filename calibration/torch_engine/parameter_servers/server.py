@@ -12,7 +12,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     TensorSlice,
     TensorSlices,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 
 
@@ -20,7 +20,10 @@ class ParameterServer:
     """Stores tensor slices, and updates each bucket with its own optimizer."""
 
     def __init__(
-        self, plan: Plan, parameters: Sequence[nn.Parameter], buckets: Sequence[TensorSlices]
+        self,
+        plan: ResolvedPlan,
+        parameters: Sequence[nn.Parameter],
+        buckets: Sequence[TensorSlices],
     ) -> None:
         """Copy the initial values of the owned slices.
 

@@ -53,11 +53,13 @@ def free_memory() -> Bytes:
 def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
     """Raise `Infeasible` if the ranks do not fit in the memory budget."""
     num_ranks = int(budget.num_ranks)
-    num_hosts = min(build_process_layout(job.plan).num_hosts, num_ranks) if device == "cpu" else 0
+    num_hosts = (
+        min(build_process_layout(job.resolved).num_hosts, num_ranks) if device == "cpu" else 0
+    )
     rank_bytes = required_bytes_per_rank(job, device)
     num_workers = num_ranks - num_hosts
     # A host holds the parameters, the gradient sum and a receive buffer.
-    parameter_bytes = get_dtype_bytes(param_storage_precision(job.plan)) * job.model.parameters
+    parameter_bytes = get_dtype_bytes(param_storage_precision(job.resolved)) * job.model.parameters
     host_bytes = 3 * parameter_bytes + _PROCESS_OVERHEAD_BYTES
     total_bytes = num_workers * rank_bytes + num_hosts * host_bytes
     if total_bytes <= budget.free_bytes:

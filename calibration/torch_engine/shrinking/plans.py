@@ -22,8 +22,10 @@ from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies.units import parse_quantity
 
@@ -67,7 +69,7 @@ _SCHEME_LIMITS = {
 _WORK_ITEMS_PER_WORKER = 4
 
 
-def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
+def _shrink_layout(plan: ResolvedPlan, max_workers: int) -> KeyOverrides:
     """Return the smallest layout that keeps each kind of parallelism and the scheme."""
     parallelism, sync = plan.parallelism, plan.synchronization
     sizes = {name: min(getattr(parallelism, name), 2) for name in _PARALLEL_SIZE_KEYS}
@@ -87,7 +89,7 @@ def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
         needs_2d_mesh = is_hsdp and sizes["context"] == 1
         num_nodes = 1
         dp_size = min(parallelism.data, 2 * max_workers if needs_2d_mesh else max_workers)
-    if plan.is_written("parallelism.shard"):
+    if plan.source.is_written("parallelism.shard"):
         is_fully_sharded = parallelism.shard == parallelism.num_replicas
         overrides["parallelism.shard"] = None if is_fully_sharded else min(parallelism.shard, 2)
     if parallelism.pipeline > 1:
@@ -99,7 +101,7 @@ def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
     }
 
 
-def _shrink_workers(plan: Plan, max_workers: int) -> tuple[int, int]:
+def _shrink_workers(plan: ResolvedPlan, max_workers: int) -> tuple[int, int]:
     """Return the asynchronous workers, and the DP ranks or threads of each."""
     sync, dp_size = plan.synchronization, plan.parallelism.data
     num_workers = sync.workers or dp_size
@@ -113,7 +115,7 @@ def _shrink_workers(plan: Plan, max_workers: int) -> tuple[int, int]:
     return min(num_workers, worker_limit), ranks_per_worker
 
 
-def _shrink_scheme(plan: Plan, num_workers: int) -> KeyOverrides:
+def _shrink_scheme(plan: ResolvedPlan, num_workers: int) -> KeyOverrides:
     """Return overrides for shorter periods and fewer servers."""
     sync = plan.synchronization
     num_servers = min(sync.servers or 2, 2)
@@ -132,9 +134,9 @@ def _shrink_scheme(plan: Plan, num_workers: int) -> KeyOverrides:
     return {f"synchronization.{name}": value for name, value in overrides.items()}
 
 
-def _iter_smaller_models(plan: Plan, num_stages: int) -> Iterator[KeyOverrides]:
+def _iter_smaller_models(plan: ResolvedPlan, num_stages: int) -> Iterator[KeyOverrides]:
     """Yield `[model]` overrides, largest first, for `num_stages` virtual stages."""
-    section, model = plan.model, plan.build_model()
+    section, model = plan.model, plan.built_model
     network = NON_TRANSFORMERS.get(section.name or "")
     if model.is_captured:  # its operators are recorded at one size
         return
@@ -164,7 +166,7 @@ def _iter_smaller_models(plan: Plan, num_stages: int) -> Iterator[KeyOverrides]:
 
 
 def _shrink_transformer(
-    plan: Plan, shape: TransformerShape, width: int, num_stages: int
+    plan: ResolvedPlan, shape: TransformerShape, width: int, num_stages: int
 ) -> KeyOverrides:
     """Limit a transformer's dimensions to `width`, keeping GQA, MoE and MLA."""
     num_heads = max(4, width // _HEAD_WIDTH)
@@ -219,7 +221,9 @@ class ShrunkPlan:
     changes: tuple[KeyChange, ...]
 
 
-def shrink_plan(plan: PlanFile, hardware: Hardware, profile: Path | None = None) -> ShrunkPlan:
+def shrink_plan(
+    full_plan: PlanFile | ResolvedPlan, hardware: Hardware, profile: Path | None = None
+) -> ShrunkPlan:
     """Reduce a plan of any kind to fit `hardware`.
 
     Args:
@@ -229,15 +233,16 @@ def shrink_plan(plan: PlanFile, hardware: Hardware, profile: Path | None = None)
         PlanError: Real runs support no reduced plan with this layout and scheme, or the profile
             lacks its precision.
     """
+    resolved = resolve_plan(full_plan) if isinstance(full_plan, Plan) else full_plan
+    plan = resolved.source if isinstance(resolved, ResolvedPlan) else resolved
     sections = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
     for key in _HARDWARE_SPECIFIC_KEYS:
         section, _, name = key.rpartition(".")
         (sections.get(section, {}) if section else sections).pop(name, None)
     sections["cluster"] = {"device": str(profile or plan.cluster.device)}  # type: ignore[attr-defined]
     builder = _SmallPlanBuilder(sections, hardware, profile)
-    if isinstance(plan, Plan):
-        plan = apply_auto_defaults(plan)
-        small_plan, overrides, reasons = _shrink_training(plan, builder)
+    if isinstance(resolved, ResolvedPlan):
+        small_plan, overrides, reasons = _shrink_training(resolved, builder)
     else:
         assert isinstance(plan, CollectivePlan | SimilaritySearchPlan), "the remaining plan kinds"
         is_collective = isinstance(plan, CollectivePlan)
@@ -268,7 +273,8 @@ class _SmallPlanBuilder:
             try:
                 plan = type(full_plan).from_mapping(self.sections, overrides)
                 if isinstance(plan, Plan):
-                    check_runnable(apply_backend_overrides(plan))
+                    # A candidate's overrides already set the full-size plan's choices.
+                    check_runnable(freeze_plan(apply_backend_overrides(plan)))
             except PlanError as error:
                 removable = {
                     issue.key: issue.problem
@@ -306,7 +312,7 @@ class _SmallPlanBuilder:
 
 
 def _shrink_training(
-    plan: Plan, builder: _SmallPlanBuilder
+    plan: ResolvedPlan, builder: _SmallPlanBuilder
 ) -> tuple[Plan, KeyOverrides, dict[str, str]]:
     """Return the largest valid candidate within the budget, or else the cheapest."""
     errors: list[PlanError] = []
@@ -315,7 +321,7 @@ def _shrink_training(
         valid_candidates = []
         for overrides in _iter_candidates(plan, layout):
             try:
-                small_plan, reasons = builder.build(plan, overrides)
+                small_plan, reasons = builder.build(plan.source, overrides)
             except PlanError as error:
                 errors.append(error)
                 continue
@@ -330,7 +336,7 @@ def _shrink_training(
     raise PlanError([PlanIssue(issue.key, issue.problem, issue.hint) for issue in issues])
 
 
-def _iter_candidates(plan: Plan, layout: KeyOverrides) -> Iterator[KeyOverrides]:
+def _iter_candidates(plan: ResolvedPlan, layout: KeyOverrides) -> Iterator[KeyOverrides]:
     """Yield the layout's overrides with ever smaller batches and models."""
     parallelism, sync, microbatch_size = plan.parallelism, plan.synchronization, plan.batch.micro
     pp_size = layout["parallelism.pipeline"]
@@ -347,7 +353,7 @@ def _iter_candidates(plan: Plan, layout: KeyOverrides) -> Iterator[KeyOverrides]
     )
     num_work_items = overrides.get("synchronization.portions", sync.portions)
     total_microbatches = num_work_items or num_microbatches * layout["parallelism.data"]
-    small_size = min(microbatch_size, 2 if plan.build_model().tokens_per_sample > 1 else 8)
+    small_size = min(microbatch_size, 2 if plan.built_model.tokens_per_sample > 1 else 8)
     yield overrides | {
         "batch.micro": microbatch_size,
         "batch.global": microbatch_size * total_microbatches,
@@ -364,7 +370,7 @@ def _iter_candidates(plan: Plan, layout: KeyOverrides) -> Iterator[KeyOverrides]
         yield overrides | {f"model.{name}": value for name, value in dimensions.items()}
 
 
-def _rules_for_first_block(plan: Plan) -> list[KeyOverrides]:
+def _rules_for_first_block(plan: ResolvedPlan) -> list[KeyOverrides]:
     """Restrict the block selectors of the per-layer rules to the first block."""
     rules = [rule.model_dump(exclude_unset=True) for rule in plan.parallelism.layers]
     selectors = ("blocks", "stage_blocks")

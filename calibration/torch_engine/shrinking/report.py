@@ -35,6 +35,7 @@ from rehearsal.calibration.torch_engine.validation import (
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies.units import format_quantity
 
@@ -167,9 +168,10 @@ def _shrink_to_first_fit(
     paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
     if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
         hardware_options, paths = [detect_cpus()], []
+    full_plan = resolve_plan(plan) if isinstance(plan, Plan) else plan
     for hardware in hardware_options:
         try:
-            shrunk = shrink_plan(plan, hardware)
+            shrunk = shrink_plan(full_plan, hardware)
         except PlanError as error:
             raise PlanError(error.faults, name) from None
         small_plan: Any = shrunk.plan
@@ -180,7 +182,7 @@ def _shrink_to_first_fit(
     if local_profile is None:
         return shrunk
     try:
-        profiled_plan = shrink_plan(plan, hardware, local_profile)
+        profiled_plan = shrink_plan(full_plan, hardware, local_profile)
     except PlanError:  # it lacks the plan's precision, which the report explains
         return shrunk
     return profiled_plan if profiled_plan.changes == shrunk.changes else shrunk

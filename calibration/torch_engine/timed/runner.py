@@ -81,7 +81,7 @@ def run_timed(
     """
     rank_programs = build_rank_programs(job)
     load = os.getloadavg()[0]
-    topology = build_emulated_topology(job.plan.cluster)
+    topology = build_emulated_topology(job.resolved.cluster)
     link_shape = link_shape or default_link_shape(job.cluster.network.bandwidth)
     with EmulatedNetwork(topology, link_shape) as network:
         rank_slots = emulated_slots(network, range(len(rank_programs)))
