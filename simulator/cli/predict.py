@@ -153,7 +153,7 @@ def _run_trials(
 
     first_metrics = get_trial_metrics(first_result)
     if plan.is_run or plan.cluster.has_graph:
-        other_metrics = run_trials(plan.source, range(seed + 1, seed + num_trials), options)
+        other_metrics = run_trials(plan, range(seed + 1, seed + num_trials), options)
     else:  # no part of the step is random
         other_metrics = [first_metrics] * (num_trials - 1)
     spread = summarize_trials([first_metrics, *other_metrics])

@@ -24,6 +24,7 @@ from rehearsal.simulator.output.reporting.similarity_search import format_simila
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.result import predict_search
@@ -137,7 +138,7 @@ def check_mutated_plan(seed):
                 is_absurd and "is implausible" not in format_similarity_search_report(search_result)
             )
         plan = resolve_plan(Plan.from_mapping(tables)).source
-        plan_notes(plan, "analytical")
+        plan_notes(freeze_plan(plan), "analytical")
         result = simulate(plan, engine="analytical")
         result.to_json()
         text = text_report(result)

@@ -6,6 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.notes import plan_notes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 GPT = {"family": "gpt", "sequence_length": 2048, "vocabulary": 51200}
@@ -88,7 +89,9 @@ def test_default_nic_count_is_reported_and_follows_device_changes():
     plan = make_plan((36, 4096, 32), (512, 1), (4, 1), 16, **HDR_NETWORK)
     v100_plan = plan.replace({"cluster.device": "v100"})
 
-    assert any("8 infiniband-hdr NICs per node" in note for note in plan_notes(plan, ""))
+    assert any(
+        "8 infiniband-hdr NICs per node" in note for note in plan_notes(freeze_plan(plan), "")
+    )
     assert v100_plan.cluster.network.adapters_per_node == 1
     assert "adapters_per_node" not in plan.dump()
 
@@ -106,7 +109,7 @@ def test_notes_list_optional_settings_that_depend_on_the_software_release():
     explicit = plan.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})
 
     def optional_notes(plan):
-        return "".join(note for note in plan_notes(plan, "") if "optional" in note)
+        return "".join(note for note in plan_notes(freeze_plan(plan), "") if "optional" in note)
 
     assert "flash-1" in optional_notes(plan)
     assert "flash-1" not in optional_notes(plan.replace({"training.attention_kernel": "flash-2"}))

@@ -112,9 +112,9 @@ def test_zero_2_with_no_sync_is_as_fast_as_zero_1():
         for zero, overrides in ((2, no_sync), (1, {}))
     )
     assert zero_2.step_time_s == zero_1.step_time_s
-    (note,) = state_notes(zero_2.job.plan)
+    (note,) = state_notes(zero_2.job.resolved)
     assert note.startswith("zero = 2 keeps unsharded gradients")
-    assert state_notes(zero_1.job.plan) == []
+    assert state_notes(zero_1.job.resolved) == []
 
 
 @pytest.mark.parametrize("microbatches", [1, 4])
