@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
@@ -19,8 +18,7 @@ from rehearsal.topologies.units import (
     parse_quantity,
 )
 
-_parse_quantity_cached = lru_cache(maxsize=4)(parse_quantity)
-_DEFAULT_CPU_TIME_LIMIT = "120 s"
+_DEFAULT_CPU_TIME_LIMIT: Seconds = 120.0
 _NEGLIGIBLE_BYTES: Bytes = 1e7  # less than Python itself takes
 _CPU_TIME_ENV_VAR = "REHEARSAL_MAX_CPU_TIME"
 
@@ -69,9 +67,9 @@ def cpu_time_limit() -> Seconds:
     Raises:
         PlanError: the environment variable is not a time.
     """
-    text = os.environ.get(_CPU_TIME_ENV_VAR) or _DEFAULT_CPU_TIME_LIMIT
+    text = os.environ.get(_CPU_TIME_ENV_VAR)
     try:
-        return _parse_quantity_cached(text, "s")
+        return parse_quantity(text, "s") if text else _DEFAULT_CPU_TIME_LIMIT
     except ValueError as error:
         issue = PlanIssue(_CPU_TIME_ENV_VAR, str(error), "use a time such as '10 h'")
         raise PlanError([issue], "the request") from None

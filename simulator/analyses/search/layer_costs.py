@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from functools import cached_property
 from itertools import accumulate
 
 import numpy as np
@@ -29,10 +30,11 @@ from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_me
 from rehearsal.simulator.prediction.memory.logits import get_loss_setup
 from rehearsal.simulator.prediction.memory.tracker import apply_offloading
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.topologies.units import Bytes
 
 CostTable = NDArray[np.float64]
 CostRowCache = dict[tuple[object, ...], list[float]]
+_TIME_RESOLUTION = 8  # times are rounded to 1/8 of a block, so that layouts share partitions
 
 
 class CostColumn(IntEnum):
@@ -51,7 +53,7 @@ class CostColumn(IntEnum):
     HOST_TIME = 10  # to launch both passes [s]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class LayerCosts:
     """The costs of a model's layers.
 
@@ -81,12 +83,19 @@ class LayerCosts:
         total_costs: CostTable = self.prefix_sums[-1]
         return total_costs
 
-    def layer_times(self) -> tuple[Seconds, CostTable, Seconds]:
-        """Return forward plus backward time of embedding, blocks and head."""
+    @cached_property
+    def relative_times(self) -> tuple[float, tuple[float, ...], float]:
+        """Forward plus backward time of embedding, blocks and head, relative to the mean block."""
         elapsed = self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
         start, end = self.block_start, self.block_end
         block_times = np.diff(elapsed[start : end + 1])
-        return float(elapsed[start]), block_times, float(elapsed[-1] - elapsed[end])
+        scale = _TIME_RESOLUTION / block_times.mean()
+        rounded = (block_times * scale).round() / _TIME_RESOLUTION
+        embedding_time, head_time = (
+            round(float(time) * scale) / _TIME_RESOLUTION
+            for time in (elapsed[start], elapsed[-1] - elapsed[end])
+        )
+        return embedding_time, tuple(rounded.tolist()), head_time
 
     def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, CostTable]:
         """Return each stage's costs and the bytes that cross each stage boundary."""

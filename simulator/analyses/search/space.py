@@ -8,7 +8,6 @@ layout that is predicted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import cache
 from itertools import product
 from math import isqrt
 from operator import attrgetter
@@ -107,7 +106,6 @@ class LayerLayout(NamedTuple):
 _LAYER_FIELDS = attrgetter(*LayerLayout._fields)
 
 
-@cache
 def divisors(number: int) -> tuple[int, ...]:
     """Return all divisors in ascending order."""
     small = [n for n in range(1, isqrt(number) + 1) if number % n == 0]

@@ -11,7 +11,6 @@ from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
-_TIME_RESOLUTION = 8  # times are rounded to 1/8 of a block, which raises the cache hit rate
 _UNEQUAL_BLOCK_RATIO = 1.25  # ratio of block times beyond which their order matters
 
 StageSizes = tuple[int, ...]
@@ -38,13 +37,13 @@ def stage_sizes(layout: Layout, costs: LayerCosts) -> StageSizes | None:
     if layout.stages:
         return layout.stages if len(layout.stages) == num_stages else None
     if layout.balance == "time" and num_blocks >= num_stages:
-        embedding_time, block_times, head_time = _relative_times(costs)
-        return _cached_balanced_sizes(block_times, num_stages, embedding_time, head_time)
+        embedding_time, block_times, head_time = costs.relative_times
+        return balance_stages(block_times, num_stages, embedding_time, head_time)
     return None if num_blocks % num_stages else (num_blocks // num_stages,) * num_stages
 
 
 def _iter_balanced_sizes(layout: Layout, costs: LayerCosts) -> Iterator[StageSizes]:
-    embedding_time, block_times, head_time = _relative_times(costs)
+    embedding_time, block_times, head_time = costs.relative_times
     num_stages = layout.num_stages
     min_blocks = [1] * num_stages
     # The embedding and the head can each fill a stage without any block.
@@ -58,20 +57,7 @@ def _iter_balanced_sizes(layout: Layout, costs: LayerCosts) -> Iterator[StageSiz
     yield _balance_by_rank(pipeline, tuple(min_blocks), len(block_times), embedding_time, head_time)
     are_unequal = max(block_times) > _UNEQUAL_BLOCK_RATIO * min(block_times)
     if are_unequal and num_stages <= len(block_times):
-        yield _cached_balanced_sizes(block_times, num_stages, embedding_time, head_time)
-
-
-@lru_cache(maxsize=64)
-def _relative_times(costs: LayerCosts) -> tuple[float, tuple[float, ...], float]:
-    """Return the embedding, block and head times relative to the mean block."""
-    embedding_time, block_times, head_time = costs.layer_times()
-    scale = _TIME_RESOLUTION / block_times.mean()
-    rounded = (block_times * scale).round() / _TIME_RESOLUTION
-    end_times = [round(time * scale) / _TIME_RESOLUTION for time in (embedding_time, head_time)]
-    return end_times[0], tuple(rounded.tolist()), end_times[1]
-
-
-_cached_balanced_sizes = lru_cache(maxsize=4096)(balance_stages)
+        yield balance_stages(block_times, num_stages, embedding_time, head_time)
 
 
 @lru_cache(maxsize=4096)

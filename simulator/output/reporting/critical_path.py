@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
@@ -245,7 +244,6 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
     return _CitedFormula(f"{choice.algorithm}, protocol {choice.protocol}: {formula}", source)
 
 
-@cache
 def _parse_formula(function: Callable[..., object]) -> _CitedFormula:
     """Extract the formula and its source from a cost function's docstring.
 
