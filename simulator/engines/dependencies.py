@@ -1,14 +1,12 @@
 """The dependencies between a workload's ops, which are independent of their timings.
 
-Different models have the same ops in the same order if their schedules match, so the dependencies
-are cached by the op table's contents.
+Different models share one op table if their schedules match, and with it the dependencies.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -17,7 +15,6 @@ from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
     OpTable,
-    Stream,
     Workload,
 )
 
@@ -25,7 +22,6 @@ T = TypeVar("T")
 _Lookup = Callable[[Sequence[Any]], Sequence[Any]]
 
 _COPY_ENGINE_PATTERNS = frozenset({"push", "pull"})
-_MAX_CACHED_OPS = 20_000  # longer steps are cached only while their op table lives
 
 
 class Dependencies(NamedTuple):
@@ -109,11 +105,7 @@ def get_workload_order(workload: Workload) -> WorkloadOrder:
 def _build_order(workload: Workload) -> WorkloadOrder:
     op_table = workload.op_table
     if op_table not in _OP_TABLE_CACHE:
-        is_long = len(op_table.sequence_indices) > _MAX_CACHED_OPS
-        # Long steps bypass the LRU cache, which would keep them in memory.
-        build = _build_dependencies.__wrapped__ if is_long else _build_dependencies
-        columns = op_table.ranks, op_table.streams, op_table.dependencies, op_table.blocks_host
-        new_dependencies = build(len(workload.sim_ranks), *columns)
+        new_dependencies = _build_dependencies(len(workload.sim_ranks), op_table)
         pairs = zip(op_table.sequence_indices, new_dependencies.is_compute, strict=True)
         # Index -1 selects the 0 that `by_compute_op` appends.
         by_compute_op = _make_lookup([index if is_compute else -1 for index, is_compute in pairs])
@@ -135,15 +127,8 @@ def _make_lookup(indices: Sequence[int]) -> _Lookup:
     return itemgetter(*indices)
 
 
-@lru_cache(maxsize=64)
-def _build_dependencies(
-    num_ranks: int,
-    ranks: tuple[tuple[int, ...], ...],
-    streams: tuple[Stream, ...],
-    dependencies: tuple[tuple[int, ...], ...],
-    blocks_host: tuple[bool, ...],
-) -> Dependencies:
-    """Build the dependencies from the columns of an op table."""
+def _build_dependencies(num_ranks: int, op_table: OpTable) -> Dependencies:
+    ranks, streams = op_table.ranks, op_table.streams
     is_compute = [stream == "compute" for stream in streams]
     successors: list[list[int]] = [[] for _ in streams]
     num_predecessors = [0] * len(streams)
@@ -151,7 +136,7 @@ def _build_dependencies(
     last_op_by_stream: list[dict[str, int]] = [{} for _ in range(num_ranks)]
     is_chain = [True] * num_ranks  # so far, each op waits for the one before
     is_serialized = True
-    rows = zip(streams, dependencies, ranks, strict=True)
+    rows = zip(streams, op_table.dependencies, ranks, strict=True)
     for op_index, (stream, predecessors, op_ranks) in enumerate(rows):
         for rank in op_ranks:
             last_on_stream, program = last_op_by_stream[rank], ops_by_rank[rank]
@@ -173,7 +158,7 @@ def _build_dependencies(
         num_predecessors,
         ops_by_rank,
         list(ranks),
-        list(blocks_host),
+        list(op_table.blocks_host),
         is_compute,
         [not is_kernel for is_kernel in is_compute],
         is_serialized,

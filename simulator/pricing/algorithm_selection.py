@@ -26,11 +26,7 @@ from rehearsal.simulator.pricing.closed_form import (
     CollectiveEstimate,
     iter_closed_form_estimates,
 )
-from rehearsal.simulator.pricing.nccl.channel_search import (
-    NcclTopology,
-    build_communicator,
-    corrected_tuner_time,
-)
+from rehearsal.simulator.pricing.nccl.channel_search import build_communicator, corrected_tuner_time
 from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
 from rehearsal.simulator.pricing.nccl.rccl import rccl_tuner_time
 from rehearsal.simulator.pricing.nccl.tuner import (
@@ -115,7 +111,8 @@ def select_algorithm(
             f"{allowed.algorithm} {pattern} does not support {ranks_text}{protocol_text}"
         )
     if allowed.algorithm == AUTO and not allowed.protocol:
-        return _with_nccl_protocol(best, size, _tuner_estimates(pattern, size, group))
+        communicator = _nominal_communicator(pattern, group)
+        return _with_nccl_protocol(best, size, _tuner_estimates(pattern, size, communicator))
     return best
 
 
@@ -164,10 +161,15 @@ def selected_algorithm_time(
     allowed: AllowedAlgorithms = ANY_ALGORITHM,
 ) -> Seconds:
     """Return the time of `select_algorithm`, or one time per profile of a fit."""
-    candidates = _candidate_estimates(pattern, size, group, allowed)
-    return reduce(minimum, (estimate.time for estimate in candidates), INFINITY)
+    try:
+        candidates = _candidate_estimates(pattern, size, group, allowed)
+    except TypeError:  # a fit passes arrays, which are unhashable
+        candidates = _candidate_estimates.__wrapped__(pattern, size, group, allowed)
+    time = reduce(minimum, (estimate.time for estimate in candidates), INFINITY)
+    return float(time) if is_scalar(time) else time
 
 
+@lru_cache(maxsize=4096)  # collectives recur across stages, reports and plans
 def _candidate_estimates(
     pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
 ) -> list[CollectiveEstimate]:
@@ -180,15 +182,16 @@ def _candidate_estimates(
         name = select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes) or AUTO
         selected = allowed._replace(algorithm=name)
         return list(iter_closed_form_estimates(pattern, size, group, selected))
-    tuner_estimates = _tuner_estimates(pattern, size, group)
+    communicator = _nominal_communicator(pattern, group)
+    tuner_estimates = _tuner_estimates(pattern, size, communicator)
     if allowed.algorithm != AUTO:
         algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
         return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
     # The library's estimates select the algorithm, even if the link fits time another faster.
     offered = allowed.offered or tuple(tuner_estimates)
     tuner_times = {
-        name: _tuner_time(pattern, name, size, group)
-        for name in tuner_estimates
+        name: _tuner_time(pattern, estimates, size, group, communicator)
+        for name, estimates in tuner_estimates.items()
         if (pattern, name) in COLLECTIVE_ALGORITHMS and name in offered
     }
     candidates: list[CollectiveEstimate] = []
@@ -204,46 +207,35 @@ def _candidate_estimates(
     return candidates or list(iter_closed_form_estimates(pattern, size, group, allowed))
 
 
-def _tuner_time(pattern: CollectivePattern, name: str, size: Bytes, group: CommGroup) -> Seconds:
-    """Return the time by which NCCL or RCCL ranks an algorithm."""
-    topology = group.nccl_topology
-    if topology is None or (name in _NVLS_ALGORITHMS and not topology.has_nvls):
+def _tuner_time(
+    pattern: CollectivePattern,
+    estimates: Sequence[TunerEstimate],
+    size: Bytes,
+    group: CommGroup,
+    communicator: Communicator | None,
+) -> Seconds:
+    """Return the time by which NCCL or RCCL ranks the algorithm of `estimates`."""
+    name, topology = estimates[0].algorithm, group.nccl_topology
+    if not topology or not communicator or (name in _NVLS_ALGORITHMS and not topology.has_nvls):
         return INFINITY
-    communicator = _nominal_communicator(topology)
     if topology.rccl_architecture is not None:
         return rccl_tuner_time(pattern, name, size, communicator, topology.rccl_architecture)
-    return _cached_tuner_times(pattern, size, communicator)[name]
+    return min(estimate.time(size) for estimate in estimates)
 
 
-@lru_cache(maxsize=1024)
-def _cached_tuner_times(
-    pattern: CollectivePattern, size: Bytes, communicator: Communicator
-) -> dict[str, Seconds]:
-    """Return NCCL's estimate for each algorithm with its best protocol."""
-    by_algorithm = _cached_tuner_estimates(
-        pattern, canonical_size(size, communicator), communicator
-    )
-    return {
-        name: min(tuner_estimate.time(size) for tuner_estimate in algorithm_estimates)
-        for name, algorithm_estimates in by_algorithm.items()
-    }
-
-
-def _nominal_communicator(topology: NcclTopology) -> Communicator:
-    """Build the communicator from nominal link rates, which are all that NCCL sees."""
-    return _cached_communicator(topology._replace(nic_slowdown=1.0, extra_latency=0.0))
-
-
-_cached_communicator = lru_cache(maxsize=1024)(build_communicator)
+def _nominal_communicator(pattern: CollectivePattern, group: CommGroup) -> Communicator | None:
+    """Build the communicator from the nominal link rates; None if NCCL does not select."""
+    if pattern not in NUM_PASSES or group.nccl_topology is None:
+        return None
+    return build_communicator(group.nccl_topology._replace(nic_slowdown=1.0, extra_latency=0.0))
 
 
 def _tuner_estimates(
-    pattern: CollectivePattern, size: Bytes, group: CommGroup
+    pattern: CollectivePattern, size: Bytes, communicator: Communicator | None
 ) -> dict[str, tuple[TunerEstimate, ...]]:
-    """Return NCCL's estimates by algorithm; empty if NCCL does not select."""
-    if pattern not in NUM_PASSES or group.nccl_topology is None:
+    """Return NCCL's estimates by algorithm; empty without a communicator."""
+    if communicator is None:
         return {}
-    communicator = _nominal_communicator(group.nccl_topology)
     return _cached_tuner_estimates(pattern, canonical_size(size, communicator), communicator)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
@@ -24,9 +23,8 @@ from rehearsal.simulator.pricing.algorithm_selection import (
     selected_algorithm_time,
 )
 from rehearsal.simulator.pricing.cache import (
-    GroupCache,
+    ByIdentity,
     TimingCache,
-    get_device_rates,
     get_group_cache,
     get_kernel_cache,
 )
@@ -80,10 +78,6 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Rat
 
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 _LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # issued by layers
-
-# Collectives recur from plan to plan, and a report asks for the selection of every message.
-_cached_collective_time = lru_cache(maxsize=4096)(selected_algorithm_time)
-_cached_selection = lru_cache(maxsize=4096)(select_algorithm)
 
 
 class PeakTraffic(NamedTuple):
@@ -145,24 +139,24 @@ class CostModel:
     _collective_times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    _group_cache: GroupCache = field(init=False, repr=False, compare=False)
+    _groups: dict[tuple[Axis, tuple[int, int], Pattern], CommGroup] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
     device_rates: DeviceRates = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Look up the rates and caches that every kernel and message needs."""
         cluster, profile = self.cluster, self.profile
-        device_rates = get_device_rates(
-            cluster.device, profile, self.peak_flops, self.low_precision_peak_flops
-        )
-        # The dataclass is frozen, so derived fields need `object.__setattr__`.
-        object.__setattr__(self, "device_rates", device_rates)
-        group_cache = get_group_cache(cluster, profile, self.dims)
-        object.__setattr__(self, "_group_cache", group_cache)
         time_scale = self.measured_scale * profile.in_step * self.straggler_factor
         if cluster.num_devices > 1:
             time_scale = time_scale * profile.crowding
+        peaks = (self.peak_flops, self.low_precision_peak_flops)
+        device_rates, kernel_cache = get_kernel_cache(
+            cluster.device, profile, peaks, self.kernel_table, time_scale
+        )
+        # The dataclass is frozen, so derived fields need `object.__setattr__`.
+        object.__setattr__(self, "device_rates", device_rates)
         object.__setattr__(self, "_time_scale", time_scale)
-        kernel_cache = get_kernel_cache(device_rates, self.kernel_table, time_scale)
         object.__setattr__(self, "_kernel_cache", kernel_cache)
 
     def sequence_timing(self, sequence: KernelSequence) -> OpTiming:
@@ -294,11 +288,7 @@ class CostModel:
     def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
         message = self._as_executed(message)
         allowed = self.allowed_algorithms(message)
-        collective = (message.pattern, message.bytes_accessed, group, allowed)
-        try:
-            time = float(_cached_collective_time(*collective))
-        except TypeError:  # a fit passes arrays, which are unhashable
-            time = selected_algorithm_time(*collective)  # type: ignore[arg-type]  # never a send
+        time = selected_algorithm_time(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
         if message.pattern in _SHARDED_PATTERNS and self.profile.part_copy:
             time = time + group.num_ranks * self.profile.part_copy
         return time
@@ -360,7 +350,7 @@ class CostModel:
             return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
         message = self._as_executed(message)
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
-        return _cached_selection(message.pattern, message.bytes_accessed, group, allowed)
+        return select_algorithm(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
         """Estimate a collective that uses `algorithm` on an ideal switch."""
@@ -369,7 +359,7 @@ class CostModel:
             return estimate._replace(time=self.message_time(message))
         group = self.comm_group(message)
         allowed = self.allowed_algorithms(message)._replace(algorithm=algorithm)
-        return _cached_selection(message.pattern, message.bytes_accessed, group, allowed)
+        return select_algorithm(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
         """Return the algorithm that a collective uses on a network graph."""
@@ -392,17 +382,19 @@ class CostModel:
     def comm_group(self, message: Message) -> CommGroup:
         """Return the group that a message runs on, with its link rates."""
         key = (message.axis, message.pair, message.pattern)
-        cache = self._group_cache.by_message
-        group = cache.get(key)
+        group = self._groups.get(key)
         if group is None:
-            group = cache[key] = self._build_group(*key)
+            group = self._groups[key] = self._build_group(*key)
         return group
 
     def _build_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> CommGroup:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
-        placement = _group_placement(axis, pair, pattern, self.dims, self.cluster.devices_per_node)
-        cache = self._group_cache.by_placement
+        spread = compute_node_spread(axis, self.dims, self.cluster.devices_per_node, pair)
+        if axis == "pipeline" and pattern != "send":
+            axis = "embedding"  # also a collective of two stages, with the same limits
+        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, spread)
+        cache = get_group_cache(ByIdentity(self.cluster), ByIdentity(self.profile))
         group = cache.get(placement)
         if group is None:
             group = cache[placement] = self._build_ring_group(placement)
@@ -414,17 +406,6 @@ class CostModel:
         if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
             return replace(group, protocol_params=())
         return group
-
-
-@lru_cache(maxsize=4096)
-def _group_placement(
-    axis: Axis, pair: tuple[int, int], pattern: Pattern, dims: ParallelDims, devices_per_node: int
-) -> GroupPlacement:
-    """Return the placement of a message's group, which is independent of the links."""
-    spread = compute_node_spread(axis, dims, devices_per_node, pair)
-    if axis == "pipeline" and pattern != "send":
-        axis = "embedding"  # also a collective of two stages, with the same limits
-    return compute_placement(axis, dims, devices_per_node, spread)
 
 
 def _kernel_slowdown(kernel: KernelWork, profile: Profile) -> Ratio:

@@ -67,7 +67,9 @@ def build_layered_profile(
     """
     profile = select_profile(plan, device)
     if not uses_profile_layers(plan, model, device, profile):
-        return _cached_scaled_profile(ByIdentity(profile)) if profile.parameters else profile
+        if not profile.parameters:
+            return profile
+        return _compose_profile(ByIdentity(profile), ByIdentity(device), None)
     parallelism, training = plan.parallelism, plan.training
     stack = _SoftwareStack(
         precision=training.precision,
@@ -95,12 +97,6 @@ def scale_profile(profile: Profile, values: ParameterValues) -> Profile:
     return replace(profile, parameters={**profile.parameters, **values}, **fields)
 
 
-@lru_cache(maxsize=32)
-def _cached_scaled_profile(profile_key: ByIdentity) -> Profile:
-    profile: Profile = profile_key.value
-    return scale_profile(replace(profile, parameters={}), profile.parameters)
-
-
 def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profile) -> bool:
     """Return whether the software and site layers apply to a plan."""
     return (
@@ -114,12 +110,12 @@ def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profi
 
 def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
     """Return the plan's attention kernel; empty if the device has a single rate."""
-    kernels = attention_kernels(_with_architecture(device))
+    device = _with_architecture(device)
+    kernels = attention_kernels(device)
     requested = plan.training.attention_kernel or profile.software.attention_kernel
     kernel = requested or default_attention_kernel(plan.training.library, plan.model.kernels)
     if kernel == "sdpa":  # PyTorch's own copy of FlashAttention 2 predates Blackwell
-        is_blackwell = _with_architecture(device).architecture == "blackwell"
-        kernel = "cudnn" if is_blackwell else "flash-2"
+        kernel = "cudnn" if device.architecture == "blackwell" else "flash-2"
     return kernel if kernel in kernels else next(iter(kernels), "")
 
 
@@ -139,10 +135,13 @@ def with_measured_links(profile: Profile, device: Device) -> Profile:
 def _compose_profile(
     profile_key: ByIdentity,
     device_key: ByIdentity,
-    stack: _SoftwareStack,
+    stack: _SoftwareStack | None,
     *overrides: tuple[str, float],
 ) -> Profile:
+    """Apply the layers to a profile. Without a `stack`, only scale it by its own parameters."""
     profile: Profile = profile_key.value
+    if stack is None:
+        return scale_profile(replace(profile, parameters={}), profile.parameters)
     device = _with_architecture(device_key.value)
     values = {**default_parameter_values(), **profile.parameters, **dict(overrides)}
     hardware = hardware_fields(device, stack.precision, stack.attention_kernel)
@@ -243,10 +242,6 @@ def _with_architecture(device: Device) -> Device:
     """Fill in a missing architecture from the device's profile."""
     if device.architecture or device.profile == "generic":
         return device
-    return replace(device, architecture=_profile_architecture(device.profile))
-
-
-@lru_cache(maxsize=32)
-def _profile_architecture(profile: str) -> str:
     devices = map(catalogue.get_device, catalogue.device_names())
-    return next((device.architecture for device in devices if device.profile == profile), "")
+    architectures = (known.architecture for known in devices if known.profile == device.profile)
+    return replace(device, architecture=next(architectures, ""))

@@ -10,7 +10,6 @@ import numpy as np
 
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims, find_group, list_groups
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
-from rehearsal.topologies.graphs.ragged_arrays import IntArray
 
 DeviceGroup = tuple[int, ...]
 
@@ -51,14 +50,8 @@ def _device_groups(
     """Return the groups of a layout across `stages`, or only that of `stage_rank`."""
     ranks_per_stage = int(mesh.dims.ranks_per_stage)
     if stage_rank is None:
-        stage_ranks = _group_ranks(layout, ranks_per_stage)
+        stage_ranks = np.array(list_groups(layout, ranks_per_stage))
     else:
         stage_ranks = np.array([find_group(layout, stage_rank)])
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     return tuple(map(tuple, np.hstack(devices).tolist()))
-
-
-@lru_cache(maxsize=16)
-def _group_ranks(layout: GroupLayout, ranks_per_stage: int) -> IntArray:
-    """Return the ranks of all groups within a stage, one row per group."""
-    return np.array(list_groups(layout, ranks_per_stage))

@@ -204,16 +204,19 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
         workload, inline_axes, merge_repeats=is_merged
     )
 
-    @cache  # each layer has its own messages, but they differ only in their names
-    def traffic_if_shared(message: SentMessage) -> Traffic | None:
-        is_shared = builder.shares_links(message, has_switched_nodes=has_switched_nodes)
-        return builder.build_traffic(message) if is_shared else None
+    # Each layer has its own messages, but they differ only in their names and are routed once.
+    unnamed = {
+        sequence: SentMessage(replace(message, name=""), sim_ranks)
+        for sequence, (message, sim_ranks, _) in messages.items()
+    }
 
     try:
-        traffic = {}
-        for sequence, (message, sim_ranks, _) in messages.items():
-            if shared := traffic_if_shared(SentMessage(replace(message, name=""), sim_ranks)):
-                traffic[sequence] = shared
+        routed = {
+            message: builder.build_traffic(message)
+            for message in dict.fromkeys(unnamed.values())
+            if builder.shares_links(message, has_switched_nodes=has_switched_nodes)
+        }
+        traffic = {sequence: routed[sent] for sequence, sent in unnamed.items() if sent in routed}
         coarsened = coarsen_traffic(traffic, messages, split_workload, microbatch_counts)
     except GraphError as error:
         raise Infeasible(str(error)) from None

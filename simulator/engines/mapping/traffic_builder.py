@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cached_property
 from math import inf
 from typing import Literal, NamedTuple
 
@@ -165,7 +165,7 @@ class MessageLayout(NamedTuple):
     options: CollectiveOptions = DEFAULT_OPTIONS
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class TrafficBuilder:
     """Builds and caches the `Traffic` of messages.
 
@@ -350,13 +350,19 @@ class TrafficBuilder:
         assert layout.pattern != "send"
         algorithm = "chain" if layout.algorithm == "chain" else "double-binary-tree"
         unchunked = replace(layout.options, grain=inf)
-        senders, receivers, sizes = [], [], []
-        for group in filter(self.endpoint_costs.is_multi_node, layout.groups):
-            channels = _channel_devices(np.array(group), self.endpoint_costs.devices_per_node)
-            num_nodes, num_channels = channels.shape
-            sends = _flatten_rounds(
+        groups = filter(self.endpoint_costs.is_multi_node, layout.groups)
+        devices_per_node = self.endpoint_costs.devices_per_node
+        channel_tables = [_channel_devices(np.array(group), devices_per_node) for group in groups]
+        sends_by_shape = {
+            (num_nodes, num_channels): _flatten_rounds(
                 layout.pattern, algorithm, num_nodes, layout.size / num_channels, unchunked
             )
+            for num_nodes, num_channels in {channels.shape for channels in channel_tables}
+        }
+        senders, receivers, sizes = [], [], []
+        for channels in channel_tables:
+            num_nodes, num_channels = channels.shape
+            sends = sends_by_shape[num_nodes, num_channels]
             senders.append(channels[sends.sender].ravel())
             receivers.append(channels[sends.receiver].ravel())
             sizes.append(np.repeat(sends.size, num_channels))
@@ -365,6 +371,15 @@ class TrafficBuilder:
         sender, receiver = indices.reshape(2, -1)
         flow = Round(sender, receiver, np.concatenate(sizes), 1)
         return tuple(devices.tolist()), flow
+
+    # Built once, so that all traffic shares the arrays of these two routers.
+    @cached_property
+    def _collective_router(self) -> Router:
+        return self.host_limits.apply_to(self.router, is_collective=True)
+
+    @cached_property
+    def _p2p_router(self) -> Router:
+        return self.host_limits.apply_to(self.router)
 
     def _route_rounds(
         self,
@@ -377,7 +392,7 @@ class TrafficBuilder:
     ) -> Traffic:
         """Route rounds on the graph, subject to the host limits."""
         traffic = Traffic.from_rounds(
-            self.host_limits.apply_to(self.router, is_collective=is_collective),
+            self._collective_router if is_collective else self._p2p_router,
             groups,
             rounds,
             latency=latency,
@@ -487,7 +502,6 @@ class TrafficBuilder:
         return replace(self.options, per_node=ranks_per_node, grain=grain)
 
 
-@lru_cache(maxsize=16)
 def _flatten_rounds(
     pattern: CollectivePattern,
     algorithm: str,

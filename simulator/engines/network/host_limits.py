@@ -8,7 +8,7 @@ oversubscription and cross traffic still act on them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property
 from math import inf
 from typing import NamedTuple
 
@@ -37,7 +37,7 @@ class HostLimits(NamedTuple):
         """Return a router that enforces the limits for collectives or other messages."""
         if self.total == self.collectives == inf:
             return router
-        return _cached_limited_router(router, self, is_collective)
+        return _HostLimitedRouter(router, self, is_collective)
 
 
 NO_LIMITS = HostLimits()
@@ -97,6 +97,3 @@ class _HostLimitedRouter:
         if virtual_index < 0:
             return self.graph.link_name(link)
         return f"host of node {virtual_index % self._num_nodes}"
-
-
-_cached_limited_router = lru_cache(maxsize=4)(_HostLimitedRouter)  # all traffic shares its arrays

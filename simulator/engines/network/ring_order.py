@@ -73,7 +73,8 @@ class RingHops:
         self.num_links = max(len(used_links), 1)
         self.time_per_byte: FloatArray = routes.fraction / router.bandwidth[routes.link]
         self.num_hops = len(endpoint_pairs)
-        self.bundle_size = _bundle_sizes(router)[used_links] if len(used_links) else np.ones(1)
+        bundle_sizes = np.bincount(router.representative)  # links that each link represents
+        self.bundle_size = bundle_sizes[used_links] if len(used_links) else np.ones(1)
 
     def costs(self, orders: IntArray) -> RingCosts:
         """Return the cost of each order, given as a row of hop indices."""
@@ -105,12 +106,6 @@ class RingHops:
         """A hash that is equal for hop sets with equal costs."""
         columns = (self.offsets, self.link, self.time_per_byte, self.bundle_size)
         return hashlib.sha256(b"".join(column.tobytes() for column in columns)).digest()
-
-
-@lru_cache(maxsize=4)
-def _bundle_sizes(router: Router) -> IntArray:
-    """Return the number of links that each link represents."""
-    return np.bincount(router.representative)
 
 
 class RingSearch:
@@ -282,7 +277,6 @@ def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
     )
 
 
-@lru_cache(maxsize=64)
 def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> list[RingOrder]:
     """Order many rings of one shape with a search for only the first.
 
@@ -381,11 +375,6 @@ def snake_positions(network: Network) -> IntArray:
     return position
 
 
-@lru_cache(maxsize=4)
-def _single_node_machine(machine: ClusterGraph) -> ClusterGraph:
-    return ClusterGraph(inter_node=single_node_network(), node=machine.node)
-
-
 def _iter_node_by_node_orders(machine: ClusterGraph, ring: IntArray) -> Iterator[IntArray]:
     """Yield orders that visit each node once, with every possible entry device.
 
@@ -394,7 +383,7 @@ def _iter_node_by_node_orders(machine: ClusterGraph, ring: IntArray) -> Iterator
     node, device = np.divmod(ring, machine.node.num_devices)
     node_ids, first_index, node_index = np.unique(node, return_index=True, return_inverse=True)
     nodes = best_ring_order(machine.inter_node, node[np.sort(first_index)].tolist()).hosts
-    single_node = _single_node_machine(machine)
+    single_node = ClusterGraph(inter_node=single_node_network(), node=machine.node)
     local_rings: dict[tuple[int, ...], tuple[int, ...]] = {}
     local_position = np.zeros(len(ring), np.int64)
     members, offsets = group_by_key(node_index, len(node_ids))

@@ -240,7 +240,12 @@ class Traffic:
         if self.is_sequential():
             return replace(self, single_flow=collapse_phases(self._phases, self.bandwidth, time))
         isolated = self._isolated_rounds
-        phase = _collapse_isolated(isolated, time)
+        bandwidth = isolated.bandwidth
+        phases = [
+            timed_phase(round_, bandwidth, bottleneck_round_time(round_, bandwidth))
+            for round_ in isolated.rounds
+        ]
+        phase = collapse_phases(phases, bandwidth, time)
         return replace(self, single_flow=replace(phase, link=isolated.original_links[phase.link]))
 
     def repeated(self, num_calls: int) -> Traffic:
@@ -405,17 +410,6 @@ class Traffic:
         return IsolatedRounds.from_rounds(
             self.rounds[:], self.bandwidth, start_delays, self.max_flow_rate
         )
-
-
-@lru_cache(maxsize=32)
-def _collapse_isolated(isolated: IsolatedRounds, time: Seconds) -> FlowPhase:
-    """Collapse isolated rounds that take `time` into one phase on their own links."""
-    bandwidth = isolated.bandwidth
-    phases = [
-        timed_phase(round_, bandwidth, bottleneck_round_time(round_, bandwidth))
-        for round_ in isolated.rounds
-    ]
-    return collapse_phases(phases, bandwidth, time)
 
 
 def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:
