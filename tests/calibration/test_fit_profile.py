@@ -90,7 +90,7 @@ def fit_config():
 def lowered_plans(fit_config):
     profile = fit_config.initial_profile()
     return tuple(
-        lower_for_retiming(freeze_plan(Plan.from_mapping(GPT_PLAN, overrides)), profile)
+        lower_for_retiming(freeze_plan(Plan.from_mapping(GPT_PLAN, overrides), profile))
         for overrides in PLAN_OVERRIDES
     )
 

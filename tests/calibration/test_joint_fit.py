@@ -79,12 +79,17 @@ def test_tangent_matches_full_predictions():
             name: value * rng.uniform(0.85, 1.15)
             for name, value in default_parameter_values().items()
         }
-        assert tangent.evaluate(perturbed) == pytest.approx(step_time(freeze_plan(PLAN), perturbed), rel=0.02)
+        assert tangent.evaluate(perturbed) == pytest.approx(
+            step_time(freeze_plan(PLAN), perturbed), rel=0.02
+        )
 
 
 def test_single_node_step_does_not_depend_on_the_network():
     assert linearize(freeze_plan(PLAN)).elasticities["site.network"] > 0
-    assert "site.network" not in linearize(freeze_plan(PLAN.replace({"cluster.nodes": 1}))).elasticities
+    assert (
+        "site.network"
+        not in linearize(freeze_plan(PLAN.replace({"cluster.nodes": 1}))).elasticities
+    )
 
 
 def test_rewriting_a_layer_changes_only_its_values():
@@ -105,13 +110,13 @@ def test_a_published_table_is_scored_with_its_source_held_out(tmp_path):
     path = PUBLISHED_DIR / "fms-fsdp.toml"
     observation = next(iter_observations(*read_score_files([path])))
     held_out_time = step_time(
-        freeze_plan(observation.plan), load_cross_validation()["folds"][observation.source]
+        observation.plan, load_cross_validation()["folds"][observation.source]
     )
     assert score_files([path]).files[0].rows[0].prediction.step_time_s == held_out_time
     user_file = tmp_path / "mine.toml"
     user_file.write_text(path.read_text("utf-8").replace(observation.source, "Us"), "utf-8")
     scored_time = score_files([user_file]).files[0].rows[0].prediction.step_time_s
-    assert scored_time == step_time(freeze_plan(observation.plan)) != held_out_time
+    assert scored_time == step_time(observation.plan) != held_out_time
 
 
 def test_docs_state_the_number_of_constants_fitted_to_step_times():

@@ -275,7 +275,6 @@ def test_text_report_lists_every_row_on_request(score_text, prediction):
 
 def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
     calls = []
-    predict = rehearsal.calibration.scoring.score.predict_quantities
 
     def interrupt_second_call(plan, engine, values):
         calls.append(plan)
@@ -283,7 +282,9 @@ def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
             raise KeyboardInterrupt
         return predict_quantities(plan, engine, values=values)
 
-    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", interrupt_second_call)
+    monkeypatch.setattr(
+        rehearsal.calibration.scoring.score, "predict_quantities", interrupt_second_call
+    )
     rows = "".join(row_toml(row_id, "step_time_s", prediction.step_time_s) for row_id in "abc")
     report = score_text(rows)
     assert report.is_interrupted
@@ -296,7 +297,7 @@ def test_interrupt_before_the_first_row_is_raised(score_text, monkeypatch):
     def raise_interrupt(plan, engine, values):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", raise_interrupt)
+    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict_quantities", raise_interrupt)
     with pytest.raises(KeyboardInterrupt):
         score_text(row_toml("a", "step_time_s", 1.0))
 
