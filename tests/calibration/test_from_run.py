@@ -51,6 +51,28 @@ def site_profile(tmp_path: Path) -> Path:
     return tmp_path / "site.toml"
 
 
+def test_a_plans_own_prediction_changes_nothing_with_automatic_defaults(site_profile: Path) -> None:
+    """The fit must price the automatic micro-batch size and recomputation, as `simulate` does."""
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "llama3-8b", "sequence_length": 2048},
+            "batch": {"global": 128},
+            "training": {"library": "deepspeed"},
+            "cluster": {"device": "a100", "devices_per_node": 8},
+        }
+    )
+    predicted = step_time(plan)
+    calibration = calibrate([(plan, predicted)])
+    assert calibration.runs[0].before_s == pytest.approx(predicted)
+    calibration.save(site_profile)
+    assert step_time(with_profile(plan, site_profile)) == pytest.approx(predicted, rel=1e-3)
+
+    # A stored run is resolved again when another run is added.
+    small_plan = with_profile(plan.replace({"model.layers": 2}), site_profile)
+    stored_run, _ = calibrate([(small_plan, step_time(small_plan))]).runs
+    assert stored_run.before_s == pytest.approx(predicted)
+
+
 def test_small_runs_recover_the_site_parameters(tmp_path: Path, site_profile: Path) -> None:
     true_profile = tmp_path / "truth.toml"
     true_profile.write_text(

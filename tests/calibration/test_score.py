@@ -356,3 +356,17 @@ def test_an_unknown_outcome_is_rejected(tmp_path):
     path.write_text(f'table = "runs.csv"\n{MEMORY_PLAN}{MEMORY_COLUMNS}')
     with pytest.raises(PlanError, match=r"runs.csv:2.*must be ran or oom"):
         score_files([path])
+
+
+def test_a_row_is_scored_with_the_automatic_defaults_of_simulate():
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "llama3-8b", "sequence_length": 2048},
+            "batch": {"global": 128},
+            "training": {"library": "deepspeed"},
+            "cluster": {"device": "a100", "devices_per_node": 8},
+        }
+    )
+    scored, simulated = predict_quantities(plan), simulate(plan, engine="analytical")
+    assert scored.step_time_s == simulated.step_time_s
+    assert scored.fits
