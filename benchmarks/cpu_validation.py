@@ -19,6 +19,7 @@ from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides
 from rehearsal.calibration.torch_engine.validation import predict_and_run
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 NUM_PLANS = 20
 FLOP_PER_RANK = (1e9, 1e10)  # steps of about 20 to 300 ms
@@ -86,10 +87,11 @@ def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
         }
         try:
             plan = Plan.from_mapping(tables)
-            check_runnable(apply_backend_overrides(plan))
+            resolved = resolve_plan(apply_backend_overrides(plan))
+            check_runnable(resolved)
         except PlanError:
             continue
-        built_model = plan.build_model()
+        built_model = resolved.built_model
         flop = (built_model.forward_flop() + built_model.backward_flop()) * plan.batch.global_
         if FLOP_PER_RANK[0] <= flop / num_ranks <= FLOP_PER_RANK[1]:
             family = model.get("name") or model["family"]

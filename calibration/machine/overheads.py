@@ -31,6 +31,8 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
 ProfileConstants = Mapping[str, float]  # by name, in SI units
@@ -96,7 +98,7 @@ def measure_overheads(format_profile: Callable[[ProfileConstants], str]) -> dict
         plans = [build_probe_plan(path, probe.overrides) for probe in PROBES]
         contention_plan = build_probe_plan(path, {"batch.global": 12, "batch.micro": 12})
         with LocalWorld(local_slots(2)) as world:
-            contention = world.run(partial(_measure_contention, contention_plan))[0]
+            contention = world.run(partial(_measure_contention, resolve_plan(contention_plan)))[0]
         times = [run(plan, _RUN_OPTIONS).step_time_s for plan in plans]
     return fit_host_times(times, contention, format_profile)
 
@@ -127,7 +129,7 @@ def predict_probe_time(probe: Probe, profile_text: str) -> Seconds:
         return simulate(build_probe_plan(path, probe.overrides)).step_time_s
 
 
-def _measure_contention(plan: Plan, context: RankContext) -> dict[str, float]:
+def _measure_contention(plan: ResolvedPlan, context: RankContext) -> dict[str, float]:
     """Time a step alone, concurrently on two ranks, and overlapping an all-reduce."""
     reduce_timing_noise()
     step = build_step_fn(plan, "cpu")

@@ -18,6 +18,7 @@ from rehearsal.calibration.machine.study import build_single_device_plan, format
 from rehearsal.calibration.machine.study_models import STUDIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -52,7 +53,7 @@ def iter_step_comparisons(
                 continue
             plan = build_single_device_plan(model, batch_size, profile, precision=precision)
             try:
-                yield _compare_step(plan, format_model_name(model), device, mode)
+                yield _compare_step(resolve_plan(plan), format_model_name(model), device, mode)
             except (RuntimeError, torch.OutOfMemoryError) as error:
                 reason = str(error).partition("\n")[0]
                 skipped.append(f"{label}: {reason}")

@@ -27,7 +27,6 @@ from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.program import run_program
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -57,7 +56,7 @@ class StepComparison(NamedTuple):
 
 def build_single_device_plan(
     model: Mapping[str, Any], batch_size: int, profile: Path, **training: Any
-) -> ResolvedPlan:
+) -> Plan:
     """Build a plan that trains `model` on the device of `profile`."""
     tables = {
         "model": dict(model),
@@ -65,7 +64,7 @@ def build_single_device_plan(
         "training": {"precision": "fp32", "optimizer": "adam", **training},
         "cluster": {"device": str(profile.absolute())},
     }
-    return resolve_plan(Plan.from_mapping(tables))
+    return Plan.from_mapping(tables)
 
 
 class StepStudy:
@@ -77,7 +76,7 @@ class StepStudy:
 
     def compare_step(self, model: Mapping[str, Any], batch_size: int) -> StepComparison:
         """Measure one plan's step and predict it from both profiles."""
-        plan = build_single_device_plan(model, batch_size, self.profile)
+        plan = resolve_plan(build_single_device_plan(model, batch_size, self.profile))
         general_time = predict(plan).step_time_s
         self.sweep.measurements = []
         self.sweep.benchmark_model(model, batch_size)

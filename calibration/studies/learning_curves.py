@@ -41,6 +41,7 @@ from rehearsal.simulator.analyses.learning.sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.analyses.learning.task import Hyperparameters, TrainingTask
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NAME = "loss-curves"
@@ -143,7 +144,7 @@ def compare_curves(
     curve, batches = simulate_curve(plan, problem, seed, num_steps)
     target_loss = curve.loss_at(_TARGET_LOSS_POSITION * curve.points[-1].time)
     real_points = measure_real_curve(
-        threads_as_processes(plan), problem, batches, seed, num_steps, world
+        threads_as_processes(resolve_plan(plan)), problem, batches, seed, num_steps, world
     )
     scheme = plan.synchronization.scheme
     simulated_points = [LossPoint(point.time, point.loss) for point in curve.points]
@@ -198,7 +199,9 @@ def run_all_schemes(
         ]
         plan = build_scheme_plan(scheme)
         if remaining_seeds:
-            with start_world(threads_as_processes(plan), run_options(scheme)) as world:
+            with start_world(
+                threads_as_processes(resolve_plan(plan)), run_options(scheme)
+            ) as world:
                 for seed in remaining_seeds:
                     on_result(compare_curves(plan, seed, world))
 

@@ -31,6 +31,8 @@ from rehearsal.simulator.analyses.learning.problems.problem import Problem
 from rehearsal.simulator.analyses.learning.sampler import BatchSampler
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Count, Seconds
@@ -66,7 +68,7 @@ class DigitSamples:
 
 
 def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
-    plan: Plan,
+    plan: Plan | ResolvedPlan,
     problem: Problem,
     batches: BatchSampler,
     seed: int,
@@ -78,14 +80,19 @@ def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
     `num_steps` counts steps per worker, or global batches if the scheme hands out work items.
     `seed` determines the initial parameters and the step time jitter.
     """
+    plan = resolve_plan(plan)
     is_async, step_count = plan.synchronization.spec.has_independent_workers, int(num_steps)
     num_shards = plan.synchronization.portions or plan.world_size
     batch_indices = [
         batches.sample(k % num_shards, k // num_shards)
         for k in range((step_count + 1) * num_shards)
     ]
+    if is_async:
+        local_plan = build_local_plan(plan)
+    else:
+        local_plan = resolve_plan(plan.source.replace(HOMOGENEOUS_OVERRIDES))
     task = build_task(
-        build_job(build_local_plan(plan) if is_async else plan.replace(HOMOGENEOUS_OVERRIDES)),
+        build_job(local_plan),
         seed=seed,
         samples=DigitSamples(np.concatenate(batch_indices)),
         target_step_times=sample_step_times(
@@ -101,7 +108,7 @@ def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
 def _record_snapshots(
     worker_fn: Callable[..., list[ParameterSnapshot]],
     task: TrainingTask,
-    global_plan: Plan,
+    global_plan: ResolvedPlan,
     num_periods: int,
     context: RankContext,
 ) -> list[ParameterSnapshot]:
@@ -112,7 +119,7 @@ def _record_snapshots(
 
 
 def _run_async_process(
-    task: TrainingTask, global_plan: Plan, num_periods: int, context: RankContext
+    task: TrainingTask, global_plan: ResolvedPlan, num_periods: int, context: RankContext
 ) -> list[ParameterSnapshot]:
     """Run an asynchronous worker or a server, taking snapshots."""
     runner = build_worker_or_server(task, global_plan, context)
@@ -132,7 +139,7 @@ def _run_async_process(
 
 
 def _run_sync_process(
-    task: TrainingTask, _: Plan, num_periods: int, context: RankContext
+    task: TrainingTask, _: ResolvedPlan, num_periods: int, context: RankContext
 ) -> list[ParameterSnapshot]:
     """Run a synchronous worker or a host's servers, taking snapshots.
 
@@ -163,7 +170,7 @@ def _take_snapshot(flat_params: torch.Tensor) -> ParameterSnapshot:
 
 
 def _iter_loss_points(
-    plan: Plan, problem: Problem, snapshots_by_rank: Sequence[Sequence[ParameterSnapshot]]
+    plan: ResolvedPlan, problem: Problem, snapshots_by_rank: Sequence[Sequence[ParameterSnapshot]]
 ) -> Iterator[LossPoint]:
     """Yield the loss of the server's, the shared, or the workers' mean parameters."""
     workers, servers = snapshots_by_rank[: plan.world_size], snapshots_by_rank[plan.world_size :]

@@ -273,7 +273,7 @@ def test_sweep_measures_every_kernel_of_a_model(tmp_path):
     profile_path.write_text("old")
     calibrate(profile_path, grid="toy", budget=60, with_links=False, log=lambda _: None)
     assert (tmp_path / "any.toml.1.bak").read_text() == "old"
-    model = build_single_device_plan(GPT, 2, profile_path).built_model
+    model = build_single_device_plan(GPT, 2, profile_path).build_model()
     for layer in model.layers:
         for operator in layer.operators:
             for kernel in (*operator.forward(shard), *operator.backward_input(shard)):
