@@ -35,7 +35,7 @@ from rehearsal.calibration.scoring.calibrated_errors import (
     load_calibrated_errors,
 )
 from rehearsal.calibration.scoring.coverage import interval_without_source
-from rehearsal.calibration.scoring.folds import held_out_values
+from rehearsal.calibration.scoring.folds import load_held_out_values
 from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.regimes import classify_regime
@@ -73,7 +73,8 @@ def _run_size(run: Observation) -> tuple[int, float]:
 def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     """Calibrate on a site's smallest runs and yield the errors on larger ones."""
     calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
-    test_runs, initial_values = runs[len(calibration_runs) :], held_out_values(runs[0].file) or {}
+    test_runs = runs[len(calibration_runs) :]
+    initial_values = load_held_out_values().get(runs[0].file.organisation, {})
     measured_times = [run.measured_time() for run in calibration_runs]
     measurements = [
         make_measured_run(run.plan, measured_time)
@@ -144,7 +145,6 @@ def main() -> None:
     header = f'"format": {FORMAT_VERSION}, "columns": {json.dumps(CalibratedError._fields)}'
     body = ",\n".join(rows)
     write_text(CALIBRATED_ERRORS_FILE, f'{{{header}, "rows": [\n{body}\n]}}\n')
-    load_calibrated_errors.cache_clear()
     sys.stdout.write(format_table(load_calibrated_errors()))
 
 

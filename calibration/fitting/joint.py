@@ -136,8 +136,6 @@ def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
         folds.FOLDS_FILE,
         json.dumps(build_cross_validation_report(surrogate, max_error), indent=1) + "\n",
     )
-    # The later stages run in this process and must see the new file.
-    folds.load_cross_validation.cache_clear()
 
 
 @click.command("fitting.joint")

@@ -62,7 +62,11 @@ class BenchmarkTimer(NamedTuple):
         for fn in fns:
             fn()
         is_gpu = get_device(self.device).is_asynchronous
-        time_once = partial(_time_on_gpu, self.device) if is_gpu else _time_on_cpu
+        time_once = (
+            partial(_time_on_gpu, self.device)
+            if is_gpu
+            else partial(_time_on_cpu, _clock_overhead())
+        )
         rounds: list[list[tuple[Seconds, Seconds]]] = []
         start, total_limit = time.monotonic(), self.time_limit * len(fns)
         while len(rounds) < self.repetitions:
@@ -91,15 +95,16 @@ def relative_spread(times: Sequence[Seconds]) -> Ratio:
     return (middle_half[-1] - middle_half[0]) / 2 / statistics.median(ordered)
 
 
-def _time_on_cpu(fn: BenchmarkFn, outputs: list[object]) -> tuple[Seconds, Seconds]:
+def _time_on_cpu(
+    clock_overhead: Seconds, fn: BenchmarkFn, outputs: list[object]
+) -> tuple[Seconds, Seconds]:
     """Return a call's thread time as both its device time and its host time."""
     start = time.thread_time()
     outputs.append(fn())
-    elapsed = max(time.thread_time() - start - _clock_overhead(), _MIN_TIME)
+    elapsed = max(time.thread_time() - start - clock_overhead, _MIN_TIME)
     return elapsed, elapsed
 
 
-@cache
 def _clock_overhead() -> Seconds:
     """Return the time that reading the clock takes."""
     readings = []

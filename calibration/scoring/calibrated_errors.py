@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,7 +41,6 @@ class CalibratedError(NamedTuple):
         return self.low <= 1 / (1 + self.error) - 1 <= self.high
 
 
-@cache
 def load_calibrated_errors() -> tuple[CalibratedError, ...]:
     """Load the stored errors."""
     return tuple(

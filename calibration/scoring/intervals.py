@@ -29,7 +29,7 @@ from rehearsal.calibration.scoring.conformal import (
     held_out_coverage,
 )
 from rehearsal.calibration.scoring.coverage import get_source, pooled_errors
-from rehearsal.calibration.scoring.folds import held_out_values
+from rehearsal.calibration.scoring.folds import load_held_out_values
 from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.report import Comparison, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
@@ -96,9 +96,11 @@ def find_fitted_profiles(files: Iterable[ScoreFile]) -> ProfilesByFamily:
 def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamily) -> ErrorsByKind:
     """Return the errors of held-out rows, by kind of prediction and by source."""
     errors: ErrorsByKind = defaultdict(lambda: defaultdict(list))
+    held_out_values = load_held_out_values()
     with Progress("predicting", sum(len(file.rows) for file in files)) as progress:
         num_done = 0
         for file in files:
+            values = held_out_values.get(file.organisation)
             ablation_stride = ceil(len(file.rows) / _MAX_ABLATED_ROWS)
             for row_index, row in enumerate(file.rows):
                 progress.update(num_done, row.id)
@@ -108,7 +110,9 @@ def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamil
                 except PlanError:
                     continue
                 is_ablated = row_index % ablation_stride == 0
-                for kind, error in _row_errors(file, row, plan, fitted_by_family, is_ablated):
+                for kind, error in _row_errors(
+                    file, row, plan, values, fitted_by_family, is_ablated
+                ):
                     errors[kind][get_source(file)].append(error)
     return errors
 
@@ -122,6 +126,7 @@ def _row_errors(
     file: ScoreFile,
     row: ScoreRow,
     plan: ResolvedPlan | CollectivePlan,
+    values: ParameterValues | None,
     fitted_by_family: ProfilesByFamily,
     is_ablated: bool,
 ) -> Iterator[tuple[IntervalKind, float]]:
@@ -133,7 +138,7 @@ def _row_errors(
     if row.is_fit and not is_layered:
         return
     if isinstance(plan, CollectivePlan):
-        yield collective_kind(plan.cluster.nodes), _time_error(file, row, plan)
+        yield collective_kind(plan.cluster.nodes), _time_error(file, row, plan, values)
         return
     plans = [plan]
     if is_ablated and not is_layered:
@@ -143,10 +148,8 @@ def _row_errors(
             if not variant.profile.is_layered
         )
     for variant in plans:
-        error = _time_error(file, row, variant)
-        kinds: set[IntervalKind] = {
-            _prediction_kind(variant, fitted_by_family, held_out_values(file))
-        }
+        error = _time_error(file, row, variant, values)
+        kinds: set[IntervalKind] = {_prediction_kind(variant, fitted_by_family, values)}
         if variant is plan:
             kinds.add("assumed")
         for kind in kinds:
@@ -162,11 +165,16 @@ def _widening_factor(plan: ResolvedPlan | CollectivePlan, kind: IntervalKind) ->
     return widening_factor(doubling_exposure, predict(plan, engine="analytical").breakdown)
 
 
-def _time_error(file: ScoreFile, row: ScoreRow, plan: ResolvedPlan | CollectivePlan) -> float:
+def _time_error(
+    file: ScoreFile,
+    row: ScoreRow,
+    plan: ResolvedPlan | CollectivePlan,
+    values: ParameterValues | None,
+) -> float:
     """Return measured / predicted time - 1 for a timed row."""
     quantity = timed_quantity(file, row)
     assert quantity is not None
-    predicted = predict_quantities(plan, has_interval=False, values=held_out_values(file))
+    predicted = predict_quantities(plan, has_interval=False, values=values)
     value, measured = predicted.quantity(quantity), row.measured[quantity]
     error = Comparison(quantity=quantity, measured=measured, predicted=value).time_error
     assert error is not None

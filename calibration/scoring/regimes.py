@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
+from rehearsal.calibration.scoring.calibrated_errors import CalibratedError, load_calibrated_errors
 from rehearsal.calibration.scoring.coverage import get_source
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
@@ -70,10 +70,10 @@ def accuracy_by_regime(files: Iterable[FileScore]) -> Mapping[str, RegimeAccurac
         for regime, row in _iter_regime_rows(file):
             rows_by_regime[regime].append(row)
             rows_by_regime["all"].append(row)
+    tables = {(Path(row.table).stem, row.source) for row in rows_by_regime.get("all", ())}
+    calibrated = [row for row in load_calibrated_errors() if (row.table, row.source) in tables]
     return {
-        name: _summarize_regime(
-            rows_by_regime[name], _calibrated_error(name, rows_by_regime["all"])
-        )
+        name: _summarize_regime(rows_by_regime[name], _calibrated_error(name, calibrated))
         for name in (*REGIMES, "all")
         if name in rows_by_regime
     }
@@ -113,12 +113,11 @@ def _iter_regime_rows(score: FileScore) -> Iterator[tuple[str, RegimeRow]]:
             yield interval.kind, regime_row
 
 
-def _calibrated_error(regime: str, regime_rows: Iterable[RegimeRow]) -> Ratio | None:
+def _calibrated_error(regime: str, rows: Iterable[CalibratedError]) -> Ratio | None:
     """Return the median over tables of the stored error after calibration."""
-    tables = {(Path(row.table).stem, row.source) for row in regime_rows}
     errors: dict[str, list[float]] = defaultdict(list)
-    for row in load_calibrated_errors():
-        if (row.table, row.source) in tables and regime in {row.regime, "all"}:
+    for row in rows:
+        if regime in {row.regime, "all"}:
             errors[row.table].append(abs(row.error))
     return median(map(fmean, errors.values())) if errors else None
 

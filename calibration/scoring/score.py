@@ -23,7 +23,7 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.calibration.scoring.coverage import get_source, interval_without_source
-from rehearsal.calibration.scoring.folds import held_out_values
+from rehearsal.calibration.scoring.folds import load_held_out_values
 from rehearsal.calibration.scoring.predictions import (
     CollectivePrediction,
     TrainingPrediction,
@@ -69,12 +69,13 @@ def score_files(
     plans = _build_all_plans(files)
     all_rows = [(file, *entry) for file in files for entry in plans[file.path]]
     predictions: list[_PredictionOrReason] = []
-    is_interrupted = False
+    held_out_values, is_interrupted = load_held_out_values(), False
     with gc_disabled(), Progress("scoring", len(all_rows)) as progress:
         try:
             for num_done, (file, row, plan) in enumerate(all_rows):
                 progress.update(num_done, row.id)
-                predictions.append(_try_predict(plan, engine, held_out_values(file)))
+                values = held_out_values.get(file.organisation)
+                predictions.append(_try_predict(plan, engine, values))
         except KeyboardInterrupt:
             is_interrupted = True
     if is_interrupted and not predictions:
