@@ -20,7 +20,6 @@ from math import exp, log, sqrt
 from statistics import NormalDist
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Ratio
 
@@ -71,9 +70,8 @@ def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ra
     mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
     assert mean is not None
     variation = 0.5 if deviation is None else deviation / mean
-    return _lognormal_max_moments(
-        mean / build_model(plan.model).tokens_per_sample, variation, num_samples
-    )
+    relative_mean = mean / plan.built_model.tokens_per_sample
+    return _lognormal_max_moments(relative_mean, variation, num_samples)
 
 
 @lru_cache(maxsize=256)

@@ -34,7 +34,7 @@ def render(job: ExportJob) -> str:
     if job.plan.training.library in {"ddp", "fsdp"}:
         # Plain PyTorch allows more than accelerate can configure.
         support = HF_DDP if job.plan.training.library == "ddp" else HF_FSDP
-        job.issues.extend(support.check(job.plan, job.target))
+        job.issues.extend(support.check(job.plan.source, job.target))
     config = dict(_launcher_settings(job))
     arguments = list(_trainer_arguments(job))
     multi_node_options = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
@@ -145,7 +145,7 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
         yield format_option("optim_args", "momentum=0.9")
     if training.precision != "fp32":
         yield format_option(training.precision, "true")
-    if plan.build_cluster().device.is_cpu:
+    if plan.built_cluster.device.is_cpu:
         yield format_option("use_cpu", "true")
     if _is_sharded(job):
         if parallelism.reduce_each is not False and plan.num_microbatches > 1:

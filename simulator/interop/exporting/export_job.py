@@ -10,6 +10,7 @@ from typing import Any
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.cost import count_run_steps
 
@@ -30,7 +31,7 @@ class ExportJob:
         notes: Comments for the user.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     target: str
     layers_per_stage: tuple[int, ...]
     has_slurm: bool = False
@@ -40,7 +41,7 @@ class ExportJob:
     @property
     def model(self) -> Model:
         """The plan's model."""
-        return self.plan.build_model()
+        return self.plan.built_model
 
     @property
     def gpus_per_node(self) -> int:
@@ -95,9 +96,10 @@ class ExportJob:
 
     def comments(self) -> list[str]:
         """Return single-line comments that describe the job."""
-        plan, device = self.plan, self.plan.build_cluster().device.name
+        plan, device = self.plan, self.plan.built_cluster.device.name
+        title = plan.source.title
         lines = [
-            *([f"Title: {plan.title}"] if plan.title else []),
+            *([f"Title: {title}"] if title else []),
             (
                 f"Exported by Rehearsal: {self.model.name} on {self.num_nodes} x"
                 f" {self.gpus_per_node} {device}, with the settings of"
@@ -110,7 +112,7 @@ class ExportJob:
         return [_one_line(line) for line in (*lines, *self.notes)]
 
 
-def get_plan_value(plan: Plan, key: str) -> Any:
+def get_plan_value(plan: Plan | ResolvedPlan, key: str) -> Any:
     """Return the value of a dotted key in a plan."""
     section, name = key.split(".")
     return getattr(getattr(plan, section), "global_" if name == "global" else name)

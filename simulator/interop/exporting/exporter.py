@@ -15,7 +15,8 @@ from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_supp
 from rehearsal.simulator.planning.libraries.support import FEATURES
 from rehearsal.simulator.planning.libraries.supported import MEGATRON
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 
@@ -111,9 +112,11 @@ def export_plan(
     if slurm and not export_format.is_script:
         problem = f"{target} is exported as a configuration file, not as a script"
         raise PlanError([PlanIssue("slurm", problem, "remove the option", override="--slurm")])
-    resolved = _resolve_plan(plan, target, to)
+    target_plan = _with_target_library(resolve_plan(plan), target, to)
+    # Its layout is now explicit, so this only builds the model under the new library.
+    resolved = resolve_plan(target_plan)
     job = ExportJob(resolved, target, _layers_per_stage(resolved), has_slurm=slurm)
-    job.issues.extend(check_library_support(resolved))
+    job.issues.extend(check_library_support(target_plan))
     for note in _model_notes(resolved):
         job.add_note(note)
     text = export_format.render(job)
@@ -126,7 +129,7 @@ def export_plan(
     return text
 
 
-def _model_notes(plan: Plan) -> Iterator[str]:
+def _model_notes(plan: ResolvedPlan) -> Iterator[str]:
     """Yield notes on settings that belong in the user's code, not in the launcher."""
     model = plan.model
     if rank := model.adapter_rank:
@@ -134,7 +137,7 @@ def _model_notes(plan: Plan) -> Iterator[str]:
     if targets := model.adapter_matrices:
         names = targets if isinstance(targets, str) else ", ".join(targets)
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
-    operators = (op for layer in set(plan.build_model().layers) for op in layer.operators)
+    operators = (op for layer in set(plan.built_model.layers) for op in layer.operators)
     if dequantize_op := next((op for op in operators if isinstance(op, Dequantize)), None):
         suffix = " with double quantization" if dequantize_op.is_double_quantized else ""
         yield f"Load the base weights in {dequantize_op.format}{suffix} in your code."
@@ -157,12 +160,11 @@ def _select_format(to: str | None, library: str | None) -> str:
     raise PlanError([PlanIssue("training.library", problem, f"pass --to with one of {choices}")])
 
 
-def _resolve_plan(plan: Plan, target: str, to: str | None) -> Plan:
-    """Return the plan with the target's library and the layout of its prediction."""
-    sized_plan = apply_auto_defaults(plan)
-    parallelism, library = sized_plan.parallelism, plan.training.library
+def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Plan:
+    """Return the plan with the target's library, and its chosen layout set explicitly."""
+    parallelism, library = plan.parallelism, plan.training.library
     changes: dict[str, Any] = {
-        "batch.micro": sized_plan.batch.micro,
+        "batch.micro": plan.batch.micro,
         "parallelism.zero": parallelism.zero,
         "parallelism.recompute": parallelism.recompute,
         "parallelism.sequence": parallelism.sequence,
@@ -170,31 +172,31 @@ def _resolve_plan(plan: Plan, target: str, to: str | None) -> Plan:
     if parallelism.zero and parallelism.shard < parallelism.num_replicas:
         changes["parallelism.shard"] = parallelism.shard
     if parallelism.balance == "time":
-        changes["parallelism.stages"] = list(_layers_per_stage(sized_plan))
+        changes["parallelism.stages"] = list(_layers_per_stage(plan))
         changes["parallelism.balance"] = None
     if to not in {None, target}:
         changes["training.library"] = to
     elif library not in _FORMATS[target].libraries:
         trainer = "hf-fsdp" if parallelism.zero or parallelism.tensor > 1 else "hf-ddp"
         changes["training.library"] = trainer if target == "accelerate" else target
-        changes |= {key: get_plan_value(sized_plan, key) for key in _FORMATS[target].carried_keys}
-    return plan.replace(changes)
+        changes |= {key: get_plan_value(plan, key) for key in _FORMATS[target].carried_keys}
+    return plan.source.replace(changes)
 
 
-def _layers_per_stage(plan: Plan) -> tuple[int, ...]:
+def _layers_per_stage(plan: ResolvedPlan) -> tuple[int, ...]:
     return tuple(
         sum(layer.role == "block" for layer in virtual_stage.stage.layers)
         for virtual_stage in partition_plan(plan).stages
     )
 
 
-def _unsupported_keys(plan: Plan, export_format: _ExportFormat) -> list[str]:
+def _unsupported_keys(plan: ResolvedPlan, export_format: _ExportFormat) -> list[str]:
     """Return the keys that change the prediction but that the format cannot set."""
     handled_keys = {*_COMMON_KEYS, *_NON_LAUNCH_KEYS, *export_format.supported_keys}
     keys = [
         key
         for key in _iter_explicit_keys(plan)
-        if key not in handled_keys and _differs_from_default(plan, key)
+        if key not in handled_keys and _differs_from_default(plan.source, key)
     ]
     if "synchronization.scheme" in keys:  # the other keys only configure the scheme
         return ["synchronization.scheme"]
@@ -202,7 +204,7 @@ def _unsupported_keys(plan: Plan, export_format: _ExportFormat) -> list[str]:
     return [key for key in keys if key not in unused]
 
 
-def _iter_explicit_keys(plan: Plan) -> Iterator[str]:
+def _iter_explicit_keys(plan: ResolvedPlan) -> Iterator[str]:
     for table in ("parallelism", "training", "synchronization"):
         section = getattr(plan, table)
         names = type(section).model_fields

@@ -61,7 +61,7 @@ def _slurm_header(job: ExportJob) -> list[str]:
     if not job.has_slurm:
         return []
     # sbatch parses these lines itself, with other quoting rules than the shell's.
-    name = re.sub(r"[^A-Za-z0-9._]+", "-", job.plan.title or job.model.name).strip("-")
+    name = re.sub(r"[^A-Za-z0-9._]+", "-", job.plan.source.title or job.model.name).strip("-")
     return [
         f"#SBATCH --job-name={name[:64] or 'training'}",
         f"#SBATCH --nodes={job.num_nodes}",
@@ -73,7 +73,7 @@ def _slurm_header(job: ExportJob) -> list[str]:
 
 def _nccl_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
     for key, variable in NCCL_DISABLE_VARIABLES.items():
-        if job.plan.is_written(key) and job.get_value(key) is False:
+        if job.plan.source.is_written(key) and job.get_value(key) is False:
             yield variable
 
 

@@ -41,6 +41,7 @@ from rehearsal.simulator.interop.importing.settings import abbreviate
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import parse_override
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 
 _ESSENTIAL_PREFIXES = ("model.", "batch.", "cluster.")
@@ -65,7 +66,8 @@ def resize_to_fit(builder: PlanBuilder) -> PlanBuilder:
 
 def _builder_fits(builder: PlanBuilder) -> bool:
     try:
-        return fits_in_memory(Plan.from_mapping(builder.to_mapping()))
+        # The job's files made the choices: it must fit without automatic recomputation.
+        return fits_in_memory(freeze_plan(Plan.from_mapping(builder.to_mapping())))
     except RehearsalError:
         return False
 

@@ -339,8 +339,8 @@ def _read_micro_batch_size(settings: _TitanSettings, builder: PlanBuilder, local
     """Return the micro-batch size; only a pipeline splits the local batch."""
     if builder.get_int("parallelism.pipeline") <= 1:
         return local_size
-    stated_size = settings.get_for_plan_key("batch.micro", 1)
-    num_microbatches = settings.get_by_name("pipeline_parallel_microbatches", 0)
+    stated_size: int = settings.get_for_plan_key("batch.micro", 1)
+    num_microbatches: int = settings.get_by_name("pipeline_parallel_microbatches", 0)
     return max(1, local_size // num_microbatches if num_microbatches else stated_size)
 
 
