@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.loader import load_captured_model
 from rehearsal.models.model import Model
@@ -14,13 +12,9 @@ KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metric
 """Keys that libraries set, and that have no effect: a capture fixes its kernels."""
 _SUPPORTED_KEYS = ("name", "family", "file", "sequence_length")
 
-_load_captured_model_cached = lru_cache(maxsize=32)(load_captured_model)
 
-
-def build_captured_model(
-    section: ModelSection, source: ModelSource, precision: Precision = "bf16"
-) -> Model:
-    """Build the model of a capture file; equal requests share one object.
+def build_captured_model(section: ModelSection, source: ModelSource, precision: Precision) -> Model:
+    """Build the model of a capture file.
 
     Raises:
         ValueError: If the section changes the architecture or the file is corrupt. The message
@@ -32,9 +26,8 @@ def build_captured_model(
                 f"{name}: cannot be set, because {source.name} is a capture; change the"
                 " module and capture it again"
             )
-    return _load_captured_model_cached(
-        source.config, source.name, precision, section.sequence_length
-    )
+    assert source.config is not None, "a capture is a file"
+    return load_captured_model(source.config, source.name, precision, section.sequence_length)
 
 
 def traced_precision(training: TrainingSection) -> Precision:

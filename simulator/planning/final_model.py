@@ -14,9 +14,8 @@ from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Model
 from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.planning.block_selection import with_block_selection
-from rehearsal.simulator.planning.captured_models import build_captured_model, traced_precision
+from rehearsal.simulator.planning.captured_models import traced_precision
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
 from rehearsal.simulator.planning.tables.index import (
     ModelSection,
@@ -51,9 +50,7 @@ def build_final_model(
     """
     model = build_model(section)
     if model.is_captured:
-        model = build_captured_model(
-            section, resolve_model_source(section), traced_precision(training)
-        )
+        model = build_model(section, traced_precision(training))
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers
     counts_stages = "cudnn-lstm" in fusions or any(rule.stage_blocks is not None for rule in rules)

@@ -7,6 +7,7 @@ from functools import lru_cache
 from math import gcd
 
 from rehearsal.models import catalogue as model_catalogue
+from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
@@ -29,22 +30,24 @@ _DIMENSION_KEYS = tuple(
 )
 
 
-def build_model(section: ModelSection) -> Model:
+def build_model(section: ModelSection, traced_precision: Precision = "bf16") -> Model:
     """Build the model of a `[model]` section; equal sections share one object.
+
+    `traced_precision` selects one of the traces of a capture.
 
     Raises:
         ValueError: If the name is unknown, the file describes no model, or the dimensions are
             invalid for the model.
     """
     # The source is part of the cache key, because a file may change between calls.
-    return _build_model_cached(section, resolve_model_source(section))
+    return _build_model_cached(section, resolve_model_source(section), traced_precision)
 
 
 @lru_cache(maxsize=256)
-def _build_model_cached(section: ModelSection, source: ModelSource) -> Model:
+def _build_model_cached(section: ModelSection, source: ModelSource, precision: Precision) -> Model:
     """Build the model with its MTP layers, LoRA adapters and quantized weights."""
     if source.is_capture:
-        return build_captured_model(section, source)
+        return build_captured_model(section, source, precision)
     model = _build_base_model(section, source)
     if section.mtp_layers:
         model = add_mtp_layers(model, section.mtp_layers)

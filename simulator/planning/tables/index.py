@@ -7,7 +7,6 @@ Attribute names are TOML keys, except `BatchSection.global_`, whose key is `glob
 from __future__ import annotations
 
 import re
-from functools import cache
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -227,9 +226,15 @@ def table_keys(table: str) -> list[str]:
     return [*TEXT_KEYS, *(name for name in SECTIONS if "." not in name)]
 
 
-@cache
-def plan_keys() -> tuple[str, ...]:
-    """Return every dotted key of a plan that holds a value."""
+def _list_plan_keys() -> tuple[str, ...]:
     tables = [table for table in SECTIONS if table not in ARRAY_TABLES]
     keys = [f"{table}.{key}" for table in tables for key in table_keys(table)]
     return (*TEXT_KEYS, *(key for key in keys if key not in SECTIONS or key in ARRAY_TABLES))
+
+
+_PLAN_KEYS = _list_plan_keys()
+
+
+def plan_keys() -> tuple[str, ...]:
+    """Return every dotted key of a plan that holds a value."""
+    return _PLAN_KEYS

@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache, reduce
+from functools import reduce
 from operator import getitem
 from pathlib import Path
 from typing import Any
@@ -72,13 +72,15 @@ def has_files(tables: Mapping[str, Any]) -> bool:
 
 def section_files(name: str, table: object) -> tuple[str, ...]:
     """Return the paths that the validated table `name` refers to."""
-    may_have_files = name in _TABLES_WITH_FILES and isinstance(table, Section)
-    return _section_files_cached(name, table) if may_have_files else ()
-
-
-@lru_cache(maxsize=64)
-def _section_files_cached(name: str, table: Section) -> tuple[str, ...]:
-    return tuple(referenced_files({name: table.model_dump()}))
+    if name not in _TABLES_WITH_FILES or not isinstance(table, Section):
+        return ()
+    # Every `Plan.replace` gets here, and `vars` is much faster than `model_dump`.
+    values = dict(vars(table))
+    if name == "cluster":
+        values["network"] = values["network"] and vars(values["network"])
+        for key in ("stragglers", "background"):
+            values[key] = [vars(entry) for entry in values[key]]
+    return tuple(referenced_files({name: values}))
 
 
 def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:

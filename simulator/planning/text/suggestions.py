@@ -5,7 +5,6 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.aliases import ALIASES, canonical_key, key_and_aliases
@@ -152,8 +151,10 @@ def guess_intended_key(table: str, name: str) -> str | None:
         return key_by_name[closest]
     if len(name) < _MIN_NAME_LENGTH or not name.isidentifier():
         return None
-    closest = _correct_typo(name, _keys_by_last_part())
-    return _keys_by_last_part()[closest] if closest else None
+    # Reversed, so that the first key overwrites later ones with the same name.
+    key_by_last_part = {key.rpartition(".")[2]: key for key in reversed(plan_keys())}
+    closest = _correct_typo(name, key_by_last_part)
+    return key_by_last_part[closest] if closest else None
 
 
 def _correct_typo(name: str, candidates: Iterable[str]) -> str | None:
@@ -169,13 +170,6 @@ def _correct_typo(name: str, candidates: Iterable[str]) -> str | None:
     extra, other_extra = "".join(sorted(words - other_words)), "".join(sorted(other_words - words))
     is_typo = not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY)
     return closest if is_typo else None
-
-
-@cache
-def _keys_by_last_part() -> dict[str, str]:
-    """Map the last part of each dotted key to the first key that ends in it."""
-    # Reversed, so that the first key overwrites later ones with the same name.
-    return {key.rpartition(".")[2]: key for key in reversed(plan_keys())}
 
 
 def intended_key_at(table: str, loc: tuple[int | str, ...]) -> str | None:
