@@ -17,7 +17,6 @@ from unittest import mock
 
 from rehearsal.calibration.torch_engine import runner
 from rehearsal.calibration.torch_engine.validation import RunComparison, predict_and_run
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.torch.nccl_rules.messages import log_messages
 from tests.torch.nccl_rules.placement import GPU, track_placement
 from tests.torch.nccl_rules.replay import find_violations
