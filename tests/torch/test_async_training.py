@@ -44,7 +44,9 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # n
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
+from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -603,3 +605,20 @@ def test_unsupported_scheme_combination_is_rejected_by_key(scheme, sync_keys, ov
     with pytest.raises(PlanError) as caught:
         check_runnable(freeze_plan(make_scheme_plan(scheme, sync_keys, overrides)))
     assert [issue.key for issue in caught.value.faults] == [f"synchronization.{key}"]
+
+
+def test_workers_choose_the_same_automatic_defaults_as_the_prediction():
+    """A worker's 64 sequences do not fit on a V100 as one micro-batch."""
+    plan = Plan.from_mapping(
+        {
+            "model": {"family": "gpt", "layers": 12, "hidden": 768, "heads": 12}
+            | {"sequence_length": 1024, "vocabulary": 50304},
+            "batch": {"global": 128},
+            "cluster": {"device": "v100", "nodes": 1, "devices_per_node": 2, "fabric": "nvlink-2"},
+            "training": {"precision": "fp32"},
+            "synchronization": {"scheme": "local-sgd", "period": 2},
+        }
+    )
+    local_plan = build_local_plan(resolve_plan(plan))
+    assert local_plan.batch.micro == simulate(plan).memory_plan.batch.micro
+    assert local_plan.batch.micro < local_plan.source.replace().batch.micro
