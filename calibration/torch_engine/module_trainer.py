@@ -33,11 +33,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, req
 from rehearsal.calibration.torch_engine.processes.rank import RankContext, format_root_cause
 from rehearsal.calibration.torch_engine.recorder import Recorder
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
-from rehearsal.calibration.torch_engine.task import (
-    ProfiledSpans,
-    RankReport,
-    TrainingTask,
-)
+from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
 from rehearsal.models.captured.file_format import parse_capture
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision

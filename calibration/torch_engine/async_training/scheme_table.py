@@ -143,8 +143,7 @@ SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
     "downpour": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
     "sandblaster": ServerScheme(_adapt_exchange(DownpourExchange), build_full_batch_policy),
     "stale-synchronous": ServerScheme(
-        _adapt_exchange_with_workers(StaleSynchronousExchange),
-        build_stale_synchronous_policy,
+        _adapt_exchange_with_workers(StaleSynchronousExchange), build_stale_synchronous_policy
     ),
     "backup-workers": ServerScheme(_adapt_exchange(DownpourExchange), build_backup_worker_policy),
     "elastic-averaging": ServerScheme(

@@ -34,9 +34,7 @@ from rehearsal.topologies.units import Count
 
 
 def build_zero1_optimizer(
-    parameters: list[nn.Parameter],
-    dp_group: dist.ProcessGroup,
-    spec: OptimizerSpec,
+    parameters: list[nn.Parameter], dp_group: dist.ProcessGroup, spec: OptimizerSpec
 ) -> torch.optim.Optimizer:
     """Build an optimizer that shards its state across `dp_group`."""
     # Imported late, because the import emits an irrelevant torch.jit warning.

@@ -8,10 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.torch_engine.benchmarks import (
-    BenchmarkResult,
-    validate_plan,
-)
+from rehearsal.calibration.torch_engine.benchmarks import BenchmarkResult, validate_plan
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
 from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
