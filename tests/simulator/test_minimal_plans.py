@@ -52,7 +52,7 @@ def test_recomputation_is_enabled_only_to_avoid_oom():
 
     assert resolved.parallelism.recompute == "full"
     assert resolve_plan(small).source.parallelism.recompute == "none"
-    assert any("to avoid OOM" in note for note in plan_notes(resolved, ""))
+    assert any("to avoid OOM" in note for note in plan_notes(freeze_plan(resolved), ""))
     assert "recompute = " not in resolved.dump()
 
 

@@ -217,7 +217,7 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
     if isinstance(item, MeasuredKernels):
         return _MEASURED_FORMULA
     if isinstance(item, KernelWork):
-        formulas = {
+        formulas: dict[str, Callable[..., object]] = {
             "matrix": best_gemm_time,
             "grouped": grouped_gemm_time,
             "attention": attention_time if item.attention else best_gemm_time,
