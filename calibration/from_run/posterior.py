@@ -124,7 +124,7 @@ def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> 
             times = np.array([_predict_time(plan, values) for plan in plans])
     relevant = np.flatnonzero(jacobian.any(axis=0) | (position != 0))
     record = CalibratedRuns(
-        device=plans[0].build_cluster().device.name,
+        device=plans[0].built_cluster.device.name,
         misfit=round(float(np.mean(np.log(measured / times) ** 2)) ** 0.5, _DIGITS),
         names=[names[k] for k in relevant],
         covariance=covariance[np.ix_(relevant, relevant)].round(_DIGITS).tolist(),

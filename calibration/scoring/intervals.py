@@ -111,7 +111,7 @@ def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamil
                     continue
                 is_ablated = row_index % ablation_stride == 0
                 for kind, error in _row_errors(
-                    file, row, plan, values, fitted_by_family, is_ablated
+                    file, row, plan, values, fitted_by_family, is_ablated=is_ablated
                 ):
                     errors[kind][get_source(file)].append(error)
     return errors
@@ -122,12 +122,13 @@ def _resolve_row_plan(file: ScoreFile, row: ScoreRow) -> ResolvedPlan | Collecti
     return resolve_plan(plan) if isinstance(plan, Plan) else plan
 
 
-def _row_errors(
+def _row_errors(  # noqa: PLR0913 - a row and its context
     file: ScoreFile,
     row: ScoreRow,
     plan: ResolvedPlan | CollectivePlan,
     values: ParameterValues | None,
     fitted_by_family: ProfilesByFamily,
+    *,
     is_ablated: bool,
 ) -> Iterator[tuple[IntervalKind, float]]:
     """Yield a row's error for each kind of prediction that it represents."""
