@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer, Model
@@ -83,7 +82,6 @@ _SELECTORS: Mapping[str, Callable[[_Operators], RecomputeSelection]] = {
 }
 
 
-@lru_cache(maxsize=1024)
 def select_recomputed(layer: Layer) -> RecomputeSelection:
     """Return the operators of a block that selective checkpointing affects."""
     selections = [_SELECTORS[name](layer.operators) for name in layer.recompute_modules]

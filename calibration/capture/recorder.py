@@ -149,8 +149,8 @@ def _make_replacement(tensor: torch.Tensor, dtype: Any, *, is_parameter: bool) -
 
 
 @cache
-def _describe_op(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...]]:
-    """Return an operator's name and kind, and the positions of recorded options."""
+def _describe_op(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...], int | None]:
+    """Return an operator's name, kind, and the positions of its options and `sparse` flag."""
     name = op.overloadpacket.__name__
     kinds = {
         "view": is_view(op),
@@ -158,14 +158,13 @@ def _describe_op(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...]]:
         "pointwise": torch.Tag.pointwise in op.tags,
         "reduction": torch.Tag.reduction in op.tags,
     }
-    arguments = enumerate(argument.name for argument in op._schema.arguments)
+    names = [argument.name for argument in op._schema.arguments]
     has_options = "conv" in name or "attention" in name
     return (
         name if op.namespace in {"aten", "rehearsal"} else f"{op.namespace}::{name}",
         next((kind for kind, applies in kinds.items() if applies), "other"),
-        tuple(
-            argument for argument in arguments if has_options and argument[1] in _RECORDED_OPTIONS
-        ),
+        tuple((i, key) for i, key in enumerate(names) if has_options and key in _RECORDED_OPTIONS),
+        names.index("sparse") if "sparse" in names else None,
     )
 
 
@@ -285,10 +284,13 @@ class _TraceRecorder(ShapeOnlyMode):
     @override
     def run(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         """Run an operator and record it."""
-        if _has_sparse_gradient(op, args):
+        name, kind, options, sparse_position = _describe_op(op)
+        is_sparse = (
+            sparse_position is not None and sparse_position < len(args) and args[sparse_position]
+        )
+        if is_sparse and args[0].requires_grad:
             raise CaptureError("sparse gradients are not supported; set sparse=False")
         result = super().run(op, args, kwargs)
-        name, kind, options = _describe_op(op)
         if name in _RANDOM_OPS and not isinstance(result, ShapeOnly) and result.numel() == 1:
             result.fill_(1.0)  # LayerDrop then keeps every layer
         sequence_number = torch.autograd._get_sequence_nr() - 1
@@ -334,23 +336,9 @@ class _TraceRecorder(ShapeOnlyMode):
         return self._current_forward_call
 
 
-def _has_sparse_gradient(op: Any, args: Any) -> bool:
-    position = _sparse_argument_position(op)
-    is_trainable = position is not None and args[0].requires_grad
-    return bool(is_trainable and position < len(args) and args[position])  # type: ignore[operator]
-
-
-@cache
-def _sparse_argument_position(op: Any) -> int | None:
-    names = [argument.name for argument in op._schema.arguments]
-    return names.index("sparse") if "sparse" in names else None
-
-
-@cache
 def _dtype_name(dtype: Any) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-@cache
 def _broadcast_dims(stride: tuple[int, ...]) -> tuple[int, ...]:
     return tuple(dim for dim, dim_stride in enumerate(stride) if not dim_stride)

@@ -11,7 +11,6 @@ shapes come from PyTorch's meta kernels, once per distinct call.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache
 from math import prod
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakSet
@@ -89,7 +88,6 @@ def iter_tensors(values: Any) -> Iterator[torch.Tensor]:
                 yield from iter_tensors(value)
 
 
-@cache
 def is_view(op: Any) -> bool:
     """Return whether an operator only changes metadata and launches no kernel."""
     return bool(
@@ -99,7 +97,6 @@ def is_view(op: Any) -> bool:
     )
 
 
-@cache
 def is_data_dependent(op: Any) -> bool:
     """Return whether an operator's output shape or scalar result depends on data."""
     tags = (torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output)

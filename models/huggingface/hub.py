@@ -6,13 +6,10 @@ without asking the Hub, so that a plan gives the same prediction offline and eve
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 CONFIG_FILE = "config.json"
 _FALLBACK_HINT = "or set model.file to a config.json"
 
 
-@lru_cache(maxsize=64)
 def fetch_config(repository: str) -> str:
     """Return the local path of a repository's `config.json`.
 

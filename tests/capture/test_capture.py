@@ -230,6 +230,7 @@ def test_data_dependent_shape_error_names_the_module_and_a_fix(function):
         (lambda _: (nn.Linear(2, 2), torch.randn(3, 2)), "do not grow with batch_size"),
         (lambda b: (nn.Linear(2, 2), torch.randn(b, 3)), "Linear: RuntimeError"),
         (build_with_function(torch.Tensor.detach), "requires a gradient"),
+        (lambda b: (nn.Embedding(4, 2, sparse=True), torch.zeros(b, 3).long()), "sparse gradients"),
         ("absent.py:build", "no such file"),
     ],
 )

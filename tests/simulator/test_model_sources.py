@@ -8,7 +8,6 @@ import pytest
 from huggingface_hub import constants
 
 from rehearsal import Plan, simulate
-from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.notes import model_notes
@@ -78,11 +77,9 @@ def hub_requests(tmp_path, monkeypatch):
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         monkeypatch.setenv("no_proxy", "127.0.0.1")
-        fetch_config.cache_clear()
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server.paths
         server.shutdown()
-    fetch_config.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -170,7 +167,6 @@ def test_a_catalogue_repository_is_predicted_without_the_hub(hub_requests):
 def test_only_the_config_is_fetched_and_then_it_is_cached(hub_requests, monkeypatch):
     assert make_plan(name="somebody/tuned").build_model().parameters == 8_030_261_248
     assert set(hub_requests) == {"/somebody/tuned/resolve/main/config.json"}
-    fetch_config.cache_clear()
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert make_plan(name="somebody/tuned").build_model().name == "tuned"
     with pytest.raises(PlanError, match="HF_HUB_OFFLINE is set"):
