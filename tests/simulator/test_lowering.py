@@ -100,7 +100,7 @@ def test_identical_ops_share_a_kernel_sequence(plan):
     ops = build_job(freeze_plan(plan)).workload.ops
     sequence_by_stage = {}
     for op in ops:
-        if op.name[0].isdigit() and "B" not in op.name:
+        if op.name[0].isdigit() and "F" in op.name:
             stage = op.name.partition("F")[0]
             assert sequence_by_stage.setdefault(stage, op.sequence) is op.sequence
 
