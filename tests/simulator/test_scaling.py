@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.sweeping import evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
@@ -506,7 +505,7 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
         calls.append(plan)
         if len(calls) == 3:
             raise KeyboardInterrupt
-        return predict_metrics(freeze_plan(plan), engine)
+        return predict_metrics(plan, engine)
 
     monkeypatch.setattr(evaluation, "predict_metrics", interrupt_third_call)
     scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
