@@ -84,12 +84,12 @@ def _parse_rate_limit(entry: dict[str, Any], key: str) -> BytesPerSecond:
 
 def device_names() -> tuple[str, ...]:
     """Return the sorted names of all devices, without aliases."""
-    return _entry_names("devices")
+    return _ENTRY_NAMES["devices"]
 
 
 def link_names() -> tuple[str, ...]:
     """Return the sorted names of all links, without aliases."""
-    return _entry_names("links")
+    return _ENTRY_NAMES["links"]
 
 
 def describe_devices() -> list[dict[str, Any]]:
@@ -139,23 +139,19 @@ def _describe_link(entry: dict[str, Any]) -> dict[str, str]:
     }
 
 
-@cache
-def _entry_names(kind: str) -> tuple[str, ...]:
-    stems = (path.stem for path in (_CATALOGUE_DIR / kind).glob("*.toml"))
-    return tuple(sorted(stems, key=_natural_sort_key))
-
-
 def _natural_sort_key(name: str) -> list[tuple[str, int]]:
     """Return a key that sorts `ethernet-25` before `ethernet-100`."""
     return [(word, int(number or 0)) for word, number in re.findall(r"(\D*)(\d*)", name)]
 
 
-@cache
-def _names_by_alias(kind: str) -> dict[str, str]:
-    """Map each alias to its entry name. This parses every file."""
-    return {
-        alias: name for name in _entry_names(kind) for alias in _read_entry(kind, name)["aliases"]
-    }
+_ENTRY_NAMES = {
+    kind: tuple(
+        sorted(
+            (path.stem for path in (_CATALOGUE_DIR / kind).glob("*.toml")), key=_natural_sort_key
+        )
+    )
+    for kind in ("devices", "links")
+}
 
 
 @cache
@@ -165,12 +161,16 @@ def _read_entry(kind: str, name: str) -> dict[str, Any]:
 
 def _find_entry(kind: str, name: str) -> dict[str, Any]:
     """Return the entry for `name`, trying file names before aliases."""
-    if name in _entry_names(kind):
+    if name in _ENTRY_NAMES[kind]:
         return _read_entry(kind, name)
-    aliases = _names_by_alias(kind)
+    aliases = {
+        alias: entry
+        for entry in _ENTRY_NAMES[kind]
+        for alias in _read_entry(kind, entry)["aliases"]
+    }
     if name in aliases:
         return _read_entry(kind, aliases[name])
-    valid_names = [*_entry_names(kind), *aliases]
+    valid_names = [*_ENTRY_NAMES[kind], *aliases]
     if (canonical_name := match_name(name, valid_names)) is not None:
         return _find_entry(kind, canonical_name)
     suggestions = suggest_names(name, valid_names)[:3]

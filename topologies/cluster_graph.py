@@ -13,7 +13,6 @@ Limits: the NIC that a message leaves by does not depend on its destination.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import cache
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -22,7 +21,6 @@ from rehearsal.topologies.graphs.network import GraphError, build_network
 from rehearsal.topologies.graphs.node_graph import (
     NodeGraph,
     compute_nic_fractions,
-    compute_node_routes,
 )
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
@@ -32,6 +30,9 @@ from rehearsal.topologies.graphs.ragged_arrays import (
 )
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.routing import Routes, concat_routes
+
+# One shared object, because networks hash by identity.
+_SINGLE_NODE_NETWORK = RoutedNetwork(network=build_network("one node", 1, []))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -65,7 +66,7 @@ class ClusterGraph:
             raise GraphError(f"{num_nodes} nodes cannot be placed on {num_hosts} hosts")
         if num_nodes > 1 and not self.node.num_nics:
             raise GraphError(f"{num_nodes} nodes have no NICs; each needs at least one")
-        intra_routes = compute_node_routes(self.node)
+        intra_routes = self.node.routes
         nic_fractions = compute_nic_fractions(self.node, intra_routes)
         nic_routes = [
             _routes_via_nics(self.node, intra_routes, nic_fractions, outbound=outbound)
@@ -177,7 +178,6 @@ def _routes_via_nics(
     return Routes(offsets, unique_keys % num_links, fraction, latency)
 
 
-@cache
 def single_node_network() -> RoutedNetwork:
     """Return the network of a one-node cluster: one host and no links."""
-    return RoutedNetwork(network=build_network("one node", 1, []))
+    return _SINGLE_NODE_NETWORK

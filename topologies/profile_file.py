@@ -37,6 +37,7 @@ from rehearsal.topologies.validation import (
 )
 
 PROFILES_DIR = Path(__file__).parent / "profiles"
+_PROFILE_NAMES = tuple(sorted(path.stem for path in PROFILES_DIR.glob("*.toml")))
 _GENERIC_PROFILE = "generic"  # for devices without a profile of their own
 _GEMM_RATE_KEYS = ("matrix_efficiency", "sustained_efficiency")
 MAX_FILE_SIZE = "10 MB"  # a profile with 20,000 kernels has 1.5 MB
@@ -135,10 +136,9 @@ def load_builtin_profile(name: str) -> Profile:
     return parse_profile(name, tomllib.loads(path.read_text("utf-8")))
 
 
-@cache
 def profile_names() -> tuple[str, ...]:
     """Return the names of all built-in profiles."""
-    return tuple(sorted(path.stem for path in PROFILES_DIR.glob("*.toml")))
+    return _PROFILE_NAMES
 
 
 def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:

@@ -11,7 +11,7 @@ stage it through host memory.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from rehearsal.topologies.graphs.shortest_paths import (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class NodeGraph:
     """The devices, NICs and links of one node.
 
@@ -45,8 +45,12 @@ class NodeGraph:
         """The number of NICs."""
         return self.network.num_hosts - self.num_devices
 
+    @cached_property
+    def routes(self) -> Routes:
+        """The result of `compute_node_routes`."""
+        return compute_node_routes(self)
 
-@lru_cache(maxsize=8)
+
 def compute_node_routes(node: NodeGraph) -> Routes:
     """Compute the routes between all pairs of a node's devices and NICs.
 

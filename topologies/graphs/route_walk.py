@@ -7,7 +7,6 @@ dominate its cost. The results equal those of `walk_routes` for every multipath 
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -173,41 +172,17 @@ def route_short_pairs(
 
     `start` and `end` are the first and last state of each pair, and must differ.
     """
-    index = _get_edge_index(graph)
     is_short = np.zeros(len(start), bool)
-    pair, edge = index.edges_between(start, end)
+    pair, edge = graph.edges_between(start, end)
     is_short[pair] = True
     steps = _last_hop_steps(graph, pair, edge, selection)
     remaining = np.flatnonzero(~is_short)
     out_degrees = np.diff(graph.out_offsets)[start[remaining]]
     for batch in np.split(remaining, _batch_boundaries(out_degrees)):
-        paths = _list_two_hop_paths(graph, index, start, end, batch)
+        paths = _list_two_hop_paths(graph, start, end, batch)
         is_short[paths.pair] = True
         steps += _two_hop_steps(graph, paths, selection)
     return is_short, steps
-
-
-class _EdgeIndex:
-    """An index of edges by source and target state."""
-
-    def __init__(self, graph: StateGraph) -> None:
-        self.num_states = graph.num_states
-        key = graph.source * graph.num_states + graph.target
-        self.order = np.argsort(key, kind="stable")
-        self.key = key[self.order]
-
-    def edges_between(self, source: IntArray, target: IntArray) -> tuple[IntArray, IntArray]:
-        """Return `(query index, edge)` for all edges from each source to its target."""
-        key = source * self.num_states + target
-        first_match = np.searchsorted(self.key, key)
-        counts = np.searchsorted(self.key, key, side="right") - first_match
-        query_index = np.repeat(np.arange(len(key)), counts)
-        offsets = np.cumsum(counts) - counts
-        position = np.arange(len(query_index)) - offsets[query_index] + first_match[query_index]
-        return query_index, self.order[position]
-
-
-_get_edge_index = lru_cache(maxsize=4)(_EdgeIndex)
 
 
 def _batch_boundaries(counts: IntArray) -> IntArray:
@@ -217,11 +192,11 @@ def _batch_boundaries(counts: IntArray) -> IntArray:
 
 
 def _list_two_hop_paths(
-    graph: StateGraph, index: _EdgeIndex, start: IntArray, end: IntArray, pairs: IntArray
+    graph: StateGraph, start: IntArray, end: IntArray, pairs: IntArray
 ) -> _TwoHopPaths:
     group_index, position = expand_groups(graph.out_offsets, start[pairs])
     first_edge = graph.out_edges[position]
-    path_index, second_edge = index.edges_between(graph.target[first_edge], end[pairs][group_index])
+    path_index, second_edge = graph.edges_between(graph.target[first_edge], end[pairs][group_index])
     return _TwoHopPaths(pairs[group_index[path_index]], first_edge[path_index], second_edge)
 
 

@@ -451,7 +451,8 @@ def route_in_dimension_order(network: Network, endpoints: IntArray) -> tuple[Int
     """
     if not network.shape:
         raise GraphError(f"dimension-order routing requires a torus or mesh, not {network.name}")
-    lookup = _get_link_lookup(network)
+    # A grid has no switches, so its states are its hosts. Neighbours share exactly one cable.
+    graph = build_reduced_graph(network, up_down=False, failed=()).graph
     pair, node = np.arange(len(endpoints)), endpoints[:, 0].copy()
     pairs: list[IntArray] = [np.zeros(0, np.int64)]
     links: list[IntArray] = [np.zeros(0, np.int64)]
@@ -467,7 +468,8 @@ def route_in_dimension_order(network: Network, endpoints: IntArray) -> tuple[Int
             next_coord = np.where(is_moving, (coord + direction) % size, coord)
             next_node = node + (next_coord - coord) * stride
             pairs.append(pair[is_moving])
-            links.append(lookup.find(node[is_moving], next_node[is_moving]))
+            _, edge = graph.edges_between(node[is_moving], next_node[is_moving])
+            links.append(graph.link[edge])
             node = next_node
     return np.concatenate(pairs), np.concatenate(links)
 
@@ -477,21 +479,3 @@ def _direction(coord: IntArray, target_coord: IntArray, size: int, *, wraps: boo
     if not wraps:
         return np.where(target_coord > coord, 1, -1)
     return np.where((target_coord - coord) % size * 2 <= size, 1, -1)
-
-
-class _LinkLookup:
-    """An index of links by source and target node."""
-
-    def __init__(self, network: Network) -> None:
-        self.num_nodes = network.num_nodes
-        key = network.source * self.num_nodes + network.target
-        self.order = np.argsort(key, kind="stable")
-        self.keys = key[self.order]
-
-    def find(self, source: IntArray, target: IntArray) -> IntArray:
-        """Return the link from each source to its target."""
-        position = np.searchsorted(self.keys, source * self.num_nodes + target)
-        return self.order[position]
-
-
-_get_link_lookup = lru_cache(maxsize=2)(_LinkLookup)

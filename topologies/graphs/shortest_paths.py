@@ -8,7 +8,7 @@ from the destinations, one whole frontier at a time.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -26,7 +26,7 @@ UNREACHED = -1
 _MAX_BATCH_ELEMENTS = 1 << 22  # (states or edges) × destinations, to bound memory
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class StateGraph:
     """A directed graph of routing states, in which each edge crosses one link.
 
@@ -52,6 +52,24 @@ class StateGraph:
     in_edges: IntArray
     in_offsets: IntArray
     node: IntArray
+
+    def edges_between(self, source: IntArray, target: IntArray) -> tuple[IntArray, IntArray]:
+        """Return `(query index, edge)` for all edges from each source to its target."""
+        order, sorted_keys = self._edge_index
+        key = source * self.num_states + target
+        first_match = np.searchsorted(sorted_keys, key)
+        counts = np.searchsorted(sorted_keys, key, side="right") - first_match
+        query_index = np.repeat(np.arange(len(key)), counts)
+        offsets = np.cumsum(counts) - counts
+        position = np.arange(len(query_index)) - offsets[query_index] + first_match[query_index]
+        return query_index, order[position]
+
+    @cached_property
+    def _edge_index(self) -> tuple[IntArray, IntArray]:
+        """The edges sorted by source and target state, and their sort keys."""
+        key = self.source * self.num_states + self.target
+        order = np.argsort(key, kind="stable")
+        return order, key[order]
 
 
 class ReducedGraph(NamedTuple):
@@ -86,7 +104,6 @@ class PathDistances:
     num_paths: FloatArray
 
 
-@lru_cache(maxsize=4)
 def build_state_graph(
     network: Network, *, up_down: bool = False, failed: tuple[int, ...] = ()
 ) -> StateGraph:

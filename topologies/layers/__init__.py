@@ -61,14 +61,9 @@ class SoftwareVersion(NamedTuple):
     is_older: bool = False
 
 
-@cache
 def layer_parameters() -> Mapping[str, LayerParameter]:
     """Return all parameters by dotted name."""
-    return {
-        f"{layer}.{name}": LayerParameter(**table)
-        for layer in LAYERS
-        for name, table in _load_layer_file(layer)["parameters"].items()
-    }
+    return _load_layers()[0]
 
 
 def default_parameter_values() -> dict[str, float]:
@@ -78,11 +73,20 @@ def default_parameter_values() -> dict[str, float]:
 
 def default_attention_kernel(library: str | None, kernels: str | None) -> AttentionKernel:
     """Return the attention kernel of `training.library`, or else of `model.kernels`."""
-    table = _load_layer_file("software")["attention"]
+    _, table = _load_layers()
     kernel: AttentionKernel = table["library"].get(library) or table["kernels"].get(kernels, "sdpa")
     return kernel
 
 
 @cache
-def _load_layer_file(layer: str) -> dict[str, Any]:
-    return tomllib.loads((LAYERS_DIR / f"{layer}.toml").read_text("utf-8"))
+def _load_layers() -> tuple[Mapping[str, LayerParameter], Mapping[str, Any]]:
+    """Return the parameters of all layers, and the software layer's `[attention]` table."""
+    files = {
+        layer: tomllib.loads((LAYERS_DIR / f"{layer}.toml").read_text("utf-8")) for layer in LAYERS
+    }
+    parameters = {
+        f"{layer}.{name}": LayerParameter(**table)
+        for layer, file in files.items()
+        for name, table in file["parameters"].items()
+    }
+    return parameters, files["software"]["attention"]

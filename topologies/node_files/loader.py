@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from pathlib import Path
 
 from rehearsal.topologies.node_files.nccl_xml import parse_nccl_xml
@@ -20,7 +19,9 @@ def load_node_topology(path: str) -> NodeTopology:
         NodeFileError: The file cannot be read or does not describe a node.
     """
     try:
-        return _parse_topology(decode_text(read_bytes(Path(path), _MAX_FILE_SIZE)))
+        text = decode_text(read_bytes(Path(path), _MAX_FILE_SIZE))
+        is_xml = text.lstrip().startswith("<")
+        return parse_nccl_xml(text) if is_xml else parse_nvidia_smi_topo(text)
     except UnicodeDecodeError:
         raise NodeFileError("is not UTF-8 text") from None
     except OSError as error:
@@ -30,10 +31,3 @@ def load_node_topology(path: str) -> NodeTopology:
         raise
     except ValueError as error:
         raise NodeFileError(f"cannot be read: {error}") from None
-
-
-@lru_cache(maxsize=16)
-def _parse_topology(text: str) -> NodeTopology:
-    if not text.lstrip().startswith("<"):
-        return parse_nvidia_smi_topo(text)
-    return parse_nccl_xml(text)

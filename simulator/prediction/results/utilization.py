@@ -79,7 +79,6 @@ def _sample_flop(model: Model) -> Flop:
     return model.forward_flop() + model.backward_flop()
 
 
-@lru_cache(maxsize=64)
 def causal_flop_fraction(model: Model) -> Ratio:
     """Return the fraction of model FLOP left if causal attention counts half."""
     counts = Counter(model.layers)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from importlib import import_module
 from math import ceil
 from re import fullmatch
@@ -218,14 +218,8 @@ def local_backend() -> Iterator[SweepBackend]:
         MissingOptional: joblib is not installed.
     """
     joblib = _import_optional("joblib", "rehearsal[sweep]")
-    options = {"backend": "loky", "initializer": _get_worker_initializer(os.getpid())}
+    options = {"backend": "loky", "initializer": _initialize_worker, "initargs": (os.getpid(),)}
     yield SweepBackend(joblib.cpu_count(), options)
-
-
-@cache
-def _get_worker_initializer(parent_pid: int) -> Callable[[], None]:
-    """Return the initializer, always the same object so that joblib reuses workers."""
-    return partial(_initialize_worker, parent_pid)
 
 
 def _initialize_worker(parent_pid: int) -> None:
