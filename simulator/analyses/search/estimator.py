@@ -219,9 +219,10 @@ class LayoutEstimator:
         """Return a cost model for the plan's profile; callers set its mesh."""
         key = _profile_key(plan)
         if key not in self._cost_models:
-            # A template's DP size is 0 until derived, and freezing divides by it.
+            # A template is not validated, so its derived sizes can still be 0.
             parallelism = plan.parallelism.with_derived(data=plan.parallelism.data or 1)
-            plan = plan.model_copy(update={"parallelism": parallelism})
+            batch = plan.batch.with_derived(micro=plan.batch.micro or 1)
+            plan = plan.model_copy(update={"parallelism": parallelism, "batch": batch})
             synchronous = plan.synchronization.with_derived(scheme="all-reduce")
             source = plan.model_copy(update={"synchronization": synchronous})
             # `plan` is a layout's. The cluster is built first, because it depends on the scheme.
