@@ -252,3 +252,42 @@ def test_every_import_is_a_declared_dependency():
 def test_import_scanner_distinguishes_load_time_imports(source, expected, expected_at_load):
     assert top_level_imports(source) == expected
     assert top_level_imports(source, at_load_only=True) == expected_at_load
+
+
+# `freeze_plan` skips the automatic defaults, so each caller must already have made those choices.
+FREEZE_PLAN_CALLERS = {
+    "simulator.prediction.resolve",
+    "simulator.prediction.memory.device_peaks",
+    "simulator.analyses.scaling.conclusion",
+    *(
+        f"simulator.analyses.search.{name}"
+        for name in ("driver", "estimator", "evaluation", "layout")
+    ),
+    "simulator.interop.importing.importer",
+    "simulator.output.page.sliders",
+    "calibration.from_run.next_run",
+    "calibration.torch_engine.dry_run",
+    "calibration.torch_engine.shrinking.plans",
+}
+
+
+def importers_of(name):
+    return {
+        module
+        for module, path in project_modules().items()
+        if name in imports_with_parents(read_source(path))
+    }
+
+
+def test_only_listed_modules_skip_the_automatic_defaults():
+    assert importers_of("simulator.prediction.freeze.freeze_plan") == FREEZE_PLAN_CALLERS
+
+
+def test_lowering_cost_models_and_memory_never_see_an_unresolved_plan():
+    layers = ("lowering", "cost_models", "pricing", "engines", "prediction.memory")
+    prefixes = tuple(f"simulator.{layer}." for layer in layers)
+    importers = importers_of("simulator.planning.plan.Plan")
+    # Building the profile is a part of resolving.
+    assert {name for name in importers if name.startswith(prefixes)} == {
+        "simulator.pricing.profile_layers"
+    }

@@ -289,7 +289,8 @@ def _is_unused(
         return True
     # The plan does not record this derived default, so test whether any value matters.
     is_number = type(value) in {int, float}
-    values = [2 * value] if is_number else _choices(key.field.annotation)
+    other_choices = [choice for choice in _choices(key.field.annotation) if choice != value]
+    values = [2 * value] if is_number else other_choices
     return all(
         _are_same(baseline, alternative) for alternative in map(outcome_with, values) if alternative
     )

@@ -1,0 +1,105 @@
+"""A plan is resolved once, and every later step sees the same choices."""
+
+import dataclasses
+import pickle
+from pathlib import Path
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.cli import main
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.planning import final_model
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
+
+PLANS = Path(__file__).parents[2] / "plans"
+# Between them: automatic defaults, a pipeline, experts, a topology graph and fused norms.
+EXAMPLES = [
+    "llama3-70b-64gpu",
+    "llama3-8b-128gpu-fsdp",
+    "mixtral-8x7b-64gpu",
+    "gpt-1.3b-leaf-spine",
+    "resnet50-16gpu-ethernet",
+]
+NEEDS_SHARDING = {
+    "model": {"name": "llama3-8b", "sequence_length": 2048},
+    "batch": {"global": 128},
+    "cluster": {"device": "a100", "gpus_per_node": 8},
+}
+
+
+@pytest.fixture
+def plans_built(monkeypatch):
+    """Record every plan whose model is requested."""
+    plans, build_model = [], Plan.build_model
+    monkeypatch.setattr(Plan, "build_model", lambda plan: plans.append(plan) or build_model(plan))
+    return plans
+
+
+def count_requests(plans, plan):
+    """Count the requests for `plan` itself; notes on unused keys also predict variants of it."""
+    written = plan.model_dump(exclude_unset=True)
+    return sum(other.model_dump(exclude_unset=True) == written for other in plans)
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_a_prediction_and_its_report_build_the_model_once(name, plans_built):
+    plan = Plan.load(PLANS / f"{name}.toml")
+    final_model._customize_model.cache_clear()
+    result = simulate(plan)
+    text_report(result)
+    result.to_json()
+    assert final_model._customize_model.cache_info().misses == 1
+    assert count_requests(plans_built, plan) == 1
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_the_command_builds_the_model_once(name, plans_built, capsys):
+    path = PLANS / f"{name}.toml"
+    with pytest.raises(SystemExit) as exit_info:
+        main([str(path), "--explain", "--sources"])
+    assert exit_info.value.code == 0
+    assert "step time" in capsys.readouterr().out
+    assert count_requests(plans_built, Plan.load(path)) == 1
+
+
+def test_resolving_chooses_what_freezing_leaves_open():
+    plan = Plan.from_mapping(NEEDS_SHARDING)
+    assert freeze_plan(plan).parallelism.zero == 0
+    resolved = resolve_plan(plan)
+    assert resolved.parallelism.zero == resolved.source.parallelism.zero == 3
+    assert resolved.num_microbatches == 128 // 8 // resolved.batch.micro
+    assert not resolved.source.is_written("parallelism.zero")
+
+
+def test_resolving_again_makes_the_same_choices():
+    resolved = resolve_plan(Plan.from_mapping(NEEDS_SHARDING))
+    assert resolve_plan(resolved) is resolved
+    assert resolve_plan(resolved.source).source == resolved.source
+
+
+def test_another_profile_keeps_the_choices():
+    plan = Plan.from_mapping(NEEDS_SHARDING)
+    resolved = resolve_plan(plan)
+    wasteful = dataclasses.replace(resolved.profile, allocator_share=1.0)
+    other = resolve_plan(plan, wasteful)
+    assert other.profile is wasteful
+    assert other.source == resolved.source
+
+
+def test_a_resolved_plan_is_frozen_and_can_be_pickled():
+    resolved = resolve_plan(Plan.from_mapping(NEEDS_SHARDING))
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        resolved.world_size = 1
+    copy = pickle.loads(pickle.dumps(resolved))
+    assert (copy.source, copy.batch.micro) == (resolved.source, resolved.batch.micro)
+    assert copy.built_model.parameters == resolved.built_model.parameters
+
+
+def test_plans_that_train_the_same_model_share_it():
+    plan = Plan.load(PLANS / "resnet50-16gpu-ethernet.toml")
+    plan = plan.replace({"training.framework": "torch"})
+    fused = plan.replace({"training.framework": "megatron"})
+    assert fused.build_model() is not plan.build_model()
+    assert fused.replace({"cluster.nodes": 1}).build_model() is fused.build_model()
