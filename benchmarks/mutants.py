@@ -27,8 +27,8 @@ LAYERS = ("primitives", "cost_models", "lowering", "pricing", "engines", "predic
 PREDICTION_PATH = ("models", *(f"simulator/{layer}" for layer in LAYERS))
 ARITHMETIC = (ast.Add, ast.Sub, ast.Mult, ast.Div)
 COMPARISONS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE, ast.Eq, ast.NotEq)
-TEST_BUDGET_S = 40
-TIMEOUT_S = 300
+TEST_BUDGET_S = 20
+TIMEOUT_S = 120
 
 # The instrumented source calls `record`, and pytest loads the same module as a plugin.
 RECORDER = """
@@ -46,8 +46,8 @@ def record(index):
     log("hit", index, os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0])
 
 def pytest_runtest_logreport(report):
-    if report.when == "call" and report.passed and "PYTEST_XDIST_WORKER" in os.environ:
-        log("passed", report.duration, report.nodeid)
+    if "PYTEST_XDIST_WORKER" in os.environ and (report.when == "call" or report.failed):
+        log(report.outcome, report.duration, report.nodeid)
 """
 
 
@@ -110,7 +110,8 @@ def record_coverage(tree: Path, mutants: list[Mutant], log: Path) -> None:
     """Run the fast suite once, and log which tests evaluate each mutant's operator."""
     with TemporaryDirectory() as folder:
         copy = shutil.copytree(tree, Path(folder, "tree"), symlinks=True)
-        partial_log = Path(folder, "log")
+        partial_log = log.with_suffix(".partial")
+        partial_log.unlink(missing_ok=True)
         (copy / ".editable/recorder.py").write_text(RECORDER.format(path=str(partial_log)))
         for path in {mutant.path for mutant in mutants}:
             module = ast.parse((copy / path).read_text("utf-8"))
@@ -122,7 +123,7 @@ def record_coverage(tree: Path, mutants: list[Mutant], log: Path) -> None:
                     node.left = ast.BoolOp(ast.Or(), [call, node.left])
             (copy / path).write_text(ast.unparse(module), "utf-8")
         run_pytest(copy, "-p", "recorder", "-n", "2", "-m", "not slow", "tests")
-        shutil.copy(partial_log, log)
+        partial_log.rename(log)
 
 
 def select_tests(log: Path, count: int) -> list[list[str]]:
@@ -132,7 +133,7 @@ def select_tests(log: Path, count: int) -> list[list[str]]:
         kind, value, test = line.split("\t", 2)
         if kind == "passed":
             durations[test] = float(value)
-        else:
+        elif kind == "hit":
             tests_by_mutant[int(value)].add(test)
     golden = {test for test in durations if test.startswith("tests/golden/")}
     selections = []
