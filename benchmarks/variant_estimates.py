@@ -18,6 +18,7 @@ import numpy as np
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.page.document import choose_variant_method
 from rehearsal.simulator.output.page.sensitivity import build_sensitivity_requests
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.evaluation import evaluate_request
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
 
@@ -78,7 +79,7 @@ def main() -> None:
         if not isinstance(estimate, FastEstimate):
             continue
         num_estimated += 1
-        for variant in build_sensitivity_requests(plan, estimate, MAX_CHANGES):
+        for variant in build_sensitivity_requests(resolve_plan(plan), estimate, MAX_CHANGES):
             times = []
             for name, method in zip(cpu_time, (estimate, "event"), strict=True):
                 start = process_time()

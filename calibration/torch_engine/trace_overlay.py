@@ -33,7 +33,7 @@ def write_overlay(comparison: RunComparison, path: Path) -> None:
 def _predicted_events(comparison: RunComparison) -> Iterator[dict[str, Any]]:
     timeline = comparison.predicted.timeline
     streams = sorted({span.stream for span in timeline.spans})
-    for rank, sim_rank in enumerate(timeline.roles):
+    for rank, sim_rank in enumerate(timeline.sim_ranks):
         for thread_id, stream in enumerate(streams):
             name = f"stage {sim_rank.pipeline} {stream}"
             yield metadata_event(

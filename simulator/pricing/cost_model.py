@@ -275,12 +275,12 @@ class CostModel:
         if message.sends:
             return self._neighbour_exchange_time(message, group)
         if message.pattern in {"send", "neighbour-exchange"}:
-            return transfer_time(message.bytes_accessed, group.p2p_latency, _p2p_bandwidth(group))
+            return transfer_time(message.num_bytes, group.p2p_latency, _p2p_bandwidth(group))
         return self._collective_time(message, group)
 
     def _collective_time(self, message: Message, group: CommGroup) -> Seconds:
         """Return the time of a collective, cached because every block repeats it."""
-        key = (message.pattern, message.axis, message.bytes_accessed, message.pair)
+        key = (message.pattern, message.axis, message.num_bytes, message.pair)
         if key not in self._collective_times:
             self._collective_times[key] = self._estimate_collective_time(message, group)
         return self._collective_times[key]
@@ -288,7 +288,7 @@ class CostModel:
     def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
         message = self._as_executed(message)
         allowed = self.allowed_algorithms(message)
-        time = selected_algorithm_time(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
+        time = selected_algorithm_time(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
         if message.pattern in _SHARDED_PATTERNS and self.profile.part_copy:
             time = time + group.num_ranks * self.profile.part_copy
         return time
@@ -305,7 +305,7 @@ class CostModel:
 
     def _parameter_server_time(self, message: Message) -> Seconds:
         assert self.servers is not None
-        return self.servers.time(message.pattern, message.bytes_accessed, message.pair[0])
+        return self.servers.time(message.pattern, message.num_bytes, message.pair[0])
 
     def _neighbour_exchange_time(self, message: Message, group: CommGroup) -> Seconds:
         cluster, profile = self.cluster, self.profile
@@ -350,7 +350,7 @@ class CostModel:
             return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
         message = self._as_executed(message)
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
-        return select_algorithm(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
+        return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
         """Estimate a collective that uses `algorithm` on an ideal switch."""
@@ -359,14 +359,14 @@ class CostModel:
             return estimate._replace(time=self.message_time(message))
         group = self.comm_group(message)
         allowed = self.allowed_algorithms(message)._replace(algorithm=algorithm)
-        return select_algorithm(message.pattern, message.bytes_accessed, group, allowed)  # type: ignore[arg-type]  # never a send
+        return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
         """Return the algorithm that a collective uses on a network graph."""
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
         return select_algorithm_on_graph(
             message.pattern,  # type: ignore[arg-type]  # never a send
-            message.bytes_accessed,
+            message.num_bytes,
             group,
             allowed,
             has_switches=has_switches,

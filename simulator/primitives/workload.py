@@ -78,7 +78,7 @@ class Message:
     Fields:
         name: Shown in traces.
         axis: The process group, as defined in `mesh`.
-        bytes_accessed: NCCL's size. All-reduce, broadcast and reduce: the buffer per rank.
+        num_bytes: NCCL's size. All-reduce, broadcast and reduce: the buffer per rank.
             All-gather: the full output. Reduce-scatter: the full input. All-to-all: the largest
             buffer of any rank. Neighbour exchange: what each rank sends to the next in a ring, or
             the total of `sends`. Push and pull: a worker's parameters.
@@ -92,7 +92,7 @@ class Message:
     name: str
     pattern: Pattern
     axis: Axis
-    bytes_accessed: Bytes
+    num_bytes: Bytes
     pair: tuple[int, int] = (0, 1)
     time: Seconds | None = None
     sends: tuple[Transfer, ...] = ()

@@ -6,7 +6,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, simulate
 from rehearsal.calibration.fitting.dataset import FitDataset, build_dataset, make_folds
 from rehearsal.calibration.fitting.fit_config import (
@@ -20,6 +19,7 @@ from rehearsal.calibration.fitting.profile import fit, format_profile
 from rehearsal.calibration.fitting.retiming import constant_unit, lower_for_retiming, with_constants
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import (
     UnknownProfileError,
     load_profile,

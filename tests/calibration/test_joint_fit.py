@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, simulate
 from rehearsal.calibration.fitting.joint import PUBLISHED_DIR, replace_layer_values
 from rehearsal.calibration.fitting.observations import iter_observations
@@ -22,6 +21,7 @@ from rehearsal.calibration.fitting.surrogate import (
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.folds import load_cross_validation
 from rehearsal.calibration.scoring.score import score_files
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters
 
 PLAN = Plan.from_mapping(

@@ -5,7 +5,6 @@ import tomllib
 
 import pytest
 
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.calibration.nccl_tests.cluster import match_catalogue_device
 from rehearsal.calibration.nccl_tests.links import fit_log
@@ -13,6 +12,7 @@ from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log
 from rehearsal.simulator.output.reporting.notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 # 8 A100 over NVSwitch: `a100-1x8-nvlink` of calibration/published/nccl-tests.csv.
 MEASURED_TIMES_US = {

@@ -16,6 +16,7 @@ from rehearsal.calibration.torch_engine.plan_keys import (
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 MISSING_KEY_HELP = """Add one line for each of these keys to KEYS in
@@ -61,7 +62,7 @@ def llama_plan(overrides):
 @pytest.mark.parametrize("library", get_args(Library))
 def test_every_library_default_is_runnable(library):
     plan = apply_backend_overrides(llama_plan({"training.library": library}))
-    check_runnable(plan)
+    check_runnable(freeze_plan(plan))
     assert list_backend_overrides(plan) == ()
 
 
@@ -71,7 +72,11 @@ def test_every_library_default_is_runnable(library):
 )
 def test_library_defaults_are_runnable_with_other_layouts(library, layout):
     check_runnable(
-        apply_backend_overrides(llama_plan({"training.library": library, "parallelism": layout}))
+        freeze_plan(
+            apply_backend_overrides(
+                llama_plan({"training.library": library, "parallelism": layout})
+            )
+        )
     )
 
 
@@ -112,5 +117,5 @@ def test_the_run_keeps_the_gradient_precision_of_the_plan():
 )
 def test_unsupported_setting_error_names_its_key(overrides, key):
     with pytest.raises(PlanError) as exc_info:
-        check_runnable(apply_backend_overrides(llama_plan(overrides)))
+        check_runnable(freeze_plan(apply_backend_overrides(llama_plan(overrides))))
     assert [issue.key for issue in exc_info.value.faults] == [key]

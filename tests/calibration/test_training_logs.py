@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from tqdm import tqdm
 
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PLAN = Plan.from_mapping(
     {

@@ -5,6 +5,7 @@ import pytest
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 TRANSFORMER = {
     "family": "llama",
@@ -59,7 +60,7 @@ UNSUPPORTED_PLANS = {
 @pytest.mark.parametrize("key", UNSUPPORTED_PLANS)
 def test_unsupported_setting_is_rejected_with_its_key(key):
     with pytest.raises(PlanError) as exc_info:
-        check_runnable(UNSUPPORTED_PLANS[key])
+        check_runnable(freeze_plan(UNSUPPORTED_PLANS[key]))
     assert [issue.key for issue in exc_info.value.faults] == [key]
 
 
@@ -70,4 +71,4 @@ def test_two_context_ranks_route_evenly_to_four_experts(is_balanced):
     With four CP ranks, each has two tokens, which cannot reach four experts.
     """
     parallelism = {"context": 2, "context_balanced": is_balanced}
-    check_runnable(make_plan(parallelism | {"expert": 2}, EXPERTS))
+    check_runnable(freeze_plan(make_plan(parallelism | {"expert": 2}, EXPERTS)))

@@ -114,7 +114,7 @@ def test_tensor_parallelism_adds_megatrons_all_reduces_and_shards_the_flop(captu
     )
     passes = sharded.job.stages[0].layer_passes[1][0]
     for items in (passes.forward, passes.backward):
-        sizes = [item.bytes_accessed for item in items if hasattr(item, "pattern")]
+        sizes = [item.num_bytes for item in items if hasattr(item, "pattern")]
         assert sizes == [2 * 2 * 64 * modules.HIDDEN] * 2
     block = sharded.job.model.layers[2]
     flop = sum(

@@ -7,6 +7,7 @@ from rehearsal.simulator.interop.exporting import export_plan
 from rehearsal.simulator.output.reporting.defaults import hardware_default_warnings
 from rehearsal.simulator.output.reporting.notes import plan_notes
 from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 DENSE = {
     "model": {"name": "llama3-8b", "layers": 8, "sequence_length": 8192},
@@ -32,7 +33,7 @@ def predict_step_time(base, **changes):
 
 
 def notes_text(base, **changes):
-    return " ".join(plan_notes(make_plan(base, **changes), "event"))
+    return " ".join(plan_notes(freeze_plan(make_plan(base, **changes)), "event"))
 
 
 @pytest.mark.parametrize("device", ["gb200", "gb300-nvl72"])

@@ -10,6 +10,7 @@ import torch
 
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.oracles.single_process import params_to_numpy
 
 
@@ -87,7 +88,7 @@ def train_reference(plan, steps, order=list, ranks_per_node=1):
     model, ranks = plan.build_model(), plan.world_size
     network = build_module(model)
     parameters = order(list(network.parameters()))
-    optimizer = make_optimizer(plan, parameters)
+    optimizer = make_optimizer(freeze_plan(plan), parameters)
     shapes = [param.shape for param in parameters]
     compressors = [ReferenceCompressor(plan.synchronization, shapes) for _ in range(ranks_per_node)]
     for step in range(steps):

@@ -6,6 +6,7 @@ from rehearsal import PlanError
 from rehearsal.simulator.engines.network import shared_routes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.notes import topology_notes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.pricing.link_fits import nic_bandwidth
 
@@ -150,4 +151,4 @@ def test_both_flow_solvers_give_the_same_step(simulate_scheme, monkeypatch, sche
 
 def test_asynchronous_plan_has_no_unused_topology_note(simulate_scheme):
     plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
-    assert topology_notes(plan) == []
+    assert topology_notes(freeze_plan(plan)) == []

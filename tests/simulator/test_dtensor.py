@@ -101,7 +101,7 @@ def test_fp8_inputs_are_all_gathered_in_fp8():
         samples=MICRO_BATCH, tp_size=TP, sp_size=TP, quantization=QuantizationSpec(1.0)
     )
     sizes = {
-        message.pattern: message.bytes_accessed
+        message.pattern: message.num_bytes
         for message in flat_items(block_passes(shard=shard).forward)
         if isinstance(message, Message)
     }

@@ -24,7 +24,7 @@ def first_message_link_bytes(plan, pattern):
     for sequence, traffic in routed.traffic.items():
         (message,) = sequence.items
         if message.pattern == pattern:
-            return traffic.bytes_on_links(), message.bytes_accessed
+            return traffic.bytes_on_links(), message.num_bytes
     raise AssertionError(pattern)
 
 
@@ -69,7 +69,7 @@ def test_an_all_to_all_takes_as_long_as_its_busiest_link():
         if sequence.items[0].pattern == "all-to-all"
     )
     (message,) = sequence.items
-    expected = traffic.bytes_on_links().max() / (7 / 8 * message.bytes_accessed)
+    expected = traffic.bytes_on_links().max() / (7 / 8 * message.num_bytes)
     times = traffic.isolated_time(), job.cost_model.message_time(message)
     assert times[0] / times[1] == pytest.approx(expected, rel=0.01)
 

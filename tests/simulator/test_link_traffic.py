@@ -47,17 +47,17 @@ def reference_link_bytes(result):
 def iter_sends(message, group, builder):
     """Yield `(sender, receiver, bytes)` for every send of a message."""
     if message.pattern == "send":
-        yield *group, message.bytes_accessed
+        yield *group, message.num_bytes
         return
     (name,) = {
         kind.algorithm
         for kind in builder.traffic_by_collective
-        if kind[:3] == (message.pattern, message.axis, message.bytes_accessed)
+        if kind[:3] == (message.pattern, message.axis, message.num_bytes)
     }
     algorithm = COLLECTIVE_ALGORITHMS[message.pattern, name]
     ring = builder.ring_planner.order_groups([group])[0] if name == "ring" else group
     for round_ in algorithm.build_rounds(
-        len(ring), message.bytes_accessed, builder.group_options(group)
+        len(ring), message.num_bytes, builder.group_options(group)
     ):
         pairs = zip(round_.sender, round_.receiver, round_.size, strict=True)
         for sender, receiver, size in pairs:

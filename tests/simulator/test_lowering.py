@@ -124,7 +124,7 @@ def test_buckets_hold_every_gradient_once(bucket):
     sizes = [0.0, 0.0]
     for op in job.workload.ops:
         if op.name.startswith("bucket"):
-            sizes[op.ranks[0]] += sum(message.bytes_accessed for message in op_messages(op))
+            sizes[op.ranks[0]] += sum(message.num_bytes for message in op_messages(op))
     assert sizes == [stage.grad_bytes for stage in job.stages]
 
 

@@ -147,12 +147,12 @@ def test_reported_algorithm_is_the_one_that_was_timed():
             (message,) = sequence.items
             estimate = select_algorithm(
                 message.pattern,
-                message.bytes_accessed,
+                message.num_bytes,
                 job.cost_model.comm_group(message),
                 job.cost_model.allowed_algorithms(message),
             )
             assert estimate.time == timing.device_time
-            assert (message.bytes_accessed, estimate.algorithm) in kinds
+            assert (message.num_bytes, estimate.algorithm) in kinds
 
 
 @pytest.mark.parametrize("topology", ["switch", "ring"])

@@ -11,6 +11,7 @@ from rehearsal import Plan, simulate
 from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.notes import model_notes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 LLAMA_8B = {
     "model_type": "llama",
@@ -226,7 +227,7 @@ def test_qlora_of_an_8b_checkpoint_fits_a_t4_and_pays_for_dequantization(tmp_pat
 )
 def test_quantization_config_always_produces_a_note(tmp_path, config, keys, note):
     folder = write_checkpoint_config(tmp_path, quantization_config=config)
-    (actual_note,) = model_notes(make_plan(file=folder, **keys))
+    (actual_note,) = model_notes(freeze_plan(make_plan(file=folder, **keys)))
     assert note in actual_note
 
 

@@ -95,7 +95,7 @@ def test_fp8_dispatch_is_combined_in_compute_precision_on_reverse_path():
     fp8_messages = [(axis, size * (1 + 4 / 128) / 2) for axis, size in dispatch_messages]
 
     def messages(items):
-        return [(item.axis, item.bytes_accessed) for item in items if isinstance(item, Message)]
+        return [(item.axis, item.num_bytes) for item in items if isinstance(item, Message)]
 
     assert messages(token_exchange_forward(dispatch, shard)) == fp8_messages
     assert messages(token_exchange_forward(combine, shard)) == dispatch_messages[::-1]

@@ -92,7 +92,7 @@ def test_muon_orthogonalises_each_matrix_once(zero, shards):
     items = list(iter_muon_items(freeze_plan(plan), job.stages))
     kernels = [item for item in items if isinstance(item, KernelWork)]
     assert sum(kernel.flop for kernel in kernels) == pytest.approx(flop / shards)
-    message_sizes = [item.bytes_accessed for item in items if isinstance(item, Message)]
+    message_sizes = [item.num_bytes for item in items if isinstance(item, Message)]
     num_elements = sum(m * n for m, n in shapes)
     assert message_sizes == [2 * num_elements / 4] * 2 * (shards > 1)
 

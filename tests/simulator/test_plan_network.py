@@ -35,6 +35,7 @@ from rehearsal.simulator.planning.topology_defaults import (
     PLAN_KEY_BY_PARAMETER,
     suggest_parameter,
 )
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.graphs.families import (
     NETWORK_FAMILIES,
     NODE_FAMILIES,
@@ -191,7 +192,9 @@ def test_single_node_plan_has_no_graph(family):
     plan = make_plan(1, topology=family)
     assert not plan.cluster.has_graph
     assert build_machine(plan.cluster) is None
-    assert topology_notes(plan) == [f'the topology "{family}" has no effect: {SINGLE_NODE_NOTE}']
+    assert topology_notes(freeze_plan(plan)) == [
+        f'the topology "{family}" has no effect: {SINGLE_NODE_NOTE}'
+    ]
 
 
 # -- graphs ----------------------------------------------------------------------------
@@ -387,7 +390,7 @@ def test_ring_order_is_valid_only_if_it_is_a_permutation(order, nodes):
     ],
 )  # fmt: skip
 def test_note_explains_why_a_topology_has_no_effect(plan_factory, expected_note):
-    notes = topology_notes(plan_factory())
+    notes = topology_notes(freeze_plan(plan_factory()))
     assert len(notes) == bool(expected_note)
     assert expected_note in "".join(notes)
 
@@ -403,26 +406,29 @@ def test_default_single_nic_for_many_gpus_is_noted():
 
 def test_note_when_cpu_copy_rate_limits_tcp_bandwidth():
     """400 Gbit/s is 50 GB/s, but the CPUs copy only 12.5 GB/s; RoCE needs no copy."""
-    (note,) = link_notes(make_plan(link="ethernet-400"))
+    (note,) = link_notes(freeze_plan(make_plan(link="ethernet-400")))
     assert "12.5 GB/s" in note
     assert "50.0 GB/s" in note
-    assert link_notes(make_plan(link="roce-400")) == []
-    assert link_notes(make_plan(link="ethernet-100")) == []
+    assert link_notes(freeze_plan(make_plan(link="roce-400"))) == []
+    assert link_notes(freeze_plan(make_plan(link="ethernet-100"))) == []
 
 
 def test_note_when_aggregate_link_bandwidth_applies_to_each_torus_cable():
     """280 GB/s is the sum of 4 cables of 70 GB/s, which matters only on a graph."""
     torus = {"topology": "torus", "shape": [4, 4], "link": "ici-v3"}
-    (note,) = link_notes(make_plan(**torus))
+    (note,) = link_notes(freeze_plan(make_plan(**torus)))
     assert 'cluster.network.bandwidth = "70.0 GB/s"' in note
-    assert link_notes(make_plan(**torus, bandwidth="70 GB/s")) == []
-    assert link_notes(make_plan(link="ici-v3")) == []
+    assert link_notes(freeze_plan(make_plan(**torus, bandwidth="70 GB/s"))) == []
+    assert link_notes(freeze_plan(make_plan(link="ici-v3"))) == []
 
 
 def test_unused_all_reduce_algorithm_is_noted():
     overrides = {"synchronization.algorithm": "tree", "parallelism.zero": 1}
-    (note,) = algorithm_notes(make_plan(overrides=overrides))
+    (note,) = algorithm_notes(freeze_plan(make_plan(overrides=overrides)))
     assert "zero = 1 reduces gradients with a ring reduce-scatter" in note
-    assert algorithm_notes(make_plan(overrides={**overrides, "parallelism.zero": 0})) == []
+    assert (
+        algorithm_notes(freeze_plan(make_plan(overrides={**overrides, "parallelism.zero": 0})))
+        == []
+    )
     torch_overrides = {**overrides, "training.framework": "torch"}  # all-reduce, then broadcasts
-    assert algorithm_notes(make_plan(overrides=torch_overrides)) == []
+    assert algorithm_notes(freeze_plan(make_plan(overrides=torch_overrides))) == []

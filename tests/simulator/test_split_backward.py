@@ -111,7 +111,7 @@ def test_dualpipe_holds_every_stage_twice_and_all_reduces_the_copies():
     for op, (first, _) in zip(copies, [(0, 3), (1, 2)], strict=True):
         (message,) = items_of_type(op.sequence.items, Message)
         rank_stages = [lowered for lowered in dualpipe.stages if first in lowered.ranks]
-        assert message.bytes_accessed == sum(lowered.grad_bytes for lowered in rank_stages)
+        assert message.num_bytes == sum(lowered.grad_bytes for lowered in rank_stages)
 
 
 def test_zb_h2_needs_more_activations_and_zb_h1_no_more_than_1f1b():

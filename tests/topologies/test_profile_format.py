@@ -9,6 +9,7 @@ import pytest
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.notes import profile_notes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import (
     PROFILES_DIR,
     UnknownProfileError,
@@ -41,7 +42,7 @@ def test_unknown_key_is_a_note_without_format_and_an_error_with_it(tmp_path, pro
     unversioned, versioned = tmp_path / "old.toml", tmp_path / "later.toml"
     unversioned.write_text(profile_text.replace(*UNKNOWN_KEY_EDITS[key]))
     versioned.write_text(f"format = 1\n{unversioned.read_text()}")
-    assert profile_notes(load_plan_with_device(unversioned)) == [
+    assert profile_notes(freeze_plan(load_plan_with_device(unversioned))) == [
         f"old.toml has unknown keys, ignored: {key}"
     ]
     with pytest.raises(PlanError, match=rf"later.toml:\d+:1: {key}: unknown key"):

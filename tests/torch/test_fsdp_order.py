@@ -50,7 +50,7 @@ def predicted_collectives(world_size, parallelism):
         }
     )
     return [
-        (item.pattern, item.bytes_accessed)
+        (item.pattern, item.num_bytes)
         for op in build_job(freeze_plan(plan)).workload.ops
         if op.stream in {"gather", "reduce", "data"}
         for item in op.sequence.items

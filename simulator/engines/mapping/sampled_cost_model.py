@@ -43,7 +43,7 @@ class _GraphSlowdowns:
 
     def get(self, message: Message) -> Ratio:
         """Return the cached slowdown of a message's class."""
-        size_class = log2(1 + message.bytes_accessed) // _OCTAVES_PER_SIZE_CLASS
+        size_class = log2(1 + message.num_bytes) // _OCTAVES_PER_SIZE_CLASS
         routes_every_pair = message.axis == "pipeline" and self.routed_stages.step == 1
         pair = message.pair if routes_every_pair else None
         key = (message.pattern, message.axis, size_class, pair, message.sends)

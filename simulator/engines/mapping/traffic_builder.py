@@ -134,7 +134,7 @@ def build_server_round(
     )
     server_nodes = first_node + np.array(server_offsets)
     worker, server = np.repeat(nodes, num_servers), np.tile(server_nodes, len(nodes))
-    node_bytes = message.bytes_accessed * devices_on_node / servers.replicas_per_node
+    node_bytes = message.num_bytes * devices_on_node / servers.replicas_per_node
     size = np.outer(node_bytes, servers.shard_fractions).ravel()
     is_remote = (worker != server) & (size > 0)
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
@@ -220,7 +220,7 @@ class TrafficBuilder:
                 return self._server_traffic(message, groups)
             case pattern:
                 algorithm = self._select_algorithm(message)
-                size, estimate = message.bytes_accessed, self.ideal_estimate(message, algorithm)
+                size, estimate = message.num_bytes, self.ideal_estimate(message, algorithm)
                 traffic = self.collective_traffic(pattern, size, groups, algorithm, estimate)
                 self._record_collective(message, groups, algorithm, traffic)
                 return traffic
@@ -236,21 +236,21 @@ class TrafficBuilder:
             return None
         match message.pattern:
             case "send":
-                return MessageLayout("send", "", groups, message.bytes_accessed)
+                return MessageLayout("send", "", groups, message.num_bytes)
             case "neighbour-exchange" as pattern:
                 group_size = len(groups[0])
                 pairs = tuple((rank, (rank + 1) % group_size) for rank in range(group_size))
                 options = CollectiveOptions(pairs=pairs)
-                return MessageLayout(pattern, "direct", groups, message.bytes_accessed, options)
+                return MessageLayout(pattern, "direct", groups, message.num_bytes, options)
             case pattern:
                 algorithm = self._select_algorithm(message)
-                return self.collective_layout(pattern, message.bytes_accessed, groups, algorithm)
+                return self.collective_layout(pattern, message.num_bytes, groups, algorithm)
 
     def _record_collective(
         self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str, traffic: Traffic
     ) -> None:
         """Record the first collective of each kind with its algorithm, for reports."""
-        size, num_ranks = float(message.bytes_accessed), len(groups[0])
+        size, num_ranks = float(message.num_bytes), len(groups[0])
         protocol = self.endpoint_costs.slowest_link_fit(groups).protocol
         collective = Collective(message.pattern, message.axis, size, num_ranks, algorithm, protocol)
         self.traffic_by_collective.setdefault(collective, traffic)
@@ -449,7 +449,7 @@ class TrafficBuilder:
 
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
-        size, is_ring = message.bytes_accessed, message.pattern == "neighbour-exchange"
+        size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
         key = (message.pattern, size, groups)
         if key not in self.traffic_cache:
             latency = self.endpoint_costs.slowest_link_fit(groups).transfer
@@ -475,7 +475,7 @@ class TrafficBuilder:
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a push or pull, which starts after its intra-node work."""
         # This depends on the plan's servers, so it must stay out of the shared `traffic_cache`.
-        key = (message.pattern, message.bytes_accessed, groups)
+        key = (message.pattern, message.num_bytes, groups)
         if key not in self._server_traffic_cache:
             assert self.servers is not None, "a push or pull needs parameter servers"
             first_node = self.mesh.first_device // self.endpoint_costs.devices_per_node
@@ -483,7 +483,7 @@ class TrafficBuilder:
                 message, groups, self.endpoint_costs, self.servers, first_node
             )
             intra_node_time = self.servers.intra_node_time(
-                message.pattern, message.bytes_accessed, message.pair[0]
+                message.pattern, message.num_bytes, message.pair[0]
             )
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Nothing crosses the network if the only server is on the sender's node.

@@ -276,4 +276,4 @@ def max_received_bytes(exchange_rounds: Iterable[CompressionRound]) -> Bytes:
     Intra-node collectives need no buffer, because they write the gradients in place.
     """
     messages = (message for _, round_messages in exchange_rounds for message in round_messages)
-    return max(message.bytes_accessed for message in messages if message.axis != "shard")
+    return max(message.num_bytes for message in messages if message.axis != "shard")

@@ -67,7 +67,7 @@ def _reorder_copy(message: Message, shard: ShardSpec, options: PassOptions) -> l
     """Return the layout copy that DTensor needs for more than one sample."""
     if not options.uses_dtensor or shard.sp_size <= 1 or shard.samples * shard.cp_size <= 1:
         return []
-    return [memory_kernel(f"{message.name} order", 2.0 * message.bytes_accessed)]
+    return [memory_kernel(f"{message.name} order", 2.0 * message.num_bytes)]
 
 
 def dtensor_backward(

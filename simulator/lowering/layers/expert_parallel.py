@@ -111,9 +111,9 @@ def build_grad_all_reduces(
     """
     dense = Message("gradients", "all-reduce", "data", grad_bytes - expert_grad_bytes)
     if not expert_grad_bytes or not has_expert_replicas:
-        return (dense,) if dense.bytes_accessed else ()
+        return (dense,) if dense.num_bytes else ()
     expert = Message("expert gradients", "all-reduce", "expert-data", expert_grad_bytes)
-    return (dense, expert) if dense.bytes_accessed else (expert,)
+    return (dense, expert) if dense.num_bytes else (expert,)
 
 
 def _messages_to_experts(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:

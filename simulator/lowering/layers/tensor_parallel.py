@@ -76,7 +76,7 @@ def async_gemm_reduce_scatter(
 
     A final kernel reads the t partial outputs of the local chunk and writes their sum.
     """
-    bytes_accessed = message.bytes_accessed * (shard.tp_size + 1) / shard.tp_size
+    bytes_accessed = message.num_bytes * (shard.tp_size + 1) / shard.tp_size
     sum_kernel = memory_kernel(f"{message.name} sum", bytes_accessed)
     overlapped = OverlappedMessage(message, _remote_chunks_gemm(gemm, shard))
     return [*_local_chunk_gemm(gemm, shard), overlapped, sum_kernel]

@@ -64,7 +64,7 @@ def plot_timeline(result: Prediction, path: str | os.PathLike[str] | None = None
 
 
 def _draw_timeline(result: Prediction) -> Figure:
-    num_ranks = min(len(result.timeline.roles), _MAX_RANKS)
+    num_ranks = min(len(result.timeline.sim_ranks), _MAX_RANKS)
     spans = [
         span for span in result.timeline.spans if span.rank < num_ranks and span.end > span.start
     ]
@@ -189,7 +189,7 @@ def _label_pass(
 
 
 def _label_ranks(axes: Axes, result: Prediction, num_ranks: int) -> None:
-    sim_ranks = result.timeline.roles
+    sim_ranks = result.timeline.sim_ranks
     noun = cluster_noun(result.plan.cluster)
     names = []
     for sim_rank in sim_ranks[:num_ranks]:

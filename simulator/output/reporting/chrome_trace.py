@@ -37,7 +37,7 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     check_limits([SimulationCost(time, "batch.global", cause, hint, memory)])
     events: list[dict[str, Any]] = []
     streams = sorted({span.stream for span in result.timeline.spans})
-    for rank, sim_rank in enumerate(result.timeline.roles):
+    for rank, sim_rank in enumerate(result.timeline.sim_ranks):
         name = f"stage {sim_rank.pipeline} (x{sim_rank.multiplicity})"
         if sim_rank.multiplicity == 1:
             name = f"pipeline {sim_rank.pipeline} data {sim_rank.data} tensor {sim_rank.tensor}"

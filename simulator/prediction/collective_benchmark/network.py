@@ -183,7 +183,7 @@ def _library_algorithm(
     pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
     group, allowed = resolve_group_and_algorithms(plan, profile, pattern, AUTO, options)
     return select_algorithm_on_graph(
-        pattern, message.bytes_accessed, group, allowed, has_switches=has_switches(router)
+        pattern, message.num_bytes, group, allowed, has_switches=has_switches(router)
     )
 
 
@@ -201,7 +201,7 @@ def _ideal_estimate(
         group, allowed = resolve_group_and_algorithms(
             plan, profile, pattern, algorithm, options, ideal_clusters[index]
         )
-        return select_algorithm(pattern, message.bytes_accessed, group, allowed)
+        return select_algorithm(pattern, message.num_bytes, group, allowed)
 
     try:
         return lower_bound_estimate(algorithm, estimate_on)

@@ -71,4 +71,4 @@ def _message_overlap_fraction(timeline: Timeline) -> Ratio:
         for start, end in sorted(activity.comm_spans):
             overlap += max(min(end, latest_end) - start, 0.0)
             latest_end = max(latest_end, end)
-    return overlap / (len(timeline.roles) * timeline.step_time)
+    return overlap / (len(timeline.sim_ranks) * timeline.step_time)

@@ -102,7 +102,7 @@ def extrapolate_long_step(
     # `extra_rounds` counts from the longer short step, `num_extra_rounds` from the shorter.
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
     eager_fields = {
-        "roles": short_timeline.roles,
+        "sim_ranks": short_timeline.sim_ranks,
         "start_times": short_timeline.start_times,
         "step_time": step_time,
     }

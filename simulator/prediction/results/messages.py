@@ -156,10 +156,10 @@ def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageSta
     uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
     exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
     slowdown_time, num_devices = 0.0, 0
-    spans_by_rank: list[list[Span]] = [[] for _ in timeline.roles]
+    spans_by_rank: list[list[Span]] = [[] for _ in timeline.sim_ranks]
     for span in timeline.spans:
         spans_by_rank[span.rank].append(span)
-    weights = [sim_rank.multiplicity for sim_rank in timeline.roles]
+    weights = [sim_rank.multiplicity for sim_rank in timeline.sim_ranks]
     for rank, (spans, step_start) in enumerate(
         zip(spans_by_rank, timeline.start_times, strict=True)
     ):
@@ -292,7 +292,7 @@ class _MessageClassifier:
         return self._kinds[key]
 
     def _classify(self, message: Message, *, is_routed: bool) -> MessageKind:
-        op, axis, size = message.pattern, message.axis, float(message.bytes_accessed)
+        op, axis, size = message.pattern, message.axis, float(message.num_bytes)
         num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
         name = message.name if op == "send" else op
         algorithm = protocol = ""

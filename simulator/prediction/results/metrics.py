@@ -98,7 +98,7 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
     """
     totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
     for rank, (sim_rank, activity) in enumerate(
-        zip(timeline.roles, timeline.activity, strict=True)
+        zip(timeline.sim_ranks, timeline.activity, strict=True)
     ):
         start, comm_intervals = (
             timeline.start_times[rank],
@@ -113,7 +113,7 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
         for total, components in zip(totals, rank_components, strict=True):
             for index, component in enumerate(components):
                 total[index] += sim_rank.multiplicity * component
-    num_devices = sum(sim_rank.multiplicity for sim_rank in timeline.roles)
+    num_devices = sum(sim_rank.multiplicity for sim_rank in timeline.sim_ranks)
     return [Breakdown(*(component / num_devices for component in total)) for total in totals]
 
 
@@ -232,7 +232,7 @@ def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
         for item, count in messages_by_sequence[sequence]:
             # A folded rank stands for several process groups, each of which makes the call.
             num_groups = max(1, multiplicity // group_sizes[item.axis])
-            calls[item.pattern, item.axis, item.bytes_accessed] += num_ops * count * num_groups
+            calls[item.pattern, item.axis, item.num_bytes] += num_ops * count * num_groups
     return calls
 
 

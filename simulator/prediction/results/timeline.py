@@ -56,14 +56,14 @@ class Timeline:
     """The spans of one step, in program order per rank and stream.
 
     Fields:
-        roles: The simulated ranks, and how many real ranks each stands for.
+        sim_ranks: The simulated ranks, and how many real ranks each stands for.
         spans: One per op and rank.
         step_time: End of the last span. If consecutive steps overlap, the longest time of any rank
             from its first span to its last.
         start_times: Start time of the step on each rank.
     """
 
-    roles: tuple[SimulatedRank, ...]
+    sim_ranks: tuple[SimulatedRank, ...]
     spans: tuple[Span, ...]
     step_time: Seconds
     start_times: tuple[Seconds, ...]
@@ -75,7 +75,7 @@ class Timeline:
 
 
 def _activity_from_spans(timeline: Timeline) -> list[RankActivity]:
-    activities = [RankActivity([], []) for _ in timeline.roles]
+    activities = [RankActivity([], []) for _ in timeline.sim_ranks]
     for op, rank, start, end, compute, communication in timeline.spans:
         if op.stream == "compute":
             activities[rank].compute_spans.append((start, end, compute, communication))
@@ -93,7 +93,7 @@ class LazyTimeline(LazyFields, Timeline):
 def build_timeline(job: Job, times: OpTimes) -> Timeline:
     """Build the timeline of a job whose ops ran at `times`."""
     eager_fields = {
-        "roles": job.workload.sim_ranks,
+        "sim_ranks": job.workload.sim_ranks,
         "step_time": step_time(job, times),
         "start_times": step_start_times(job, times),
     }

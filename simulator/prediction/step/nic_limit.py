@@ -84,7 +84,7 @@ def _port_bytes(step: ScheduledPlan) -> dict[_Port, Bytes]:
             message = item.message if isinstance(item, OverlappedMessage) else item
             if isinstance(message, Message) and message.time is None and not message.sends:
                 kind = message.pattern, message.axis, message.pair
-                bytes_by_kind[stage, kind] += num_ops * count * message.bytes_accessed
+                bytes_by_kind[stage, kind] += num_ops * count * message.num_bytes
     dims, devices_per_node = step.cost_model.dims, step.cluster.devices_per_node
     bytes_by_port: dict[_Port, Bytes] = defaultdict(float)
     num_ranks = min(int(dims.ranks_per_stage), _MAX_NODES_PER_STAGE * devices_per_node)

@@ -148,14 +148,14 @@ def _build_unit_messages(
     `template` is the message of one parameter. Identical units share the cached result, so it is
     timed once.
     """
-    name, pattern, size = template.name, template.pattern, template.bytes_accessed
+    name, pattern, size = template.name, template.pattern, template.num_bytes
     messages = []
     if sharding.num_shards > 1:
         messages += [Message(name, pattern, template.axis, size * n) for n in dense_param_counts]
     if sharding.num_expert_shards > 1:
         expert_bytes = size * num_expert_params
         messages.append(Message(f"expert {name}", pattern, sharding.expert_axis, expert_bytes))
-    return tuple(message for message in messages if message.bytes_accessed)
+    return tuple(message for message in messages if message.num_bytes)
 
 
 @dataclass(slots=True)
@@ -350,7 +350,7 @@ class ShardedPassEmitter:
         copy_out: tuple[SequenceItem, ...] = ()
         needs_copy_out = self.sharding.has_copy_out and segment.is_gathered and unit.zero_stage == 3
         if needs_copy_out and (messages := all_gather_messages(self.sharding, unit)):
-            gathered_bytes = sum(message.bytes_accessed for message in messages)
+            gathered_bytes = sum(message.num_bytes for message in messages)
             copy_out = (memory_kernel("copy out", 2 * gathered_bytes),)
         # Identical layers share their item tuples, so `id` identifies them cheaply.
         key = ("segment items", kind, prologue, copy_out, *map(id, layer_items))
