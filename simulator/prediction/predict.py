@@ -33,9 +33,5 @@ def predict(  # noqa: PLR0913 - a plan and five options
 
         return simulate_run(resolved, engine=engine, seed=seed)
     return predict_step(
-        resolved,
-        engine=engine,
-        seed=seed,
-        is_folded=is_folded,
-        is_expanded=is_expanded,
+        resolved, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
     )

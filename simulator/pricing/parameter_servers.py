@@ -204,11 +204,9 @@ def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
     return group_ranks_per_node(dims.group_layout("data"), cluster.devices_per_node)
 
 
-def build_parameter_servers(
-    plan: ResolvedPlan, cluster: Cluster, profile: Profile
-) -> ParameterServers | None:
+def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterServers | None:
     """Build the parameter servers of a plan; None for any other scheme."""
-    synchronization = plan.synchronization
+    synchronization, cluster = plan.synchronization, plan.built_cluster
     if synchronization.scheme != "parameter-server":
         return None
     num_servers = synchronization.servers or cluster.num_nodes

@@ -279,7 +279,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         dims=plan.parallelism.parallel_dims,
         dp_algorithm=plan.synchronization.algorithm,
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
-        servers=build_parameter_servers(plan, cluster, profile),
+        servers=build_parameter_servers(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
     )
     return scale_to_measured_step(plan, cost_model)
