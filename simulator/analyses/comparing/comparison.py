@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
-from textwrap import shorten
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -14,9 +13,9 @@ from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
 from rehearsal.simulator.analyses.scaling.conclusion import COMPONENT_NAMES
 from rehearsal.simulator.output.reporting.columns import align_columns, format_html_table
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-_LABEL_WIDTH = 38  # columns
 _SHORT_NAMES = {"exposed_communication_s": "comm", "bubble_s": "bubble"}
 _SHORT_NAMES |= {"synchronization_s": "waiting", "host_s": "host"}
 _SHORT_NAMES |= {"cpu_optimizer_s": "CPU opt.", "host_copies_s": "offload"}
@@ -150,16 +148,6 @@ def _largest_component(contribution: StepMetrics, names: Sequence[str]) -> str:
     if not getattr(contribution, name):
         return ""
     return _SHORT_NAMES.get(name, COMPONENT_NAMES.get(name, name))
-
-
-def format_change(key: str, pair: tuple[Any, Any], width: int = _LABEL_WIDTH) -> str:
-    """Return `tensor 8 -> 4`; without the old value if `width` is too small."""
-    before, after = ("default" if value is None else format_value(value) for value in pair)
-    name = key.rpartition(".")[2]
-    text = f"{name} {before} -> {after}"
-    if len(text) > width:
-        text = f"{name} -> {after}"
-    return shorten(text, width, placeholder=" ...")
 
 
 @dataclass(frozen=True, slots=True)

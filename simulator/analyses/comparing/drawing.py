@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.analyses.comparing.comparison import format_change
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
@@ -15,6 +14,7 @@ from rehearsal.simulator.output.plot.style import (
     extract_unit,
     set_figure_title,
 )
+from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.topologies.units import convert_to_unit, format_quantity
 
 if TYPE_CHECKING:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from textwrap import shorten
 
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.hardware import Device
 
 MIN_VISIBLE_FRACTION = 5e-4
@@ -49,12 +51,23 @@ GROUP_LABELS = {
 }
 """The label of each process group by mesh axis. Other axes are printed unchanged."""
 
+_CHANGE_WIDTH = 38  # columns
 _NON_GPU_NOUNS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip", "": "device"}
 
 
 def plan_name(plan: Plan) -> str:
     """Return the plan's title, or else its model's name."""
     return plan.title or plan.build_model().name
+
+
+def format_change(key: str, pair: tuple[object, object]) -> str:
+    """Return `tensor 8 -> 4`; without the old value if that is too long."""
+    before, after = ("default" if value is None else format_value(value) for value in pair)
+    name = key.rpartition(".")[2]
+    text = f"{name} {before} -> {after}"
+    if len(text) > _CHANGE_WIDTH:
+        text = f"{name} -> {after}"
+    return shorten(text, _CHANGE_WIDTH, placeholder=" ...")
 
 
 def device_noun(device: Device) -> str:
