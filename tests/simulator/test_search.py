@@ -363,3 +363,17 @@ def test_megatron_recomputes_modules_where_that_avoids_full_recomputation():
     best = search(plan, keep=pinned).best
     assert best.parallelism.recompute_modules
     assert "--recompute-modules" in export_plan(best)
+
+
+def test_maxtext_layouts_that_fit_only_with_the_automatic_offload_are_found():
+    model = {"name": "llama3-8b", "sequence_length": 8192}
+    tables = {"batch": {"global": 128, "micro": 8}, "parallelism": {"recompute": "none"}}
+    plan = make_plan(model, 128, 1, "maxtext", **tables)
+    pinned = layout_keys("micro", "recompute", "tensor", "pipeline", "context")
+
+    best = search(plan, nodes=[2], keep=pinned).ranked[0]
+
+    expected = predict(plan.replace({"cluster.nodes": 2}))
+    assert expected.plan.training.offload_activations
+    assert best.plan.training.offload_activations
+    assert best.measures.step_time_s <= expected.step_time_s

@@ -318,8 +318,22 @@ def _optimize(
                 now + (deadline - now) / num_remaining, inf if request.budget else MAX_WORK
             )
             with gc_disabled():
-                evaluator = LayoutEvaluator(request, predictions)
-                LayoutOptimizer(request, nodes, evaluator, state).run(limit, report_progress)
+                for assumed in _iter_offload_assumptions(request, limit.deadline):
+                    evaluator = LayoutEvaluator(request, predictions)
+                    LayoutOptimizer(assumed, nodes, evaluator, state).run(limit, report_progress)
+
+
+def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:
+    """Yield the request, then one whose estimates assume the automatic offload, if there is one.
+
+    A single pass cannot cover both, because estimates do not know which layouts will offload.
+    """
+    yield request
+    plan = request.plan
+    if "training.offload_activations" in plan.automatic_keys and time.monotonic() < deadline:
+        training = plan.training.model_copy(update={"offload_activations": True})
+        source = plan.model_copy(update={"training": training})
+        yield replace(request, resolved=replace(request.resolved, source=source))
 
 
 def _simulate_best(

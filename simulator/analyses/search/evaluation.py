@@ -13,8 +13,8 @@ from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import even_worker_layout
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
@@ -57,7 +57,7 @@ class LayoutEvaluator:
             plan = request.plan.replace(layout_overrides(request.plan, layout))
             if request.library and (issues := check_library_support(plan)):
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
-            worker_plan = freeze_plan(_single_worker_plan(plan))  # the layout makes the choices
+            worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
             worst_device = find_worst_device(worker_plan, stops_at_oom=True)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
