@@ -84,7 +84,8 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
     result = wrap_prediction(predict_resolved(resolved, seed=seed, **options))
     spread = _run_trials(resolved, result, replicas, seed, options) if replicas else None
-    result_json = _result_json(result, loaded_plan, as_json=as_json)
+    needs_json = as_json or loaded_plan.expect.model_fields_set  # building it takes time
+    result_json: dict[str, Any] = result.to_json() if needs_json else {"status": result.status}
     extra_texts = _extra_texts(result, explain=explain, sources=sources)
     if spread:
         from rehearsal.simulator.prediction.results.trial_statistics import format_trial_summary
@@ -169,12 +170,6 @@ def _run_trials(
             cost_per_second = first_result.cost.money / first_result.cost.time_s
             spread["run_money"] = percentiles([cost_per_second * time for time in run_times])
     return spread
-
-
-def _result_json(result: Result, plan: Plan, *, as_json: bool) -> dict[str, Any]:
-    """Return the full JSON if `--json` or `[expect]` needs it, else only the status."""
-    has_expectations = bool(plan.expect.model_fields_set)
-    return result.to_json() if as_json or has_expectations else {"status": result.status}
 
 
 def _extra_texts(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:

@@ -21,7 +21,6 @@ _INITIAL_DELAY: Seconds = 2.0  # faster work shows no progress line
 _REFRESH_INTERVAL: Seconds = 0.1
 _HEARTBEAT_INTERVAL: Seconds = 0.5
 _MIN_INTEGER_RATE = 10  # rates [1/s] from here on are shown as integers
-_DEFAULT_TERMINAL_SIZE = (80, 24)  # columns, lines
 
 
 class Progress:
@@ -91,7 +90,7 @@ class Progress:
 
     def _write(self, line: str) -> None:
         """Overwrite the previous line completely."""
-        columns = get_terminal_size(_DEFAULT_TERMINAL_SIZE).columns
+        columns = get_terminal_size().columns
         line = line[: columns - 1]  # a line that wraps cannot be rewritten
         self._stream.write(f"\r{line.ljust(self._line_width)}")
         self._stream.flush()

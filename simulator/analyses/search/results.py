@@ -102,7 +102,8 @@ class Search(Tabular):
     @property
     def front(self) -> tuple[SweepPoint, ...]:
         """Ranked layouts that are Pareto-optimal in step time, memory and GPUs."""
-        costs = [_pareto_costs(point) for point in self.ranked]
+        metrics = (point.measures for point in self.ranked if point.measures)
+        costs = [(row.step_time_s, row.memory_peak_bytes, row.devices) for row in metrics]
         return tuple(
             point
             for point, point_costs in zip(self.ranked, costs, strict=True)
@@ -226,12 +227,6 @@ class Search(Tabular):
 
     def _repr_html_(self) -> str:
         return format_search_html(self)
-
-
-def _pareto_costs(point: SweepPoint) -> tuple[float, float, int]:
-    metrics = point.measures
-    assert metrics
-    return metrics.step_time_s, metrics.memory_peak_bytes, metrics.devices
 
 
 def _join_with_spaces(values: Sequence[object] | None) -> str | None:

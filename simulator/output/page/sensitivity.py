@@ -104,11 +104,8 @@ def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
     network = plan.cluster.network
     if network is None or network.bandwidth is not None or plan.cluster.nodes == 1:
         return ()
-    return tuple(sorted({*_LINKS, network.link}, key=_link_sort_key))
-
-
-def _link_sort_key(link: str) -> tuple[float, str]:
-    return catalogue.get_link(link).bandwidth, link
+    links = {*_LINKS, network.link}
+    return tuple(sorted(links, key=lambda link: (catalogue.get_link(link).bandwidth, link)))
 
 
 def key_label(key: str) -> str:

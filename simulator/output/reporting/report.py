@@ -49,7 +49,7 @@ def text_report(result: Prediction, *, num_contributions: int = 5) -> str:
         format_communication_table(result),
         _format_network(result),
         _format_contributions(result, num_contributions),
-        _format_provenance(result),
+        f"  {result.engine} engine, plan hash {str(result.provenance['plan_sha256'])[:12]}",
     ]
     return "\n\n".join(block for block in blocks if block) + "\n"
 
@@ -161,8 +161,3 @@ def _format_contributions(result: Prediction, num_shown: int) -> str:
         )
     lines += [f"    {note}" for note in notes]
     return "\n".join(lines)
-
-
-def _format_provenance(result: Prediction) -> str:
-    plan_hash = str(result.provenance["plan_sha256"])[:12]
-    return f"  {result.engine} engine, plan hash {plan_hash}"

@@ -20,18 +20,21 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
     nodes = f"{pluralize(cluster.num_nodes, 'node')} x {node}"
     scanned = format_quantity(result.codes_per_query * search.code_bytes, "B")
     batch = format_quantity(result.batch_time_s, "s")
+    index = "unsharded index" if plan.num_shards == 1 else f"index in {plan.num_shards} shards"
+    index += f", {plan.num_replicas} replicas" if plan.num_replicas > 1 else ""
+    warning = f"  WARNING: {batch} per batch is implausible: check probes and scan_rate"
     lines = [
         plan.title or "similarity search",
         (
             f"  {search.vectors:,.0f} vectors, {search.code_bytes} B PQ codes,"
             f" {search.cells:,} IVF cells, {search.probes:,} probed per query"
         ),
-        f"  {_describe_index(plan.num_shards, plan.num_replicas)}: {nodes}",
+        f"  {index}: {nodes}",
         "",
         f"  time per query  {format_quantity(result.query_time_s, 's')}",
         f"  throughput      {format_rate(result.queries_per_s)} queries/s",
         "",
-        *_format_warnings(result),
+        *([warning, ""] if result.batch_time_s > MAX_PLAUSIBLE_TIME else []),
         f"  time breakdown of a batch of {search.batch:,} queries ({batch})",
     ]
     for name, time in (
@@ -48,19 +51,6 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
         _format_memory(result),
     ]
     return "\n".join(lines) + "\n"
-
-
-def _describe_index(num_shards: int, num_replicas: int) -> str:
-    """Describe how the index is sharded and replicated."""
-    index = "unsharded index" if num_shards == 1 else f"index in {num_shards} shards"
-    return f"{index}, {num_replicas} replicas" if num_replicas > 1 else index
-
-
-def _format_warnings(result: SimilaritySearchResult) -> list[str]:
-    if result.batch_time_s <= MAX_PLAUSIBLE_TIME:
-        return []
-    time = format_quantity(result.batch_time_s, "s")
-    return [f"  WARNING: {time} per batch is implausible: check probes and scan_rate", ""]
 
 
 def _format_scan_rate(result: SimilaritySearchResult) -> str:
