@@ -125,7 +125,7 @@ def _demo_link_failures(bandwidth: BytesPerSecond) -> None:
         with EmulatedNetwork(
             RoutedNetwork(network=graph), TrafficShaping(num_retries=2)
         ) as network:
-            link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
+            link = int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0])
             flow = Flow(0, 1, size=1_000)
             network.set_link(link, up=False)
             try:
@@ -150,9 +150,11 @@ def _sample_flows(rng: Random, num_hosts: int, bandwidth: BytesPerSecond) -> lis
 def _time_flows(
     family: str, network: EmulatedNetwork, flows: list[Flow], link_params: LinkParams
 ) -> list[_FlowTiming]:
-    predicted = predict_flow_times(network.wiring, flows, link_params)
+    predicted = predict_flow_times(network.routed_network, flows, link_params)
     measured = run_flows(network, flows)
-    uncontended = [predict_flow_times(network.wiring, [flow], link_params)[0] for flow in flows]
+    uncontended = [
+        predict_flow_times(network.routed_network, [flow], link_params)[0] for flow in flows
+    ]
     names = [
         f"{family} {flow.sender} → {flow.receiver}, "
         f"{format_quantity(flow.size, 'B')} of {len(flows)}"

@@ -85,16 +85,16 @@ class RoutingTables(NamedTuple):
     pairs_by_link: list[list[tuple[int, int]]]
 
 
-def build_routing_tables(wiring: RoutedNetwork) -> RoutingTables:
+def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
     """Route the traffic of every pair of hosts.
 
     Raises:
         CutError: Failed links disconnect a pair.
         EmulationError: A node would need two routes to the same host.
     """
-    network = wiring.network
+    network = routed_network.network
     pairs = list(permutations(range(network.num_hosts), 2))
-    routes = wiring.routes(pairs)
+    routes = routed_network.routes(pairs)
     next_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
     pairs_by_link: list[list[tuple[int, int]]] = [[] for _ in range(network.num_links)]
     for pair_index, pair in enumerate(pairs):
@@ -111,16 +111,16 @@ def build_routing_tables(wiring: RoutedNetwork) -> RoutingTables:
 
 
 def build_namespace_configs(
-    wiring: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
+    routed_network: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
 ) -> list[NamespaceConfig]:
     """Return the setup of every node's namespace.
 
     Args:
-        wiring: A network with single-path routes.
+        routed_network: A network with single-path routes.
         shaping: Traffic shaping of all links.
         with_delay: Whether to emulate link latency.
     """
-    network, tables = wiring.network, build_routing_tables(wiring)
+    network, tables = routed_network.network, build_routing_tables(routed_network)
     link_specs = [
         ShapedLink(
             interface=cable_name(link),

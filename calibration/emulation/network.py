@@ -1,6 +1,6 @@
 """An emulated network of namespaces, shaped links and routes.
 
-    with EmulatedNetwork(wiring) as network:
+    with EmulatedNetwork(routed_network) as network:
         process = network.run(2, ["python", "train.py"])
 
 Limits: link latency is emulated only if the kernel has netem (`has_delay`). Otherwise a link has
@@ -81,22 +81,24 @@ class EmulatedNetwork:
     All processes inside end on exit, and also if this process is killed.
 
     Fields:
-        wiring: The given network, restricted to one path per pair of hosts.
+        routed_network: The given network, restricted to one path per pair of hosts.
         has_delay: Whether link latency is emulated.
     """
 
-    def __init__(self, wiring: RoutedNetwork, shaping: TrafficShaping | None = None) -> None:
+    def __init__(
+        self, routed_network: RoutedNetwork, shaping: TrafficShaping | None = None
+    ) -> None:
         """Check that the network can be built. Nothing is started yet.
 
         Raises:
             EmulationUnavailable: This machine does not support it.
             EmulationError: The routes do not fit one routing table per node.
         """
-        self.wiring = replace(wiring, spread="one")
+        self.routed_network = replace(routed_network, spread="one")
         self.shaping = shaping or TrafficShaping()
         self.has_delay = require_support(self.shaping.queueing).has_delay
         self._namespace_configs = build_namespace_configs(
-            self.wiring, self.shaping, with_delay=self.has_delay
+            self.routed_network, self.shaping, with_delay=self.has_delay
         )
         self._supervisor: subprocess.Popen[str] | None = None
         self._request_lock = Lock()  # one request at a time
@@ -119,7 +121,7 @@ class EmulatedNetwork:
     @property
     def hosts(self) -> range:
         """The host indices."""
-        return range(self.wiring.network.num_hosts)
+        return range(self.routed_network.network.num_hosts)
 
     def address(self, host: int) -> str:
         """Return the IPv4 address of a host."""
@@ -163,7 +165,7 @@ class EmulatedNetwork:
         `shaping.num_retries` retries.
         """
         even_link = link - link % 2  # the same end, whichever direction is named
-        node, name = int(self.wiring.network.source[even_link]), cable_name(even_link)
+        node, name = int(self.routed_network.network.source[even_link]), cable_name(even_link)
         down_commands = [f"link set {name} down"]
         commands = self._namespace_configs[node].link_up_commands[name] if up else down_commands
         self._request(do="configure", node=node, lines=commands)
@@ -171,7 +173,7 @@ class EmulatedNetwork:
     def links_down(self) -> tuple[int, ...]:
         """Return the disconnected links, in both directions."""
         flags = self._request(do="flags")
-        source = self.wiring.network.source
+        source = self.routed_network.network.source
         return tuple(
             link
             for link, node in enumerate(source.tolist())
@@ -181,7 +183,7 @@ class EmulatedNetwork:
     def bytes_sent(self) -> IntArray:
         """Return the bytes sent over each link, headers included."""
         sent = self._request(do="counters")
-        source = self.wiring.network.source.tolist()
+        source = self.routed_network.network.source.tolist()
         return np.array(
             [sent[node][cable_name(link)] for link, node in enumerate(source)], np.int64
         )

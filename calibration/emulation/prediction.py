@@ -55,15 +55,15 @@ def measure_link_params(
 
 
 def predict_flow_times(
-    wiring: RoutedNetwork, flows: Sequence[Flow], link_params: LinkParams
+    routed_network: RoutedNetwork, flows: Sequence[Flow], link_params: LinkParams
 ) -> list[Seconds]:
     """Return each flow's completion time under max-min fair link sharing [s].
 
-    `wiring` must have single-path routes.
+    `routed_network` must have single-path routes.
     """
     clock = Clock()
-    network = FluidNetwork(clock, wiring.bandwidth * link_params.efficiency)
-    routes = wiring.routes([flow[:2] for flow in flows])
+    network = FluidNetwork(clock, routed_network.bandwidth * link_params.efficiency)
+    routes = routed_network.routes([flow[:2] for flow in flows])
     end_times: dict[int, Seconds] = {}
 
     def start_flow(flow_id: int, _: object) -> None:

@@ -183,17 +183,17 @@ def _again(which: str, file: Path | None, update: bool) -> None:
     path = file or results.RESULTS_DIR / f"{study.NAME}.toml"
     all_rows = [
         replace(
-            study.predicted(row.sampled_plan),
+            study.predict_row(row.sampled_plan),
             measurement=row.measurement,
             stored_keys=row.stored_keys,
         )
         if row.measurement
         else row
-        for row in load_rows(path, study.FIGURES)
+        for row in load_rows(path, study.METRIC_NAMES)
     ]
     if update:
         seed = results.read(path).get("seed", 1)
-        results.write(path, [_RECOMPUTED_REMARK, *study.report(all_rows, seed)])
+        results.write(path, [_RECOMPUTED_REMARK, *study.format_report(all_rows, seed)])
     rows = [row for row in all_rows if row.measurement]
     for row in rows:
         click.echo(f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{row.error:+8.1%}")
@@ -225,7 +225,7 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
         return
     rows, remarks = list(sampled_rows), []
     if resume and path.exists():
-        rows = merge_for_resume(load_rows(path, study.FIGURES), sampled_rows)
+        rows = merge_for_resume(load_rows(path, study.METRIC_NAMES), sampled_rows)
         remarks = [_RECOMPUTED_REMARK] if _RECOMPUTED_REMARK in path.read_text("utf-8") else []
     else:
         back_up_results(path)
@@ -235,16 +235,16 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
     for index, row in enumerate(rows):
         if row.measurement is None and plan_key(row) in plan_keys:
             # The prediction is on disk before the run, and the result right after it.
-            results.write(path, [*remarks, *study.report(rows, seed)])
+            results.write(path, [*remarks, *study.format_report(rows, seed)])
             rows[index] = _run_plan(study, row, repeats)
-            results.write(path, [*remarks, *study.report(rows, seed)])
+            results.write(path, [*remarks, *study.format_report(rows, seed)])
     _print_summary(rows)
 
 
 def _run_plan(study: ModuleType, row: StudyRow, repeats: int) -> StudyRow:
     """Run one plan. A failure is printed, and its row is kept for --resume."""
     try:
-        measured_row: StudyRow = study.measured(row, repeats)
+        measured_row: StudyRow = study.measure_row(row, repeats)
     except RankError as error:
         click.echo(f"{row.sampled_plan.name:44} FAILED: {error}")
         return row

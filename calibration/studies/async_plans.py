@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 
 NAME = "emulated-apart-plans"
-FIGURES = ("sent", "measured_staleness", "distance", "limit", "load")
+METRIC_NAMES = ("sent", "measured_staleness", "distance", "limit", "load")
 _TARGET_RUN_TIME: Seconds = 8.0
 _MIN_STEP_TIME, _MAX_STEP_TIME = 0.2, 2.5  # [s]
 _KS_CRITICAL_VALUE = 1.63  # at the 1 % level
@@ -145,13 +145,13 @@ def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     rows = iter_sampled_rows(
         lambda scheme: sample_plan(rng, scheme),
         SCHEME_NAMES,
-        predicted,
+        predict_row,
         (_MIN_STEP_TIME, _MAX_STEP_TIME),
     )
     return list(islice(rows, int(num_plans)))
 
 
-def predicted(sampled_plan: SampledPlan) -> StudyRow:
+def predict_row(sampled_plan: SampledPlan) -> StudyRow:
     """Predict a sampled plan."""
     result = simulate(apply_backend_overrides(Plan.from_mapping(sampled_plan.tables)))
     assert result.run is not None, "every sampled scheme has independent workers"
@@ -193,7 +193,7 @@ def ks_distance(p: Sequence[Ratio], q: Sequence[Ratio]) -> Ratio:
     return max(map(abs, accumulate(a - b for a, b in pairs)), default=0.0)
 
 
-def measured(row: StudyRow, repeats: Count) -> StudyRow:
+def measure_row(row: StudyRow, repeats: Count) -> StudyRow:
     """Run a plan for at least `repeats` periods and return its measured row."""
     load, plan = getloadavg()[0], Plan.from_mapping(row.sampled_plan.tables)
     sync, num_workers = plan.synchronization, plan.world_size
@@ -230,7 +230,7 @@ def is_as_predicted(row: StudyRow) -> bool:
     return bool(row.measurement.metrics["sent"] == row.extra_predictions["exchanged"])
 
 
-def report(rows: Sequence[StudyRow], seed: int) -> list[str]:
+def format_report(rows: Sequence[StudyRow], seed: int) -> list[str]:
     """Format the results file. Rows that have not run have no measured time."""
     all_metrics = [row.measurement.metrics for row in rows if row.measurement]
     compared = [metrics for metrics in all_metrics if "distance" in metrics]

@@ -49,7 +49,7 @@ from rehearsal.topologies.profile_file import PROFILES_DIR
 from rehearsal.topologies.units import Count, Flop, Seconds, parse_quantity
 
 NAME = "emulated-real-plans"
-FIGURES = ("ledger_equal", "load")
+METRIC_NAMES = ("ledger_equal", "load")
 _LAYOUT_CYCLE = (
     *("ring", "pipeline-data", "tree", "pipeline", "halving-doubling"),
     *("ring", "tensor-data", "pipeline-data", "parameter-server", "pipeline"),
@@ -265,7 +265,7 @@ def sample_predicted_rows(
     rows = iter_sampled_rows(
         lambda layout: sample_plan(rng, layout, _num_cores()),
         _LAYOUT_CYCLE,
-        lambda sampled_plan: predicted(sampled_plan, folder),
+        lambda sampled_plan: predict_row(sampled_plan, folder),
         (_MIN_STEP_TIME, _MAX_STEP_TIME),
     )
     return list(islice(rows, int(num_plans)))
@@ -275,7 +275,7 @@ def _num_cores() -> int:
     return len(os.sched_getaffinity(0))
 
 
-def predicted(sampled_plan: SampledPlan, folder: Path = results.RESULTS_DIR) -> StudyRow:
+def predict_row(sampled_plan: SampledPlan, folder: Path = results.RESULTS_DIR) -> StudyRow:
     """Predict a sampled plan."""
     plan = build_plan(sampled_plan.tables, folder)
     result = simulate(plan)
@@ -299,7 +299,7 @@ def build_plan(tables: PlanTable, folder: Path = results.RESULTS_DIR) -> Plan:
     return apply_backend_overrides(Plan.from_mapping({**tables, "cluster": cluster}))
 
 
-def measured(row: StudyRow, repeats: Count, folder: Path = results.RESULTS_DIR) -> StudyRow:
+def measure_row(row: StudyRow, repeats: Count, folder: Path = results.RESULTS_DIR) -> StudyRow:
     """Run a plan for `repeats` timed steps and return its measured row."""
     load = os.getloadavg()[0]
     options = RunOptions(
@@ -309,7 +309,7 @@ def measured(row: StudyRow, repeats: Count, folder: Path = results.RESULTS_DIR) 
         row.sampled_plan.name, build_plan(row.sampled_plan.tables, folder), options
     )
     metric_values = (comparison.is_comm_as_predicted, round(load, 2))
-    metrics = dict(zip(FIGURES, metric_values, strict=True))
+    metrics = dict(zip(METRIC_NAMES, metric_values, strict=True))
     return replace(row, measurement=StudyMeasurement(comparison.measured.step_times, metrics))
 
 
@@ -319,7 +319,9 @@ def is_as_predicted(row: StudyRow) -> bool:
     return bool(row.measurement.metrics["ledger_equal"])
 
 
-def report(rows: Sequence[StudyRow], seed: int, folder: Path = results.RESULTS_DIR) -> list[str]:
+def format_report(
+    rows: Sequence[StudyRow], seed: int, folder: Path = results.RESULTS_DIR
+) -> list[str]:
     """Format the results file. Rows that have not run have no measured time."""
     environment = tomllib.loads((folder / PROFILE_FILE).read_text("utf-8"))["conditions"]
     summary = {

@@ -44,7 +44,7 @@ from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
 
 NAME = "emulated-plans"
-FIGURES = ("measured_bytes", "cpu_share", "load")
+METRIC_NAMES = ("measured_bytes", "cpu_share", "load")
 _LAYOUT_CYCLE = (
     *("ring", "pipeline-data", "tree", "tensor-data", "halving-doubling"),
     *("pipeline-data", "parameter-server", "pipeline", "pipeline-data"),
@@ -184,13 +184,13 @@ def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     rows = iter_sampled_rows(
         lambda layout: sample_plan(rng, layout),
         _LAYOUT_CYCLE,
-        predicted,
+        predict_row,
         (_MIN_STEP_TIME, _MAX_STEP_TIME),
     )
     return list(islice(rows, int(num_plans)))
 
 
-def predicted(sampled_plan: SampledPlan) -> StudyRow:
+def predict_row(sampled_plan: SampledPlan) -> StudyRow:
     """Predict a sampled plan."""
     job = _build_unfolded_job(sampled_plan.tables)
     full_mesh_job = _build_unfolded_job(with_full_mesh(sampled_plan.tables))
@@ -217,11 +217,13 @@ def _build_unfolded_job(plan: PlanTable) -> Job:
     return build_job(resolve_plan(Plan.from_mapping(plan)), is_folded=False)
 
 
-def measured(row: StudyRow, repeats: Count) -> StudyRow:
+def measure_row(row: StudyRow, repeats: Count) -> StudyRow:
     """Run a plan for `repeats` timed steps and return its measured row."""
     result = run_timed(_build_unfolded_job(row.sampled_plan.tables), repeats=repeats)
     metric_values = (round(result.wire_bytes), result.cpu_share, result.load)
-    metrics = {name: round(value, 3) for name, value in zip(FIGURES, metric_values, strict=True)}
+    metrics = {
+        name: round(value, 3) for name, value in zip(METRIC_NAMES, metric_values, strict=True)
+    }
     return replace(row, measurement=StudyMeasurement(result.step_times, metrics))
 
 
@@ -234,7 +236,7 @@ def is_as_predicted(row: StudyRow) -> bool:
     )
 
 
-def report(rows: Sequence[StudyRow], seed: int) -> list[str]:
+def format_report(rows: Sequence[StudyRow], seed: int) -> list[str]:
     """Format the results file. Rows that have not run have no measured time."""
     summary = {
         "seed": seed,

@@ -39,7 +39,7 @@ def read_results(name):
 def rows_with_predictions():
     """The study's stored rows, each paired with its current prediction."""
     return [
-        (row, timed_plans.predicted(SampledPlan(row["name"], "", json.loads(row["plan"]))))
+        (row, timed_plans.predict_row(SampledPlan(row["name"], "", json.loads(row["plan"]))))
         for row in read_results("emulated-plans")["row"]
     ]
 

@@ -131,7 +131,7 @@ def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
 
 def describe_down_links(network: EmulatedNetwork) -> str:
     """Name the links that are down, for an error message; empty if all are up."""
-    names = [network.wiring.link_name(link) for link in network.links_down()]
+    names = [network.routed_network.link_name(link) for link in network.links_down()]
     return f"disconnected links: {', '.join(names)}" if names else ""
 
 

@@ -112,7 +112,8 @@ def test_only_the_predicted_links_carry_traffic(family, parameters, pair):
         run_flows(network, [Flow(*pair, size)])
         bytes_sent = network.bytes_sent()
         forward_links, reverse_links = (
-            network.wiring.routes([endpoints]).for_pair(0)[0] for endpoints in (pair, pair[::-1])
+            network.routed_network.routes([endpoints]).for_pair(0)[0]
+            for endpoints in (pair, pair[::-1])
         )
         assert {*forward_links, *reverse_links} == set(bytes_sent.nonzero()[0].tolist())
         assert all(size <= bytes_sent[link] <= 1.02 * size + 2000 for link in forward_links)
@@ -121,7 +122,7 @@ def test_only_the_predicted_links_carry_traffic(family, parameters, pair):
 
 def test_disconnected_link_is_reported_and_can_be_reconnected():
     with make_network("ring", hosts=4) as network:
-        link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
+        link = int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0])
         network.set_link(link, up=False)
         assert sorted((link, link ^ 1)) == list(network.links_down())
         with pytest.raises(EmulationError, match=r"host \d.*disconnected links: host 0 → host 1"):
@@ -132,13 +133,13 @@ def test_disconnected_link_is_reported_and_can_be_reconnected():
 
 
 def test_link_failure_during_a_flow_is_reported():
-    wiring = RoutedNetwork(network=build_topology("ring", hosts=6, **LINK), spread="one")
+    routed_network = RoutedNetwork(network=build_topology("ring", hosts=6, **LINK), spread="one")
     _, last_link = sorted(
-        wiring.routes([(0, 2)]).for_pair(0)[0].tolist(),
-        key=lambda link: wiring.network.target[link] == 2,
+        routed_network.routes([(0, 2)]).for_pair(0)[0].tolist(),
+        key=lambda link: routed_network.network.target[link] == 2,
     )
     # Two retries end after 0.2 + 0.4 + 0.8 s; the flow would take 8 s.
-    with EmulatedNetwork(wiring, TrafficShaping(num_retries=2)) as network:
+    with EmulatedNetwork(routed_network, TrafficShaping(num_retries=2)) as network:
         unplug = threading.Timer(0.5, network.set_link, (last_link,), {"up": False})
         unplug.start()
         with pytest.raises(EmulationError, match=r"host 0 .*: host 1 → host 2"):
@@ -148,7 +149,7 @@ def test_link_failure_during_a_flow_is_reported():
 
 def test_disconnecting_a_link_does_not_affect_other_links():
     with make_network("ring", hosts=4) as network:
-        link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
+        link = int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0])
         network.set_link(link, up=False)
         assert len(run_flows(network, [Flow(1, 2, 1000), Flow(3, 2, 1000)])) == 2
 

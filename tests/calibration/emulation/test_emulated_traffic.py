@@ -79,14 +79,14 @@ def test_links_are_full_duplex():
 
 @needs_emulation
 def test_contention_is_as_predicted():
-    wiring = build_routed_network("ring", hosts=5)
+    routed_network = build_routed_network("ring", hosts=5)
     rng = Random(7)
     flows = [
         Flow(sender, (sender + 1 + rng.randrange(2)) % 5, rng.randrange(300_000, 900_000))
         for sender in range(5)
     ]
-    expected = predict_flow_times(wiring, flows, LINK_PARAMS)
-    with EmulatedNetwork(wiring) as network:
+    expected = predict_flow_times(routed_network, flows, LINK_PARAMS)
+    with EmulatedNetwork(routed_network) as network:
         run_flows(network, flows)
         bytes_sent = network.bytes_sent()
         actual = measure_best_run(network, flows, max(expected))
@@ -97,7 +97,7 @@ def test_contention_is_as_predicted():
     assert 1 / BURST_TOLERANCE < median(ratios) < NOISE_TOLERANCE
     sizes = [flow.size for flow in flows]
     pairs = [flow[:2] for flow in flows]
-    payload = wiring.routes(pairs).link_loads(sizes, wiring.network.num_links)
+    payload = routed_network.routes(pairs).link_loads(sizes, routed_network.network.num_links)
     assert all(bytes_sent >= payload)
     # Headers, and acknowledgements of the other direction: 66 of 9000 bytes.
     assert sum(bytes_sent) < 1.03 * sum(payload) + 20_000
@@ -112,9 +112,9 @@ def test_multi_hop_flow_is_as_fast_as_a_single_hop():
 
 
 def test_predictions_share_links_and_add_the_latency():
-    wiring = build_routed_network("star", hosts=3)
+    routed_network = build_routed_network("star", hosts=3)
     rate = 0.5 * BANDWIDTH
     flows = [Flow(0, 2, 1_000_000), Flow(1, 2, 3_000_000), Flow(2, 0, 1_000_000, 1.0)]
-    actual = predict_flow_times(wiring, flows, LinkParams(efficiency=0.5, latency=0.01))
+    actual = predict_flow_times(routed_network, flows, LinkParams(efficiency=0.5, latency=0.01))
     expected = [0.01 + 2e6 / rate, 0.01 + 4e6 / rate, 0.01 + 1e6 / rate]
     assert expected == pytest.approx(actual, rel=1e-12)  # floating-point order differs

@@ -39,10 +39,10 @@ def build_routed_network(family, parameters):
 
 @pytest.mark.parametrize(("family", "parameters"), TOPOLOGIES)
 def test_routing_tables_follow_the_predicted_routes(family, parameters):
-    wiring = build_routed_network(family, parameters)
-    network, tables = wiring.network, build_routing_tables(wiring)
+    routed_network = build_routed_network(family, parameters)
+    network, tables = routed_network.network, build_routing_tables(routed_network)
     pairs = list(permutations(range(network.num_hosts), 2))
-    routes = wiring.routes(pairs)
+    routes = routed_network.routes(pairs)
     for pair_index, (sender, receiver) in enumerate(pairs):
         node, path = sender, []
         while node != receiver:
@@ -106,17 +106,17 @@ def test_link_latency_becomes_a_netem_delay(queueing):
 
 
 def test_latency_is_emulated_only_on_request():
-    wiring = build_routed_network("ring", {"hosts": 4})
+    routed_network = build_routed_network("ring", {"hosts": 4})
     for with_delay in (True, False):
-        configs = build_namespace_configs(wiring, TrafficShaping(), with_delay=with_delay)
+        configs = build_namespace_configs(routed_network, TrafficShaping(), with_delay=with_delay)
         has_netem = ["netem" in "\n".join(config.tc_commands) for config in configs]
         assert [with_delay] * 4 == has_netem
 
 
 def test_parallel_cables_get_separate_interfaces():
     cable = Cable(0, 1, 1e7, 0.0)
-    wiring = RoutedNetwork(network=build_network("pair", 2, [cable, cable]), spread="one")
-    configs = build_namespace_configs(wiring, TrafficShaping(), with_delay=False)
+    routed_network = RoutedNetwork(network=build_network("pair", 2, [cable, cable]), spread="one")
+    configs = build_namespace_configs(routed_network, TrafficShaping(), with_delay=False)
     assert [veth.name for veth in configs[0].veths] == ["cable0", "cable1"]
     assert configs[1].veths == []
 
