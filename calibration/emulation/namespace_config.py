@@ -113,13 +113,7 @@ def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
 def build_namespace_configs(
     routed_network: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
 ) -> list[NamespaceConfig]:
-    """Return the setup of every node's namespace.
-
-    Args:
-        routed_network: A network with single-path routes.
-        shaping: Traffic shaping of all links.
-        with_delay: Whether to emulate link latency.
-    """
+    """Return the setup of every node's namespace. Routes must be single-path."""
     network, tables = routed_network.network, build_routing_tables(routed_network)
     link_specs = [
         ShapedLink(

@@ -36,14 +36,7 @@ def measure_link_params(
     sizes: tuple[int, int] = (250_000, 2_500_000),
     repeats: int = 5,
 ) -> LinkParams:
-    """Fit the link model on two hosts, from the median times of two flow sizes.
-
-    Args:
-        bandwidth: Link bandwidth [B/s].
-        shaping: Traffic shaping of the link.
-        sizes: A small and a large flow size [B].
-        repeats: Measurements per size.
-    """
+    """Fit the link model on two hosts, from the median times of a small and a large flow [B]."""
     two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
     with EmulatedNetwork(two_hosts, shaping) as network:
         small_time, large_time = (

@@ -38,14 +38,9 @@ class Flow(NamedTuple):
 def run_flows(
     network: EmulatedNetwork, flows: Sequence[Flow], *, timeout: Seconds = 60.0
 ) -> list[Seconds]:
-    """Run flows concurrently and return the completion time of each [s].
+    """Run flows between distinct hosts concurrently and return the completion time of each [s].
 
-    Connection setup is not timed.
-
-    Args:
-        network: A running network.
-        flows: Each must connect two different hosts.
-        timeout: For all flows together, at least 1 [s].
+    Connection setup is not timed. `timeout` covers all flows together and must be at least 1 s.
 
     Raises:
         EmulationError: A flow did not complete.

@@ -269,14 +269,7 @@ def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset
 def fit_steps(
     config: Mapping[str, Any], profile: Profile, rows: FitDataset, mask: RowMask | None = None
 ) -> dict[str, float]:
-    """Fit the constants that `config` lists, keeping the others fixed.
-
-    Args:
-        config: Its `constants` table holds the initial guesses.
-        profile: The base profile.
-        rows: The measured steps.
-        mask: The rows to use. Defaults to all.
-    """
+    """Fit the constants that `config` lists with initial guesses, on all rows or on `mask`."""
     selected = np.ones(len(rows.ids), dtype=bool) if mask is None else mask
     names = list(config["constants"])
 

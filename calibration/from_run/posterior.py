@@ -88,11 +88,9 @@ def make_measured_run(
 
 
 def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> Posterior:
-    """Return the most probable parameters given runs on one kind of device.
+    """Return the most probable parameters given one or more runs on one kind of device.
 
-    Args:
-        runs: At least one run.
-        prior_means: The means of the priors that differ from the defaults.
+    `prior_means` holds only the means that differ from the defaults.
     """
     prior_values = {**default_parameter_values(), **prior_means}
     names = [name for name, parameter in layer_parameters().items() if parameter.between]

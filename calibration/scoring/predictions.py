@@ -138,14 +138,9 @@ def predict_training(
     has_interval: bool = True,
     values: ParameterValues | None = None,
 ) -> TrainingPrediction:
-    """Predict a training plan.
+    """Predict a training plan. `values` overrides the software and site parameters.
 
-    Args:
-        plan: The plan to predict.
-        engine: The simulation engine.
-        has_interval: Whether to look up the stored intervals. Must be false while those are being
-            computed.
-        values: Overrides of the software and site parameters.
+    `has_interval` looks up the stored intervals, so it must be false while those are computed.
 
     Raises:
         DeadlockError: The schedule cannot run.
