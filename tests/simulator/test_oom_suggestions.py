@@ -25,8 +25,8 @@ def large_plan(layers=32, hidden=4096, seq_len=2048, heads=32, micro_batch_size=
         # 6.7 billion parameters need 16 bytes each; with ZeRO-1, 2 + 2 + 12 / 8 fit.
         ({"data": 8}, {"parallelism.zero"}),
         # One replica has no state to shard, so activations must shrink.
-        ({"tensor": 8, "micro": 32}, {"batch.micro"}),
-        ({"tensor": 8, "length": 65536}, {"parallelism.recompute"}),
+        ({"tensor": 8, "micro_batch_size": 32}, {"batch.micro"}),
+        ({"tensor": 8, "seq_len": 65536}, {"parallelism.recompute"}),
     ],
 )
 def test_smallest_suggested_change_makes_the_plan_fit(plan_kwargs, expected_keys):
