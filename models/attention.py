@@ -229,9 +229,8 @@ def _apply_hf_layout(
     the unrotated q and k alive too. Eager attention copies k and v to all heads.
     """
     seq_len, is_rotary = shape.sequence_length, shape.traits.is_rotary
-    query_elements, key_elements = (
-        seq_len * num_heads * shape.head_dim for num_heads in (shape.heads, shape.kv_heads)
-    )
+    query_elements = seq_len * shape.heads * shape.head_dim
+    key_elements = seq_len * shape.kv_heads * shape.head_dim
     rope = TRANSFORMERS_ROPE if is_rotary else ZERO_COST
     if hf_impl.concatenates_rope:
         rope = rope.followed_by(ROPE_CONCATENATION)
@@ -372,12 +371,10 @@ def _build_down_and_q_projections(
             "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
         )
         return down_projection, q_projection
-    function = Normalisation("rms", query_rank)
+    function, cost = Normalisation("rms", query_rank), inner_norm_cost(shape)
     return (
         down_projection,
-        build_norm(
-            "q norm", seq_len * query_rank, query_rank, function, cost=inner_norm_cost(shape)
-        ),
+        build_norm("q norm", seq_len * query_rank, query_rank, function, cost=cost),
         Linear("q up", seq_len, query_rank, query_features, bias=False, split=Split.COLUMN),
     )
 
@@ -427,13 +424,11 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     bidirectional = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
     source_length = shape.encoder_length or target_length
     # The geometric mean gives as many scores as target x source tokens.
-    scores_shape = replace(
-        bidirectional, sequence_length=round(sqrt(source_length * target_length))
-    )
+    scores_length = round(sqrt(source_length * target_length))
+    scores_shape = replace(bidirectional, sequence_length=scores_length)
     # Queries are the target's; keys and values are the source's.
-    layout_shape = replace(
-        bidirectional, sequence_length=round((target_length + 2 * source_length) / 3)
-    )
+    layout_length = round((target_length + 2 * source_length) / 3)
+    layout_shape = replace(bidirectional, sequence_length=layout_length)
     return prefix_names(
         "cross",
         (
@@ -462,6 +457,6 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
 def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
     """Return the operators with `prefix` before their names."""
     return tuple(
-        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]    # all are dataclasses
+        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # every operator is a dataclass
         for op in operators
     )

@@ -61,17 +61,14 @@ def coates2013(name: str, image: int = IMAGE_SHAPE.height, thinning: int = 1) ->
     channels = scale_channels(COATES_MODELS[name].channels, thinning)
     first_stack = AutoencoderStack(channels, Window(20, 4), Window(3))
     later_stack = AutoencoderStack(channels, Window(10), Window(3))
-    return build_locally_connected(
-        name, FeatureMapShape(3, image, image), (first_stack, later_stack, later_stack)
-    )
+    stacks = (first_stack, later_stack, later_stack)
+    return build_locally_connected(name, FeatureMapShape(3, image, image), stacks)
 
 
 def le2012(image: int = IMAGE_SHAPE.height, thinning: int = 1) -> Model:
     """Build the model of Le et al.: three equal stacks of eight channels."""
     stack = AutoencoderStack(scale_channels(8, thinning), Window(18), Window(5))
-    return build_locally_connected(
-        "le2012", FeatureMapShape(3, image, image), (stack, stack, stack)
-    )
+    return build_locally_connected("le2012", FeatureMapShape(3, image, image), (stack,) * 3)
 
 
 def build_locally_connected(
@@ -164,7 +161,6 @@ def _build_contrast_norm(feature_map: FeatureMapShape, *, saves_output: bool) ->
 def _build_sliding_window(
     window: Window, input_shape: FeatureMapShape, output_shape: FeatureMapShape
 ) -> SlidingWindow:
-    input_size, output_size = (
-        (feature_map.height, feature_map.width) for feature_map in (input_shape, output_shape)
-    )
+    input_size = input_shape.height, input_shape.width
+    output_size = output_shape.height, output_shape.width
     return SlidingWindow(window, input_shape.channels, input_size, output_size)

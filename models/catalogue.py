@@ -51,7 +51,7 @@ FAMILIES = get_args(Family)
 _TRANSFORMERS = {record.name: record for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHTS)}
 
 
-class UnknownModel(ValueError):  # noqa: N818 - the plan names no such model
+class UnknownModel(ValueError):  # noqa: N818 - the name is public
     """The name is neither a published model nor a family."""
 
 
@@ -178,9 +178,6 @@ def _parse_widths(value: object) -> tuple[int, ...]:
 def _unknown_model_message(name: str) -> str:
     known_names = (*model_names(), *FAMILIES)
     close_matches = get_close_matches(name, known_names, n=3, cutoff=0.7)
-    hint = (
-        f"nearest: {', '.join(close_matches)}"
-        if close_matches
-        else f"known: {', '.join(known_names)}"
-    )
+    label, names = ("nearest", close_matches) if close_matches else ("known", known_names)
+    hint = f"{label}: {', '.join(names)}"
     return f"model: unknown model {name!r}; {hint}"

@@ -44,12 +44,9 @@ def build_compressed_attention(
     seq_len, hidden, head_dim = shape.sequence_length, shape.hidden, shape.head_dim
     rank, query_features = compression.query_rank, shape.heads * head_dim
     low_rank_features = compression.output_groups * compression.output_rank
+    group_features = query_features // compression.output_groups
     grouped_projection = Linear(
-        OUTPUT_GROUPS,
-        seq_len,
-        query_features // compression.output_groups,
-        low_rank_features,
-        bias=False,
+        OUTPUT_GROUPS, seq_len, group_features, low_rank_features, bias=False
     )
     attention = FlashAttention(
         "attention",
@@ -93,12 +90,9 @@ def _build_compressor(
     With an indexer, neighbouring compressed vectors overlap, which doubles the features.
     """
     head_dim, indexer = shape.head_dim, compression.indexer
+    seq_len, rate = shape.sequence_length, compression.compression_ratio
     if indexer is None:
-        return _build_compressor_projection(
-            "compressor", shape, compression.compression_ratio, head_dim, head_dim
-        )
-    seq_len = shape.sequence_length
-    rate = compression.compression_ratio
+        return _build_compressor_projection("compressor", shape, rate, head_dim, head_dim)
     index_head_dim = indexer.head_dim
     query_features, rank = indexer.heads * index_head_dim, compression.query_rank
     head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)

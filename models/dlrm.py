@@ -80,10 +80,8 @@ def build_dlrm(name: str, shape: DlrmShape) -> Model:
     embedding_dim = shape.bottom_mlp[-1]
     embedding_elements = len(shape.table_sizes) * embedding_dim
     tables = tuple(
-        EmbeddingBag(
-            f"table {table_number}", num_embeddings, embedding_dim, shape.lookups_per_table
-        )
-        for table_number, num_embeddings in enumerate(shape.table_sizes, start=1)
+        EmbeddingBag(f"table {number}", num_embeddings, embedding_dim, shape.lookups_per_table)
+        for number, num_embeddings in enumerate(shape.table_sizes, start=1)
     )
     elements = embedding_elements + shape.bottom_mlp[0]
     layers = [
@@ -115,13 +113,8 @@ def _build_mlp(
     """Build linear layers, each followed by a ReLU or, for one output, the loss."""
     layers: list[Layer] = []
     for layer_number, (in_features, out_features) in enumerate(pairwise(widths), start=1):
-        linear = Linear(
-            "linear",
-            1,
-            in_features,
-            out_features,
-            needs_input_gradient=needs_input_gradient or layer_number > 1,
-        )
+        needs_gradient = needs_input_gradient or layer_number > 1
+        linear = Linear("linear", 1, in_features, out_features, needs_input_gradient=needs_gradient)
         activation_or_loss = _build_bce_loss() if out_features == 1 else _build_relu(out_features)
         operators: tuple[Operator, ...] = (linear, activation_or_loss)
         layers.append(
@@ -141,14 +134,8 @@ def _build_bce_loss() -> Elementwise:
 
     Each reads one value and writes one in forward, and reads two in backward.
     """
-    return Elementwise(
-        "click",
-        8.0,
-        12.0,
-        activation_bytes=4.0,
-        launches=(2, 2),
-        function=Loss("binary cross entropy"),
-    )
+    loss = Loss("binary cross entropy")
+    return Elementwise("click", 8.0, 12.0, activation_bytes=4.0, launches=(2, 2), function=loss)
 
 
 def _build_interaction(num_vectors: int, embedding_dim: int) -> Layer:
@@ -225,10 +212,5 @@ def fuse_interaction(model: Model) -> Model:
 
 def num_dense_features(model: Model) -> int:
     """Return the number of dense features per sample of a DLRM."""
-    linear = next(
-        operator
-        for layer in model.layers
-        for operator in layer.operators
-        if isinstance(operator, Linear)
-    )
-    return linear.in_features
+    operators = (operator for layer in model.layers for operator in layer.operators)
+    return next(operator.in_features for operator in operators if isinstance(operator, Linear))

@@ -96,15 +96,12 @@ class FlashAttention(ParameterFree):
             heads * (block.num_queries + block.num_keys) * (self.head_dim + v_head_dim)
         )
         flop_per_pair = 2.0 * (key_matmuls * self.head_dim + value_matmuls * v_head_dim)
+        if self.head_dim > _MAX_LARGE_TILE_HEAD_DIM:
+            flop_per_pair = flop_per_pair * attention_pass.large_head_factor
         attention = AttentionWork(
             heads,
             block.unmasked_fraction * attended_fraction,
-            flop_per_pair
-            * (
-                attention_pass.large_head_factor
-                if self.head_dim > _MAX_LARGE_TILE_HEAD_DIM
-                else 1.0
-            ),
+            flop_per_pair,
             attention_pass.special_ops,
             heads * block.num_queries * self._exposed_bytes_per_query(shard, attention_pass),
             is_backward=attention_pass is _BACKWARD,

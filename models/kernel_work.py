@@ -216,18 +216,22 @@ def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul
 
     If the two operands are quantized, `operand_bytes` is their element size.
     """
-    if operand_bytes is not None:
+    is_quantized = operand_bytes is not None
+    if operand_bytes is None:
+        bytes_accessed = dtype_bytes * batch * (rows * inner + inner * columns + rows * columns)
+    else:
         operand_elements = rows * inner + inner * columns
         bytes_accessed = batch * (operand_bytes * operand_elements + dtype_bytes * rows * columns)
-        flop = 2.0 * batch * rows * columns * inner
-        dims = (rows, columns, inner, batch)
-        return KernelWork(
-            name, "matrix", flop, bytes_accessed, *dims, is_low_precision=True, function=function
-        )
-    bytes_accessed = dtype_bytes * batch * (rows * inner + inner * columns + rows * columns)
-    flop = 2.0 * batch * rows * columns * inner
-    dims = (rows, columns, inner, batch)
-    return KernelWork(name, "matrix", flop, bytes_accessed, *dims, function=function)
+    flop, dims = 2.0 * batch * rows * columns * inner, (rows, columns, inner, batch)
+    return KernelWork(
+        name,
+        "matrix",
+        flop,
+        bytes_accessed,
+        *dims,
+        is_low_precision=is_quantized,
+        function=function,
+    )
 
 
 def memory_kernel(

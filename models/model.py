@@ -71,10 +71,8 @@ class Layer:
     def active_parameters(self) -> int:
         """Number of parameters used per token, which excludes unchosen experts."""
         return sum(
-            operator.active_parameters
-            if isinstance(operator, ExpertLinear)
-            else operator.parameters
-            for operator in self.operators
+            op.active_parameters if isinstance(op, ExpertLinear) else op.parameters
+            for op in self.operators
         )
 
     @property

@@ -29,7 +29,7 @@ class ExpertLinear:
     FP8, the weight casts, once per step, are free.
 
     Fields:
-        rows: Per sample, over all experts: tokens times `top_k`.
+        rows_per_sample: Over all experts: tokens times `top_k`.
         has_bias: The bias is fused into the GEMM.
     """
 

@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from math import ceil
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
 from rehearsal.models.published import gpt_shape, llama_shape
 from rehearsal.models.transformer_shape import (
-    AttentionKind,
     Kernels,
     MlaShape,
     MoeShape,
@@ -172,13 +171,13 @@ def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _validate_value(key: str, value: object) -> object:
-    if key == "attention":
-        return cast("AttentionKind", value)
+    if key == "attention":  # `TransformerShape` validates it
+        return value
     if key == "kernels":
         if value not in (*get_args(Kernels), "liger"):
             supported = ", ".join((*get_args(Kernels), "liger"))
             raise ValueError(f"kernels: transformers support {supported}")
-        return cast("Kernels", value)
+        return value
     if key in {"dropout", "fused_loss", "padding_mask", "tied_embeddings"}:
         return check_boolean(key, value)
     if key == "capacity_factor":

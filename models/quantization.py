@@ -117,16 +117,16 @@ def quantize_frozen_weights(
     Raises:
         ValueError: The format applies to no layer. The message starts with the plan key.
     """
-    quantized_by_layer = {
-        layer: _quantize_layer(layer, weight_format, is_double_quantized=is_double_quantized)
-        for layer in dict.fromkeys(model.layers)
-    }
-    if all(new.operators == old.operators for old, new in quantized_by_layer.items()):
+    quantized = model.map_layers(
+        lambda layer: _quantize_layer(layer, weight_format, is_double_quantized=is_double_quantized)
+    )
+    layer_pairs = zip(model.layers, quantized.layers, strict=True)
+    if all(old.operators == new.operators for old, new in layer_pairs):
         raise ValueError(
             f"quantization: {weight_format} applies only to routed experts, and {model.name}"
             " has none"
         )
-    return replace(model, layers=tuple(quantized_by_layer[layer] for layer in model.layers))
+    return quantized
 
 
 def _quantize_layer(

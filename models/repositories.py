@@ -46,7 +46,7 @@ _REWRITES = (
     (r"^kimi-k2-0905$", "kimi-k2"),
     (r"^(bert-\w+)-uncased$", r"\1"),
 )
-"""From a repository's name to the catalogue's, applied in turn."""
+"""Substitutions, applied in order, that turn a repository name into a catalogue name."""
 _LOOSE_REWRITES = (
     (r"___", "."),  # as ModelScope writes a dot
     (r"(llama|qwen|phi)[-_]?([123])[-_]([1235])(?=[-_]|$)", r"\1\2.\3"),
@@ -59,7 +59,7 @@ _LOOSE_REWRITES = (
     (r"mistral[-_]nemo(?![-_]minitron)", "mistral-nemo-12b"),
     (r"(qwen[\d.]+)[-_](vl|omni)(?![a-z])", r"\1"),
 )
-"""The same for names that only suggest the shapes, such as a fine-tuned model's."""
+"""Further substitutions for names that only hint at the architecture, as a fine-tune's does."""
 _OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])")
 _CHECKPOINT_FOLDERS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)([bm])")

@@ -94,17 +94,13 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
         build_residual("mlp residual", shape),
     )
     if shape.mixed_residuals:
-        attention_half = (
-            *_build_attention_residuals("attention residuals", shape),
-            *attention_half,
-        )
+        residuals = _build_attention_residuals("attention residuals", shape)
+        attention_half = (*residuals, *attention_half)
         mlp_half = (*_build_attention_residuals("mlp residuals", shape), *mlp_half)
     # Hyper-connections replace the residual addition that ends each half.
     if shape.streams > 1:
-        attention_half = (
-            *attention_half[:-1],
-            *build_hyper_connections("attention streams", shape),
-        )
+        connections = build_hyper_connections("attention streams", shape)
+        attention_half = (*attention_half[:-1], *connections)
         mlp_half = (*mlp_half[:-1], *build_hyper_connections("mlp streams", shape))
     if shape.layer_inputs:
         mlp_half = (*mlp_half, *_build_per_layer_input(shape))
@@ -259,13 +255,9 @@ def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: i
     decoder = shape.decoder_shape
     if shape.side == "first target":
         embeddings, _ = _build_embedding_operators(decoder)
-        encoder_norm = (
-            (build_hidden_norm("source norm", shape),) if shape.traits.has_final_norm else ()
-        )
-        input_operators = (
-            *encoder_norm,
-            *prefix_names("target", map(_tie_embedding_table, embeddings)),
-        )
+        input_operators = prefix_names("target", map(_tie_embedding_table, embeddings))
+        if shape.traits.has_final_norm:
+            input_operators = (build_hidden_norm("source norm", shape), *input_operators)
     passthrough_elements = encoder_elements if shape.side == "target" else 0
     operators = (*input_operators, *build_block(decoder))
     decoder_elements = decoder.sequence_length * shape.hidden

@@ -116,8 +116,7 @@ class MlaShape:
 
     def __post_init__(self) -> None:
         """Validate the dimensions."""
-        _check_minimum(self, ("query_rank",), 0)
-        _check_minimum(self, ("rotary_width",), 0)
+        _check_minimum(self, ("query_rank", "rotary_width"), 0)
         _check_minimum(self, ("kv_rank", "plain_width", "value_width"), 1)
 
     @property
@@ -365,8 +364,8 @@ class TransformerShape:
     def window_fraction(self) -> float:
         """Fraction of the causal triangle inside the window, averaged over blocks.
 
-        If a fraction v of the blocks has a window of w tokens, this is 1 - v (1 - w / s)², or 1 - v
-        (1 - w / s) for chunked attention.
+        If a fraction v of the blocks has a window of w tokens, this is 1 - v (1 - w / s)²,
+        or 1 - v (1 - w / s) for chunked attention.
         """
         if not 0 < self.window < self.sequence_length:
             return 1.0

@@ -97,11 +97,8 @@ def _is_leaf(module: nn.Module) -> bool:
 
 
 def _iter_repeated_blocks(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
-    children = [
-        named_child
-        for named_child in _children_with_parameters(module, path)
-        if not _is_leaf(named_child[1])
-    ]
+    named_children = _children_with_parameters(module, path)
+    children = [(name, child) for name, child in named_children if not _is_leaf(child)]
     count_by_class = Counter(type(child) for _, child in children)
     count_by_signature = Counter(_signature(child) for _, child in children)
     is_list = isinstance(module, _LIST_MODULES)
@@ -124,14 +121,10 @@ def _signature(module: nn.Module) -> tuple[object, ...]:
 def _contains_block_list(module: nn.Module) -> bool:
     """Return whether a module has a list with several composites of one class."""
     for name, submodule in module.named_modules():
-        if isinstance(submodule, _LIST_MODULES) and not any(
-            word in name for word in _PARALLEL_LIST_NAMES
-        ):
-            composite = (
-                type(child)
-                for _, child in _children_with_parameters(submodule, "")
-                if not _is_leaf(child)
-            )
-            if max(Counter(composite).values(), default=0) > 1:
+        is_parallel = any(word in name for word in _PARALLEL_LIST_NAMES)
+        if isinstance(submodule, _LIST_MODULES) and not is_parallel:
+            children = _children_with_parameters(submodule, "")
+            count_by_class = Counter(type(child) for _, child in children if not _is_leaf(child))
+            if max(count_by_class.values(), default=0) > 1:
                 return True
     return False

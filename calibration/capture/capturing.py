@@ -95,10 +95,8 @@ def capture(  # noqa: PLR0913 - the options of `simulate capture`
         if source.endswith(".py") or ".py:" in source:
             build = user_module.load_build(source)
         else:
-            pretrained_model = pretrained.load_pretrained(
-                source, sequence_length, trust_remote_code
-            )
-            build, name, sequence_length, notes = pretrained_model
+            loaded = pretrained.load_pretrained(source, sequence_length, trust_remote_code)
+            build, name, sequence_length, notes = loaded
     blocks = (blocks,) if isinstance(blocks, str) else tuple(blocks)
     request = tracer.CaptureRequest(build, batch_size, sequence_length, blocks, device)
     content = tracer.trace_all_precisions(request, precisions)

@@ -96,10 +96,8 @@ class CudaRules(TorchFunctionMode):
     def _autocast_arguments(self, name: str, args: Any, kwargs: Any) -> tuple[Any, Any]:
         dtypes = [getattr(arg, "dtype", arg) for arg in args]
         if name in FP32_RESULT_OPS:
-            has_explicit_dtype = kwargs.get("dtype") or any(
-                isinstance(arg, torch.dtype) for arg in args
-            )
-            if has_explicit_dtype or not args or dtypes[0] not in _HALF_DTYPES:
+            has_dtype = kwargs.get("dtype") or any(isinstance(arg, torch.dtype) for arg in args)
+            if has_dtype or not args or dtypes[0] not in _HALF_DTYPES:
                 return args, kwargs
             return args, {**kwargs, "dtype": torch.float32}
         if name in LOWER_PRECISION_OPS:

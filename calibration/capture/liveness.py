@@ -47,17 +47,9 @@ class MemoryLiveness:
         self._trace, self._sizes = trace, sizes
         terms = {powers for size in sizes.values() for powers, _ in size.terms}
         self._column_by_term = {powers: column for column, powers in enumerate(sorted(terms))}
+        grid = product(_GRID_BATCH_SIZES, _GRID_LENGTH_FACTORS, _GRID_PARALLEL_SIZES)
         points = np.array(
-            [
-                (
-                    batch,
-                    seq_len * length_factor,
-                    *(1 / parallel_size for parallel_size in parallel_sizes),
-                )
-                for batch, length_factor, parallel_sizes in product(
-                    _GRID_BATCH_SIZES, _GRID_LENGTH_FACTORS, _GRID_PARALLEL_SIZES
-                )
-            ]
+            [(b, seq_len * factor, 1 / tp, 1 / sp, 1 / ep) for b, factor, (tp, sp, ep) in grid]
         )
         self._grid = (points ** np.array(sorted(terms))[:, None]).prod(axis=2)
         self._gradients = [storage for storage in sizes if storage.origin == "gradient"]
@@ -99,9 +91,8 @@ class MemoryLiveness:
         trace = self._trace
         calls_by_pass: dict[tuple[int, bool], list[int]] = defaultdict(list)
         for index, call in enumerate(trace.calls):
-            calls_by_pass[layer_by_segment[call.segment].index, call.forward_call is None].append(
-                index
-            )
+            layer_index = layer_by_segment[call.segment].index
+            calls_by_pass[layer_index, call.forward_call is None].append(index)
         saved: dict[TracedLayer, list[TracedStorage]] = defaultdict(list)
         for storage in filter(trace.is_saved, trace.storages):
             saved[layer_by_segment[trace.saving_call(storage).segment]].append(storage)
@@ -115,22 +106,15 @@ class MemoryLiveness:
             later_gradients -= self._total_bytes(
                 gradients[name] for name in layer.parameters if name in gradients
             )
-            peaks.append(
-                {
-                    "forward": self._peak_candidates(
-                        self._activations[forward_calls] - saved_before
-                    ),
-                    "backward": self._peak_candidates(
-                        self._activations[backward_calls] - saved_through_layer
-                    ),
-                    "accumulating": self._peak_candidates(
-                        self._accumulating[backward_calls] - saved_through_layer
-                    ),
-                    "allocating": self._peak_candidates(
-                        self._allocating[backward_calls] - saved_through_layer - later_gradients
-                    ),
-                }
-            )
+            rows: dict[PeakKind, _Coefficients] = {
+                "forward": self._activations[forward_calls] - saved_before,
+                "backward": self._activations[backward_calls] - saved_through_layer,
+                "accumulating": self._accumulating[backward_calls] - saved_through_layer,
+                "allocating": self._allocating[backward_calls]
+                - saved_through_layer
+                - later_gradients,
+            }
+            peaks.append({kind: self._peak_candidates(rows[kind]) for kind in rows})
             saved_before = saved_through_layer
         return peaks
 

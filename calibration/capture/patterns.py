@@ -136,11 +136,8 @@ class PatternMatcher:
             elif call.op.endswith("_softmax") and len(call.inputs[0].shape) > 2:
                 preceding_calls = _calls_up_to_batched_gemm(layer.forward_calls[:index][::-1])
                 following_calls = _calls_up_to_batched_gemm(layer.forward_calls[index:])
-                self._patterns.core_attention.update(
-                    [*preceding_calls, *following_calls]
-                    if preceding_calls and following_calls
-                    else ()
-                )
+                if preceding_calls and following_calls:
+                    self._patterns.core_attention.update(preceding_calls, following_calls)
 
     def _find_column_row_pair(self, row_linear: TracedCall, layer: TracedLayer) -> None:
         """Mark `row_linear` and the linear layers before it, if they form a pair."""
@@ -158,27 +155,17 @@ class PatternMatcher:
                 if not _preserves_sharding(call, patterns.core_attention):
                     return
                 pending += self._producers[call]
-        column_linears = [
-            member
-            for member in layer.forward_calls
-            if member in region and member in patterns.linears
-        ]
-        inner_calls = [
-            member
-            for member in layer.forward_calls
-            if member in region and member not in patterns.linears
-        ]
+        members = [call for call in layer.forward_calls if call in region]
+        column_linears = [call for call in members if call in patterns.linears]
+        inner_calls = [call for call in members if call not in patterns.linears]
         # If anything outside the region read a sharded tensor, it would need an all-gather.
         is_closed = all(
             consumer in region or consumer is row_linear
             for member in region
             for consumer in self._consumers[member]
         )
-        if (
-            not column_linears
-            or not is_closed
-            or all(_COPY_OPS.fullmatch(member.op) for member in inner_calls)
-        ):
+        only_copies = all(_COPY_OPS.fullmatch(member.op) for member in inner_calls)
+        if not column_linears or not is_closed or only_copies:
             return
         patterns.splits.update(dict.fromkeys(inner_calls, Split.INNER))
         patterns.splits.update(dict.fromkeys(column_linears, Split.COLUMN))
@@ -186,21 +173,16 @@ class PatternMatcher:
         for _, same_input in groupby(column_linears, self._input_key):
             first, *partners = same_input
             patterns.same_input_gemms[first] = partners
-        attention_call = next(
-            (call for call in inner_calls if call in patterns.core_attention), None
-        )
+        attention_call = next((op for op in inner_calls if op in patterns.core_attention), None)
+        in_features = get_input_and_weight(row_linear)[1].shape[0]
         if attention_call is None:
-            self._require_tp_divides(
-                layer, "feed_forward", get_input_and_weight(row_linear)[1].shape[0]
-            )
+            self._require_tp_divides(layer, "feed_forward", in_features)
         elif attention_call.op in ATTENTION_OPS:
             self._require_tp_divides(layer, "heads", attention_call.inputs[0].shape[1])
             self._require_tp_divides(layer, "kv_heads", attention_call.inputs[1].shape[1])
         else:
             heads = attention_call.outputs[0].shape[0] // self._batch_size
-            self._require_tp_divides(
-                layer, "heads", gcd(heads, get_input_and_weight(row_linear)[1].shape[0])
-            )
+            self._require_tp_divides(layer, "heads", gcd(heads, in_features))
 
     def _input_key(self, linear: TracedCall) -> tuple[object, ...]:
         """Return a key for a linear layer's input, ignoring autocast's cast."""
@@ -249,11 +231,7 @@ class PatternMatcher:
         ]
         for head in [call for call in self._producers if call in patterns.linears]:
             hidden, vocab_size = get_input_and_weight(head)[1].shape
-            matching = [
-                embedding
-                for embedding in embeddings
-                if embedding.inputs[0].shape[0] == vocab_size != hidden
-            ]
+            matching = [op for op in embeddings if op.inputs[0].shape[0] == vocab_size != hidden]
             if not matching or head in patterns.splits:
                 continue
             loss_calls, pending = set(), [head]

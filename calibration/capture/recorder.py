@@ -128,9 +128,8 @@ def _parameters_without_data(root: nn.Module, dtype: Any) -> Iterator[None]:
                 if tensor is not None:
                     if id(tensor) not in replacements:
                         is_parameter = tensors is module._parameters
-                        replacements[id(tensor)] = _make_replacement(
-                            tensor, dtype, is_parameter=is_parameter
-                        )
+                        new_tensor = _make_replacement(tensor, dtype, is_parameter=is_parameter)
+                        replacements[id(tensor)] = new_tensor
                     tensors[name] = replacements[id(tensor)]
     try:
         yield
@@ -259,10 +258,8 @@ class _TraceRecorder(ShapeOnlyMode):
                 shape, dtype, untyped_storage.nbytes(), allocated_at, origin=origin
             )
             self.trace.storages.append(storage)
-            self._live_storages[key] = (
-                storage,
-                weakref.ref(untyped_storage, partial(self._on_storage_freed, key)),
-            )
+            finalizer = weakref.ref(untyped_storage, partial(self._on_storage_freed, key))
+            self._live_storages[key] = storage, finalizer
         return self._live_storages[key][0]
 
     def _on_storage_freed(self, key: int, _: Any) -> None:
@@ -299,15 +296,12 @@ class _TraceRecorder(ShapeOnlyMode):
         if kind == "view" and (self._current_forward_call is not None or not is_new_node):
             return result
         forward_call = self._find_forward_call()
+        module_path = self._module_stack[-1][0] if self._module_stack else ""
         call = TracedCall(
             name,
             self._operands((args, [*kwargs.values()])),
             self._operands(result),
-            forward_call.module
-            if forward_call
-            else self._module_stack[-1][0]
-            if self._module_stack
-            else "",
+            forward_call.module if forward_call else module_path,
             forward_call.segment if forward_call else len(self.trace.segments) - 1,
             forward_call,
             kind,
@@ -330,9 +324,8 @@ class _TraceRecorder(ShapeOnlyMode):
         node = self._current_forward_call and torch._C._current_autograd_node()
         # AccumulateGrad and the nodes of a reentrant checkpoint are newer than all.
         if node and node._sequence_nr() <= self._sequence_numbers[-1]:
-            self._current_forward_call = self._forward_calls[
-                bisect_right(self._sequence_numbers, node._sequence_nr()) - 1
-            ]
+            position = bisect_right(self._sequence_numbers, node._sequence_nr()) - 1
+            self._current_forward_call = self._forward_calls[position]
         return self._current_forward_call
 
 

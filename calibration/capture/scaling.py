@@ -46,11 +46,9 @@ class ScalingAxis:
             if len(calls) == len(second_calls[call_site]):
                 self.calls.update(zip(calls, second_calls[call_site], strict=True))
         for call, second_call in self.calls.items():
-            for first_operand, second_operand in zip(
-                _operands(call), _operands(second_call), strict=True
-            ):
-                if len(first_operand.storage.shape) == len(second_operand.storage.shape):
-                    self.storages.setdefault(first_operand.storage, second_operand.storage)
+            for left, right in zip(_operands(call), _operands(second_call), strict=True):
+                if len(left.storage.shape) == len(right.storage.shape):
+                    self.storages.setdefault(left.storage, right.storage)
 
 
 class TraceScaling:
@@ -74,14 +72,9 @@ class TraceScaling:
             [call for call in trace.calls if call.kind != "view" and call not in axis.calls]
             for axis in self._axes
         ]
-        self.looping_modules = list(
-            dict.fromkeys(
-                call.module
-                for calls in unpaired
-                for call in calls
-                if any("float" in operand.dtype for operand in call.outputs)
-            )
-        )
+        unpaired_calls = (call for calls in unpaired for call in calls)
+        looping = (c for c in unpaired_calls if any("float" in out.dtype for out in c.outputs))
+        self.looping_modules = list(dict.fromkeys(call.module for call in looping))
         self.has_length_branches = any(
             "attention" in call.op for calls in unpaired[1:] for call in calls
         )
@@ -103,15 +96,12 @@ class TraceScaling:
         """Return the shape of the tensor that allocated a storage."""
         counterparts = (axis.storages.get(storage, storage) for axis in self._axes)
         axis_points = tuple(axis.points for axis in self._axes)
-        return _infer_shape(
-            axis_points, (storage.shape, *(counterpart.shape for counterpart in counterparts))
-        )
+        return _infer_shape(axis_points, (storage.shape, *(other.shape for other in counterparts)))
 
     def storage_bytes(self, storage: TracedStorage) -> SymbolicSize:
         """Return the bytes of a storage."""
-        size = _shape_bytes(
-            self.storage_shape(storage), storage.num_bytes / (prod(storage.shape) or 1)
-        )
+        dtype_bytes = storage.num_bytes / (prod(storage.shape) or 1)
+        size = _shape_bytes(self.storage_shape(storage), dtype_bytes)
         for axis in self._axes:
             if storage not in axis.storages and not self._is_weight_sized(storage):
                 size = size * axis.relative_size
@@ -147,10 +137,8 @@ def _check_shape_is_predictable(call: TracedCall, doubled: TracedCall) -> None:
     is_masked = any(operand.dtype == "bool" for operand in call.inputs)
     if call.op == "index" and not is_masked:
         return
-    for first_operand, second_operand in zip(call.outputs, doubled.outputs, strict=True):
-        if prod(second_operand.shape) not in {
-            prod(first_operand.shape) * factor for factor in (1, 2, 4)
-        }:
+    for first, second in zip(call.outputs, doubled.outputs, strict=True):
+        if prod(second.shape) not in {prod(first.shape) * factor for factor in (1, 2, 4)}:
             raise DataDependentError(call.op, call.module or "the top-level module")
 
 

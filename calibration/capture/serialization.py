@@ -90,9 +90,8 @@ class TraceSerializer:
                 kind: [*map(_size_to_json, layer_peaks[kind])] for kind in layer_peaks
             }
             # Layers with equal JSON are stored once.
-            order.append(
-                distinct_layers.setdefault(json.dumps(record), (len(distinct_layers), record))[0]
-            )
+            entry = distinct_layers.setdefault(json.dumps(record), (len(distinct_layers), record))
+            order.append(entry[0])
         layers = [record for _, record in distinct_layers.values()]
         return {"order": order, "refusals": self._unsupported_parallelism(), "layers": layers}
 
@@ -265,10 +264,7 @@ class TraceSerializer:
     def _needed_gradients(self, call: TracedCall) -> tuple[bool, bool]:
         """Return whether backward computes a GEMM's input and weight gradients."""
         inputs, weight = get_input_and_weight(call)
-        has_backward = any(
-            backward_call.op == _BACKWARD_OPS[call.op]
-            for backward_call in self._backward_calls[call]
-        )
+        has_backward = any(grad.op == _BACKWARD_OPS[call.op] for grad in self._backward_calls[call])
         return has_backward and inputs.requires_grad, has_backward and weight.requires_grad
 
     def _remaining_backward_calls(
@@ -278,14 +274,8 @@ class TraceSerializer:
         is_attention = call.op in ATTENTION_OPS
         op_names = ATTENTION_BACKWARD_OPS if is_attention else {_BACKWARD_OPS[call.op]}
         count = 1 if is_attention else sum(self._needed_gradients(call))
-        covered_calls = [
-            backward_call
-            for backward_call in reversed(backward_calls)
-            if backward_call.op in op_names
-        ][:count]
-        return [
-            backward_call for backward_call in backward_calls if backward_call not in covered_calls
-        ]
+        covered = [other for other in reversed(backward_calls) if other.op in op_names][:count]
+        return [other for other in backward_calls if other not in covered]
 
     def _is_self_attention(self, call: TracedCall) -> bool:
         """Return whether a call is fused self-attention within each sample."""
@@ -301,6 +291,7 @@ class TraceSerializer:
         if self._is_self_attention(call) and (call in patterns.splits or not patterns.splits):
             query, key = self._scaling.operand_shapes(call)[:2]
             num_sequences = query[0] * self._scaling.call_count(call)
+            backward_ops = {other.op for other in self._backward_calls[call]}
             return {
                 "kind": "attention",
                 "rows": _size_to_json(query[2]),
@@ -309,26 +300,20 @@ class TraceSerializer:
                 "width": call.inputs[0].shape[3],
                 "value_width": call.inputs[2].shape[3],
                 "is_causal": bool(call.options.get("is_causal")),
-                "input_gradient": any(
-                    backward_call.op in ATTENTION_BACKWARD_OPS
-                    for backward_call in self._backward_calls[call]
-                ),
+                "input_gradient": not backward_ops.isdisjoint(ATTENTION_BACKWARD_OPS),
             }
         is_embedding = call.op == "embedding" and self._dataflow.uses_full_parameter(call)
         if not (is_embedding or call in patterns.linears or call in patterns.experts):
             return None
         inputs, weight = get_input_and_weight(call)
         shape = self._scaling.operand_shapes(call)[call.inputs.index(inputs)]
-        weights = [
-            get_input_and_weight(gemm)[1]
-            for gemm in (call, *patterns.same_input_gemms.get(call, ()))
-        ]
+        gemms = (call, *patterns.same_input_gemms.get(call, ()))
+        weights = [get_input_and_weight(gemm)[1] for gemm in gemms]
+        rows = size_product(shape if is_embedding else shape[:1]) * self._scaling.call_count(call)
         has_input_gradient, has_weight_gradient = self._needed_gradients(call)
         record = {
             "kind": "embedding" if is_embedding else "linear",
-            "rows": _size_to_json(
-                size_product(shape if is_embedding else shape[:1]) * self._scaling.call_count(call)
-            ),
+            "rows": _size_to_json(rows),
             "inner": weight.shape[-2],
             "columns": [operand.shape[-1] for operand in weights],
             "owns": [layer.relative_path(operand.storage.name) for operand in weights],
@@ -368,15 +353,9 @@ def _merge_generic_records(records: Iterable[Json]) -> Iterator[Json]:
             continue
         yield {
             **group[0],
-            "forward": _deduplicate(
-                call_record for record in group for call_record in record["forward"]
-            ),
-            "backward": _deduplicate(
-                call_record for record in group[::-1] for call_record in record["backward"]
-            ),
-            "saved": _deduplicate(
-                tensor_record for record in group for tensor_record in record["saved"]
-            ),
+            "forward": _deduplicate(call for record in group for call in record["forward"]),
+            "backward": _deduplicate(call for record in group[::-1] for call in record["backward"]),
+            "saved": _deduplicate(tensor for record in group for tensor in record["saved"]),
         }
 
 

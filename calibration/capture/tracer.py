@@ -120,10 +120,7 @@ class _ModuleTracer:
         trace = record_build(*self._base_build)
         batch_sizes = request.batch_size, 2 * request.batch_size
         batch_axis = ScalingAxis(trace, record_build(*self._double_batch_build), BATCH, batch_sizes)
-        if all(
-            base_storage.shape == doubled_storage.shape
-            for base_storage, doubled_storage in batch_axis.storages.items()
-        ):
+        if all(base.shape == doubled.shape for base, doubled in batch_axis.storages.items()):
             raise CaptureError(
                 "the inputs do not grow with batch_size; make it their first dimension"
             )
@@ -147,13 +144,11 @@ class _ModuleTracer:
 
 def _infer_sequence_length(inputs: Any, doubled_inputs: Any) -> int | None:
     """Return the length of the first input that looks like token ids."""
-    for tensor, doubled_tensor in zip(
-        tree_leaves(inputs), tree_leaves(doubled_inputs), strict=False
-    ):
+    for tensor, doubled in zip(tree_leaves(inputs), tree_leaves(doubled_inputs), strict=False):
         is_matrix = isinstance(tensor, torch.Tensor) and tensor.dim() == 2
         if is_matrix and tensor.dtype in {torch.int32, torch.int64}:
             # The sequence dimension is the one that does not grow with the batch.
-            return int(tensor.shape[tensor.shape[0] != doubled_tensor.shape[0]])
+            return int(tensor.shape[tensor.shape[0] != doubled.shape[0]])
     return None
 
 

@@ -92,12 +92,9 @@ class Recipe:
             frames = getattr(vision_config, "temporal_patch_size", 1)
             width = channels * frames * vision_config.patch_size**2
             self._add_note(f"each sample has one image of {side} x {side} pixels")
-            return {
-                "pixel_values": torch.randn(batch_size * _PATCHES_PER_SIDE**2, width),
-                "image_grid_thw": torch.tensor(
-                    [[1, _PATCHES_PER_SIDE, _PATCHES_PER_SIDE]] * batch_size
-                ),
-            }
+            pixels = torch.randn(batch_size * _PATCHES_PER_SIDE**2, width)
+            grid = torch.tensor([[1, _PATCHES_PER_SIDE, _PATCHES_PER_SIDE]] * batch_size)
+            return {"pixel_values": pixels, "image_grid_thw": grid}
         size = getattr(vision_config, "image_size", None) or _DEFAULT_IMAGE_SIZE
         height, width = size if isinstance(size, list | tuple) else (size, size)
         self._add_note(f"each sample has one image of {height} x {width} pixels")

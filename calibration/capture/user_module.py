@@ -59,10 +59,8 @@ def accepts_sequence_length(build: BuildFunction) -> bool:
 
 def call_build(build: BuildFunction, batch_size: int, seq_len: int | None) -> tuple[nn.Module, Any]:
     """Call `build`, and return the module and its inputs as a tuple or dict."""
-    length_kwargs = (
-        {"sequence_length": seq_len} if seq_len and accepts_sequence_length(build) else {}
-    )
-    result: Any = build(batch_size, **length_kwargs)
+    has_length = seq_len and accepts_sequence_length(build)
+    result: Any = build(batch_size, sequence_length=seq_len) if has_length else build(batch_size)
     is_pair = isinstance(result, tuple | list) and len(result) == 2
     if not is_pair or not isinstance(result[0], nn.Module):
         raise CaptureError(f"{_BUILD_CONTRACT}, but it returned {type(result).__name__}")

@@ -92,9 +92,8 @@ def get_loss_function(model: Model) -> Callable[[Any, Any], Tensor]:
 def _cross_entropy(outputs: Any, targets: Any) -> Tensor:
     """Return the cross-entropy, summed over the heads if there are several."""
     if isinstance(outputs, tuple):
-        return torch.stack(
-            [_cross_entropy(*pair) for pair in zip(outputs, targets, strict=True)]
-        ).sum()
+        losses = [_cross_entropy(*pair) for pair in zip(outputs, targets, strict=True)]
+        return torch.stack(losses).sum()
     logits = outputs.flatten(0, -2).float()
     if logits.shape[1] == 1:  # a binary classifier: the softmax of one logit is constant
         return _binary_cross_entropy(logits, targets.reshape(-1, 1).float())

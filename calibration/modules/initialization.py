@@ -29,8 +29,8 @@ from rehearsal.calibration.modules.matmul import (
 
 _SEED_STRIDE = 1_000_003  # a prime, so that the seeds of layers and tensors do not collide
 _TILE_SEED_STRIDE = 0x9E3779B1  # spreads tiles over the 32 bits that seed the generator
-_MAX_TILE_ELEMENTS = 2**18  # elements: a tile's generator then costs under 1 % of drawing it
-_EMBEDDING_STD = 0.02  # of GPT-2's tables (from memory)
+_MAX_TILE_ELEMENTS = 2**18  # a tile's generator then costs under 1 % of drawing it
+_EMBEDDING_STD = 0.02  # as in GPT-2 (from memory)
 
 
 class ShardWindow(NamedTuple):
@@ -179,9 +179,8 @@ def _fill_shard(
     if window.rows is not None:
         _fill_rows(init_spec, shard, window, seed)
         return
-    base_seed = (
-        seed * _SEED_STRIDE + init_spec.layer_index
-    ) * _SEED_STRIDE + init_spec.tensor_index
+    layer_seed = seed * _SEED_STRIDE + init_spec.layer_index
+    base_seed = layer_seed * _SEED_STRIDE + init_spec.tensor_index
     std = _init_std(init_spec.module, window.shape)
     tile = _tile_shape(window.shape)
     for tile_index, in_tile, in_shard in _iter_tile_overlaps(window, shard.shape, tile):
@@ -233,10 +232,8 @@ def _iter_tile_overlaps(
 
 
 def _is_lora_b(module: nn.Module) -> bool:
-    return (
-        isinstance(module, LinearModule | ExpertLinearModule)
-        and adapter_role(module.operator) == "up"
-    )
+    is_matmul = isinstance(module, LinearModule | ExpertLinearModule)
+    return is_matmul and adapter_role(module.operator) == "up"
 
 
 def _is_tied(module: nn.Module) -> bool:

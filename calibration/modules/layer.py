@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Any, NamedTuple
 
 import torch
@@ -63,9 +64,8 @@ class LayerModule(nn.Module):
             elif role == "up":
                 base_step, later_operators = self.steps[-1], layer.operators[index:]
                 columns = find_adapter_columns(operator, base_step.operator, later_operators, model)
-                base_step.adapters.append(
-                    LoraAdapter(lora_a_name, self._register_operator(operator, options), columns)
-                )
+                lora_b_name = self._register_operator(operator, options)
+                base_step.adapters.append(LoraAdapter(lora_a_name, lora_b_name, columns))
             elif not role and not _is_loss(operator):
                 name = self._register_operator(operator, options)
                 input_names = layer.operator_inputs.get(operator.name, (PREVIOUS_OUTPUT,))
@@ -89,16 +89,14 @@ class LayerModule(nn.Module):
         num_untouched = len(skip_stack) - self.layer.num_skip_inputs
         for position, value in enumerate(skip_stack[num_untouched:], start=1):
             values[skip_input(position)] = value
-        for is_core_attention, steps in self._group_by_core_attention():
+        for is_core_attention, group in groupby(self.steps, _is_core_attention):
+            steps = list(group)
             if is_core_attention and self.recomputes_attention:
                 outputs = self.run_checkpointed(self._run_steps, steps, values)
             else:
                 outputs = self._run_steps(steps, values)
             values = values | outputs
-        skip_stack = [
-            *skip_stack[:num_untouched],
-            *(values[name] for name in self.layer.skip_outputs),
-        ]
+        skip_stack[num_untouched:] = [values[name] for name in self.layer.skip_outputs]
         result: Tensor = values[self.layer.output_name]
         return (result, *skip_stack) if skip_stack else result
 
@@ -106,16 +104,6 @@ class LayerModule(nn.Module):
         """Run `forward` under activation checkpointing."""
         with set_checkpoint_early_stop(enable=self.checkpoint_early_stop):
             return checkpoint(forward, *inputs, use_reentrant=False)
-
-    def _group_by_core_attention(self) -> list[tuple[bool, list[OperatorStep]]]:
-        """Split the steps into consecutive groups inside and outside core attention."""
-        groups: list[tuple[bool, list[OperatorStep]]] = []
-        for step in self.steps:
-            is_core = step.operator.is_core_attention
-            if not groups or groups[-1][0] != is_core:
-                groups.append((is_core, []))
-            groups[-1][1].append(step)
-        return groups
 
     def _run_steps(self, steps: list[OperatorStep], values: NamedOutputs) -> NamedOutputs:
         """Run `steps` and return the outputs that later steps read."""
@@ -143,6 +131,10 @@ class LayerModule(nn.Module):
             return module(*arguments)
         with torch.autocast(arguments[0].device.type, self.autocast_dtype):
             return module(*arguments).to(self.autocast_dtype)
+
+
+def _is_core_attention(step: OperatorStep) -> bool:
+    return step.operator.is_core_attention
 
 
 def _is_frozen(layer: Layer) -> bool:

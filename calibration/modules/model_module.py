@@ -56,9 +56,8 @@ class StageModule(nn.Module):
     @override
     def forward(self, *inputs: Tensor) -> Tensor | tuple[Tensor, ...]:
         """Return the output of the stage's last layer."""
-        values = run_layers(
-            list(self.layers.values()), tuple(map(_with_contiguous_gradient, inputs))
-        )
+        inputs = tuple(map(_ContiguousGradient.apply, inputs))
+        values = run_layers(list(self.layers.values()), inputs)
         if isinstance(values, tuple):
             return tuple(value.contiguous() for value in values)
         return values.contiguous()
@@ -80,11 +79,6 @@ class _ContiguousGradient(torch.autograd.Function):
         """Make the gradient contiguous."""
         del ctx
         return gradients[0].contiguous()
-
-
-def _with_contiguous_gradient(tensor: Tensor) -> Tensor:
-    output: Tensor = _ContiguousGradient.apply(tensor)
-    return output
 
 
 def run_layers(

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from typing_extensions import override
 
-from rehearsal.calibration.modules.matmul import TokenRoutes
+from rehearsal.calibration.modules.matmul import TokenRoutes, get_position_ids
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.functions import Activation, Normalisation, Routing
 from rehearsal.models.moe import TokenExchange
@@ -126,9 +126,7 @@ class BalancedRouter(nn.Module):
     def forward(self, scores: Tensor) -> TokenRoutes:
         """Return the permutation that sorts token copies by expert, and the weights."""
         num_experts, top_k = self.function.num_experts, self.function.top_k
-        position_ids = self.positions
-        if position_ids is None:
-            position_ids = torch.arange(scores.shape[1], device=scores.device)
+        position_ids = get_position_ids(scores, self.positions)
         slots = torch.arange(top_k, device=scores.device)
         expert_indices = (position_ids[:, None] * top_k + slots) % num_experts
         expert_indices = expert_indices.expand(scores.shape[0], -1, -1)

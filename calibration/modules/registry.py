@@ -34,21 +34,20 @@ def _build_pool(function: functions.Pool, options: ModuleOptions) -> nn.Module:
 ModuleFactory = Callable[[Any, ModuleOptions], nn.Module]
 """Builds the torch module for an operator or an elementwise function."""
 
+
+def _with_parameters(module_class: Callable[[Any, TensorOptions], nn.Module]) -> ModuleFactory:
+    return lambda spec, options: module_class(spec, options.tensor_options)
+
+
 _OPERATOR_FACTORIES: Mapping[type, ModuleFactory] = {
-    operators.Linear: lambda spec, options: matmul.LinearModule(spec, options.tensor_options),
-    operators.Embedding: lambda spec, options: matmul.EmbeddingModule(spec, options.tensor_options),
-    operators.EmbeddingBag: lambda spec, options: matmul.EmbeddingBagModule(
-        spec, options.tensor_options
-    ),
+    operators.Linear: _with_parameters(matmul.LinearModule),
+    operators.Embedding: _with_parameters(matmul.EmbeddingModule),
+    operators.EmbeddingBag: _with_parameters(matmul.EmbeddingBagModule),
     operators.BatchedMatmul: lambda spec, _: _MATMUL_MODULES[spec.name](spec),
-    operators.Convolution: lambda spec, options: convolutional.ConvolutionModule(
-        spec, options.tensor_options
-    ),
-    operators.LocallyConnected: lambda spec, options: convolutional.LocallyConnectedModule(
-        spec, options.tensor_options
-    ),
-    operators.Lstm: lambda spec, options: convolutional.LstmModule(spec, options.tensor_options),
-    moe.ExpertLinear: lambda spec, options: matmul.ExpertLinearModule(spec, options.tensor_options),
+    operators.Convolution: _with_parameters(convolutional.ConvolutionModule),
+    operators.LocallyConnected: _with_parameters(convolutional.LocallyConnectedModule),
+    operators.Lstm: _with_parameters(convolutional.LstmModule),
+    moe.ExpertLinear: _with_parameters(matmul.ExpertLinearModule),
     moe.TokenExchange: lambda spec, _: _EXCHANGE_MODULES[spec.direction](spec),
     MaskedSoftmax: lambda spec, _: attention.MaskedSoftmaxModule(spec),
     FlashAttention: lambda spec, _: attention.FlashAttentionModule(spec),
@@ -80,9 +79,7 @@ _FUNCTION_FACTORIES: Mapping[type, ModuleFactory] = {
     functions.Identity: lambda _, __: nn.Identity(),
     functions.Heads: lambda spec, _: attention.QkvLayout(spec),
     functions.HeadNorm: lambda spec, _: attention.QkNorm(spec),
-    functions.HeadGains: lambda spec, options: attention.QkNormWeights(
-        spec, options.tensor_options
-    ),
+    functions.HeadGains: _with_parameters(attention.QkNormWeights),
     functions.LatentHeads: lambda spec, _: attention.MlaLayout(spec),
     functions.JoinedHeads: lambda _, __: attention.MergeHeads(),
     functions.Pool: _build_pool,

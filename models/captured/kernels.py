@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import compress
 from math import prod
 from typing import Any, NamedTuple
 
@@ -84,9 +85,8 @@ class RecordedCall:
     def has_flop(self) -> bool:
         """Whether the operator is a GEMM, a convolution, attention or an RNN."""
         op_sets = (GEMM_OPS, ATTENTION_OPS, ATTENTION_BACKWARD_OPS, {GROUPED_GEMM})
-        return any(self.op in op_set for op_set in op_sets) or bool(
-            _CONV_AND_RNN_OPS.fullmatch(self.op)
-        )
+        is_conv_or_rnn = bool(_CONV_AND_RNN_OPS.fullmatch(self.op))
+        return is_conv_or_rnn or any(self.op in op_set for op_set in op_sets)
 
     @property
     def is_launched(self) -> bool:
@@ -129,9 +129,8 @@ class RecordedCall:
         num_repeats = self.count.evaluate(ShardSpec(samples=1))
         # A loop with a fixed trip count runs small kernels in sequence, not one large kernel.
         if self.count.is_constant and 1 < num_repeats <= MAX_STEPS and num_repeats.is_integer():
-            return replace(self, count=ONE).compute_kernels(name, shard, num_shards) * int(
-                num_repeats
-            )
+            kernels = replace(self, count=ONE).compute_kernels(name, shard, num_shards)
+            return kernels * int(num_repeats)
         scale = self.count.evaluate(shard) / num_shards
         if self.op.startswith("convolution"):
             return self._convolution_kernels(name, shard, shapes, scale)
@@ -181,11 +180,7 @@ class RecordedCall:
         else:
             output_shape, input_shape, weight_shape = shapes[:3]
             gradients: tuple[Direction, ...] = ("input", "weight")
-            directions = [
-                gradient
-                for gradient, is_needed in zip(gradients, output_mask, strict=False)
-                if is_needed
-            ]
+            directions = list(compress(gradients, output_mask))
         if self.options.get("transposed"):  # the input gradient of a convolution
             input_shape, output_shape = output_shape, input_shape
         groups, samples = self.options["groups"], input_shape[0] * scale
@@ -250,10 +245,7 @@ def _grouped_gemm_kernel(
 ) -> KernelWork:
     """Return a grouped GEMM with equal groups; a 2-D operand holds all of them."""
     left, right = shapes[:2]
-    groups = next(
-        (operand_shape[0] for operand_shape in (left, right) if len(operand_shape) > 2),
-        shapes[-1][0],
-    )
+    groups = next((shape[0] for shape in (left, right) if len(shape) > 2), shapes[-1][0])
     rows, inner, columns = left[-2], left[-1], right[-1]
     if len(left) == len(right) == 2:
         inner = inner / groups

@@ -51,10 +51,8 @@ def load_captured_model(
     except ValueError as error:
         raise ValueError(f"file: {file_name} {error}") from None
     captured_length, reason = content.get("sequence_length"), content.get("fixed_length")
-    if (
-        seq_len not in {None, captured_length if isinstance(captured_length, int) else None}
-        and reason
-    ):
+    fixed_length = captured_length if isinstance(captured_length, int) else None
+    if reason and seq_len not in {None, fixed_length}:
         raise ValueError(
             f"sequence_length: {file_name} holds one length only, because {reason};"
             " capture the model again at this length"
@@ -102,9 +100,7 @@ def _build_model(content: Json, precision: Precision, seq_len: int) -> Model:
         "causal" if is_causal else "full" if has_attention else "none",
         "captured",
         tuple(notes),
-        unsupported_parallelism={
-            str(key): str(message) for key, message in trace["refusals"].items()
-        },
+        unsupported_parallelism={str(key): str(text) for key, text in trace["refusals"].items()},
     )
 
 
@@ -139,9 +135,7 @@ class _LayerReader:
     def read_layer(self, layer: Json) -> Layer:
         """Build one layer from its record."""
         parameters = {parameter["name"]: parameter for parameter in layer["parameters"]}
-        trainable = {
-            name: parameter for name, parameter in parameters.items() if not parameter["is_frozen"]
-        }
+        trainable = {name: param for name, param in parameters.items() if not param["is_frozen"]}
         unclaimed = dict(trainable)
         operators = [*self._read_operators(layer["operators"], unclaimed)]
         if "tied_to" not in layer:  # only a tied head copies a weight that it shares
@@ -150,14 +144,12 @@ class _LayerReader:
                 for op in operators
             ]
         weights = [_read_parameter(parameter) for parameter in unclaimed.values()]
-        frozen = [
-            _read_frozen_parameter(parameter)
-            for parameter in parameters.values()
-            if parameter["is_frozen"]
-        ]
-        output_bytes = (
-            self._parse_size(layer["output"]).evaluate(self._captured_shard)
-            / self._captured_shard.samples
+        frozen = [_read_frozen_parameter(p) for p in parameters.values() if p["is_frozen"]]
+        shard = self._captured_shard
+        output_bytes = self._parse_size(layer["output"]).evaluate(shard) / shard.samples
+        gradients = tuple(
+            CapturedGradient(prod(param["shape"]), param["split"] != "none", "experts" in param)
+            for param in trainable.values()
         )
         peaks = layer["peaks"]
         return Layer(
@@ -172,14 +164,7 @@ class _LayerReader:
                 bool(layer["has_backward"]),
                 self._parse_size(layer["input"]),
                 {kind: (*map(self._parse_size, peaks[kind]),) for kind in get_args(PeakKind)},
-                tuple(
-                    CapturedGradient(
-                        prod(parameter["shape"]),
-                        parameter["split"] != "none",
-                        "experts" in parameter,
-                    )
-                    for parameter in trainable.values()
-                ),
+                gradients,
                 {str(name): _parse_count(divisor) for name, divisor in layer["divisors"].items()},
                 _parse_count(layer["reused"]) if "reused" in layer else None,
             ),
@@ -192,25 +177,14 @@ class _LayerReader:
         for (name, split, is_core, _), consecutive in groupby(records, _merge_key):
             group = list(consecutive)
             first = group[0]
-            saved = sum(
-                (
-                    self._parse_size(tensor["bytes"])
-                    for record in group
-                    for tensor in record["saved"]
-                ),
-                SymbolicSize(),
-            )
+            tensors = (tensor for record in group for tensor in record["saved"])
+            saved = sum((self._parse_size(tensor["bytes"]) for tensor in tensors), SymbolicSize())
             forward_records = [call for record in group for call in record["forward"]]
             backward_records = [call for record in reversed(group) for call in record["backward"]]
             parallel_operators: list[Operator] = []
             if "as" in first:
-                owned_parameters = (
-                    unclaimed.pop(parameter_name, None)
-                    for parameter_name in first["as"].get("owns", ())
-                )
-                shapes = tuple(
-                    _parse_shape(parameter["shape"]) for parameter in owned_parameters if parameter
-                )
+                owned = (unclaimed.pop(weight, None) for weight in first["as"].get("owns", ()))
+                shapes = tuple(_parse_shape(param["shape"]) for param in owned if param)
                 parallel_operators = self._read_parallel_operators(
                     first["as"], name, Split(split), shapes, saved
                 )

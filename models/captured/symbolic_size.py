@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import reduce
 from math import isfinite
 from typing import Any
 
@@ -49,9 +50,7 @@ class SymbolicSize:
             is_number = type(coefficient) in {int, float} and abs(coefficient) < _MAX_COEFFICIENT
             if not is_number or not isfinite(coefficient) or not _TERM.fullmatch(term):
                 raise ValueError(f"{str(value)[:60]} is not a size")
-        return cls.from_terms(
-            (_parse_term(term), coefficient) for term, coefficient in terms.items()
-        )
+        return cls.from_terms((_parse_term(term), factor) for term, factor in terms.items())
 
     def to_json(self) -> float | dict[str, float]:
         """Return the JSON form, which `parse` reads."""
@@ -111,10 +110,7 @@ LENGTH = SymbolicSize((((0, 1, 0, 0, 0), 1.0),))
 
 def size_product(sizes: Iterable[SymbolicSize]) -> SymbolicSize:
     """Return the product of sizes, such as the number of elements of a shape."""
-    total = ONE
-    for size in sizes:
-        total = total * size
-    return total
+    return reduce(SymbolicSize.__mul__, sizes, ONE)
 
 
 def _parse_term(term: str) -> Exponents:

@@ -18,7 +18,6 @@ def find_unmodelled_kernels(
         for calls in (op for op in layer.operators if isinstance(op, CapturedCalls)):
             for kernel in (*calls.forward(shard), *calls.backward_input(shard)):
                 if kernel.function.startswith(UNMODELLED_PREFIX):
-                    kernels_by_op[kernel.function.removeprefix(UNMODELLED_PREFIX)].append(
-                        (kernel, count)
-                    )
+                    op_name = kernel.function.removeprefix(UNMODELLED_PREFIX)
+                    kernels_by_op[op_name].append((kernel, count))
     return dict(kernels_by_op)

@@ -19,14 +19,9 @@ def alexnet(image: int = 224, thinning: int = 1) -> Model:
         layers.append(layer_builder.to_layer(name))
         return layer_builder.start_next()
 
+    width = scale_channels(64, thinning)
     builder = builder.conv(
-        "conv1",
-        scale_channels(64, thinning),
-        11,
-        stride=4,
-        padding=2,
-        bias=True,
-        needs_input_gradient=False,
+        "conv1", width, 11, stride=4, padding=2, bias=True, needs_input_gradient=False
     )
     builder = end_layer("conv1", builder.relu("relu1").max_pool("pool1", 3, stride=2))
     builder = builder.conv("conv2", scale_channels(192, thinning), 5, padding=2, bias=True)
@@ -38,9 +33,8 @@ def alexnet(image: int = 224, thinning: int = 1) -> Model:
     builder = builder.conv("conv5", scale_channels(256, thinning), 3, padding=1, bias=True)
     builder = end_layer("conv5", builder.relu("relu5").max_pool("pool5", 3, stride=2))
     builder = builder.dropout("drop6", saves_input=False)
-    builder = end_layer("fc6", builder.linear("fc6", scale_channels(4096, thinning)).relu("relu6"))
-    builder = end_layer(
-        "fc7", builder.dropout("drop7").linear("fc7", scale_channels(4096, thinning)).relu("relu7")
-    )
+    hidden = scale_channels(4096, thinning)
+    builder = end_layer("fc6", builder.linear("fc6", hidden).relu("relu6"))
+    builder = end_layer("fc7", builder.dropout("drop7").linear("fc7", hidden).relu("relu7"))
     end_layer("fc8", builder.linear("fc8", 1000).loss())
     return Model("alexnet", tuple(layers), 1)

@@ -1,7 +1,7 @@
 """AmoebaNet-D for ImageNet, as torchgpipe implements it after GPipe.
 
-AmoebaNet-D (L, D) has a stem of one convolution and two reduction cells, and then three groups of L
-/ 3 normal cells with a reduction cell between them.
+AmoebaNet-D (L, D) has a stem of one convolution and two reduction cells, and then three groups of
+L / 3 normal cells with a reduction cell between them.
 
 A cell reads the outputs of the two preceding cells. `output_elements` counts both, since torchgpipe
 sends both. A ReLU precedes each convolution and is not in place, so the convolution saves its
@@ -138,9 +138,8 @@ class Genotype(NamedTuple):
 
     def num_readers(self, state: int) -> int:
         """Return the number of operations that read `state`."""
-        return sum(input_state == state for input_state, _ in self.steps) + (
-            state in self.concatenated
-        )
+        num_steps = sum(input_state == state for input_state, _ in self.steps)
+        return num_steps + (state in self.concatenated)
 
     def is_first_pool_of_state(self, step: int) -> bool:
         """Return whether no pooling before `step` reads the same state."""
@@ -150,32 +149,22 @@ class Genotype(NamedTuple):
 
 NORMAL_CELL = Genotype(
     (
-        (1, CONV_1X1),
-        (1, MEAN_POOL),
-        (1, IDENTITY),
-        (0, CONV_1X7_7X1),
-        (0, CONV_1X1),
-        (0, CONV_1X7_7X1),
-        (2, MEAN_POOL),
-        (2, IDENTITY),
-        (1, MEAN_POOL),
-        (5, CONV_1X1),
+        *((1, CONV_1X1), (1, MEAN_POOL)),
+        *((1, IDENTITY), (0, CONV_1X7_7X1)),
+        *((0, CONV_1X1), (0, CONV_1X7_7X1)),
+        *((2, MEAN_POOL), (2, IDENTITY)),
+        *((1, MEAN_POOL), (5, CONV_1X1)),
     ),
     concatenated=(0, 3, 4, 6),
     stride=1,
 )
 REDUCTION_CELL = Genotype(
     (
-        (0, MAX_POOL),
-        (0, MEAN_POOL),
-        (2, IDENTITY),
-        (1, CONV_3X3),
-        (2, CONV_1X7_7X1),
-        (2, MEAN_POOL),
-        (3, IDENTITY),
-        (1, MAX_POOL),
-        (2, MEAN_POOL),
-        (3, CONV_1X1),
+        *((0, MAX_POOL), (0, MEAN_POOL)),
+        *((2, IDENTITY), (1, CONV_3X3)),
+        *((2, CONV_1X7_7X1), (2, MEAN_POOL)),
+        *((3, IDENTITY), (1, MAX_POOL)),
+        *((2, MEAN_POOL), (3, CONV_1X1)),
     ),
     concatenated=(4, 5, 6),
     stride=2,
@@ -269,9 +258,8 @@ def _build_cell(
         ]
         summand_names: list[str] = []
         for branch, (state, _) in zip(branches, step_pair, strict=True):
-            builder = (
-                builder.append_branch(branch, state_names[state]) if branch.operators else builder
-            )
+            if branch.operators:
+                builder = builder.append_branch(branch, state_names[state])
             summand_names.append(builder.output_name if branch.operators else state_names[state])
         state_shape = branches[0].shape
         addition = Elementwise(
@@ -285,15 +273,10 @@ def _build_cell(
         states.append(state_shape)
         state_names.append(builder.output_name)
     last_state = states[genotype.concatenated[-1]]
-    output = FeatureMapShape(
-        len(genotype.concatenated) * channels, last_state.height, last_state.width
-    )
+    output = replace(last_state, channels=len(genotype.concatenated) * channels)
     concatenation = _build_cell_concatenation(output, genotype, states, inputs)
-    builder = builder.append(
-        concatenation,
-        output,
-        tuple(state_names[concatenated_state] for concatenated_state in genotype.concatenated),
-    )
+    input_names = tuple(state_names[state] for state in genotype.concatenated)
+    builder = builder.append(concatenation, output, input_names)
     layer = replace(
         builder.to_layer(name),
         output_elements=output.elements + inputs.previous.elements,
@@ -323,17 +306,13 @@ def _build_cell_concatenation(
     gradient additions. That applies to every state, and to the previous cell's output, which the
     next cell also reads (and this one twice after the stem).
     """
-    gradient_sums = [
-        (genotype.num_readers(state_index) - 1, feature_map)
-        for state_index, feature_map in enumerate(states)
-    ]
-    gradient_sums = [(count, feature_map) for count, feature_map in gradient_sums if count > 0]
+    counts = ((genotype.num_readers(state) - 1, shape) for state, shape in enumerate(states))
+    gradient_sums = [(count, shape) for count, shape in counts if count > 0]
     gradient_sums.append((2 if inputs.is_stem else 1, inputs.previous))
     return Elementwise(
         "concatenation",
         forward_bytes=4.0 * output.elements,
-        backward_bytes=6.0
-        * sum(count * feature_map.elements for count, feature_map in gradient_sums),
+        backward_bytes=6.0 * sum(count * shape.elements for count, shape in gradient_sums),
         launches=(1, sum(count for count, _ in gradient_sums)),
         function=Concatenation(),
     )

@@ -126,12 +126,8 @@ def build_inception_module(
     branch_outputs: list[str] = []
     saved_elements = 0
     for branch_number, branch in enumerate(branches, start=1):
-        branch_builder = _append_branch(
-            LayerBuilder(feature_map),
-            f"branch {branch_number}",
-            branch,
-            is_first=branch_number == 1,
-        )
+        name, is_first = f"branch {branch_number}", branch_number == 1
+        branch_builder = _append_branch(LayerBuilder(feature_map), name, branch, is_first=is_first)
         module_builder = module_builder.append_branch(branch_builder, LAYER_INPUT)
         branch_shapes.append(branch_builder.shape)
         branch_outputs.append(branch_builder.output_name)
@@ -258,10 +254,8 @@ def googlenet(*, has_auxiliary: bool = True) -> Model:
     for inception in _GOOGLENET_MODULES:
         builder = build_inception_module(feature_map, _googlenet_branches(inception.channels))
         if inception.has_auxiliary and has_auxiliary:
-            builder = replace(
-                builder,
-                operators=builder.operators + _build_googlenet_auxiliary_head(builder.shape),
-            )
+            auxiliary_head = _build_googlenet_auxiliary_head(builder.shape)
+            builder = replace(builder, operators=builder.operators + auxiliary_head)
         if inception.pool_size:
             builder = builder.max_pool("pool", inception.pool_size, stride=2, ceil_mode=True)
         layers.append(builder.to_layer(f"inception {inception.name}"))
@@ -360,18 +354,14 @@ _AUXILIARY_INPUT_MODULE = "6e"
 def inception_v3(*, has_auxiliary: bool = True) -> Model:
     """Build Inception-v3. The auxiliary head belongs to module 6e, which it reads."""
     layers, feature_map = _build_v3_stem()
-    module_cache: dict[
-        tuple[FeatureMapShape, tuple[Branch, ...]], tuple[Layer, FeatureMapShape]
-    ] = {}
+    module_cache: dict[object, tuple[Layer, FeatureMapShape]] = {}
     for name, branches in _V3_MODULES:
         key = (feature_map, branches)
         if key not in module_cache:
             builder = build_inception_module(feature_map, branches)
             if name == _AUXILIARY_INPUT_MODULE and has_auxiliary:
-                builder = replace(
-                    builder,
-                    operators=builder.operators + _build_v3_auxiliary_head(builder.shape),
-                )
+                auxiliary_head = _build_v3_auxiliary_head(builder.shape)
+                builder = replace(builder, operators=builder.operators + auxiliary_head)
             module_cache[key] = builder.to_layer(f"mixed {name}"), builder.shape
         layer, feature_map = module_cache[key]
         layers.append(layer)

@@ -57,10 +57,8 @@ def fuse_norms_into_convolutions(model: Model) -> Model:
 
 def _fuse_layer_into_convolutions(layer: Layer) -> Layer:
     operators = (
-        _add_passes(operator, forward=-4, backward=-3)
-        if _has_function(operator, _NORM)
-        else operator
-        for operator in layer.operators
+        _add_passes(op, forward=-4, backward=-3) if _has_function(op, _NORM) else op
+        for op in layer.operators
     )
     return replace(layer, operators=tuple(operators))
 
@@ -105,9 +103,8 @@ def _find_producers(layer: Layer) -> list[tuple[int, ...]]:
     producers = []
     for index, operator in enumerate(layer.operators):
         input_names = layer.operator_inputs.get(operator.name, (PREVIOUS_OUTPUT,))
-        producers.append(
-            tuple(index_by_name[name] for name in input_names if name in index_by_name)
-        )
+        known_names = (name for name in input_names if name in index_by_name)
+        producers.append(tuple(index_by_name[name] for name in known_names))
         # Updated after the lookup, so that PREVIOUS_OUTPUT still means the predecessor.
         index_by_name[operator.name] = index_by_name[PREVIOUS_OUTPUT] = index
     return producers

@@ -76,12 +76,10 @@ def _build_resnet(name: str, depth: int, stages: list[ResNetStage], image: int =
         repeated_block = _build_block(first_block.shape, stage, 1).to_layer(f"stage {stage_number}")
         # Only the first block of a stage changes the shape, except in the first stage of a ResNet
         # without bottlenecks.
-        has_same_shape = first_block.shape == feature_map
-        layers.append(
-            repeated_block
-            if has_same_shape
-            else first_block.to_layer(f"stage {stage_number} first")
-        )
+        if first_block.shape == feature_map:
+            layers.append(repeated_block)
+        else:
+            layers.append(first_block.to_layer(f"stage {stage_number} first"))
         layers += [repeated_block] * (num_blocks - 1)
         feature_map = first_block.shape
     layers.append(_build_head(feature_map))
@@ -111,9 +109,8 @@ def _build_block(feature_map: FeatureMapShape, stage: ResNetStage, stride: int) 
         builder = builder.append_branch(shortcut, LAYER_INPUT)
     else:
         summand_names = builder.output_name, LAYER_INPUT
-    return builder.append(
-        build_residual("residual", builder.shape), input_names=summand_names
-    ).relu("relu")
+    residual = build_residual("residual", builder.shape)
+    return builder.append(residual, input_names=summand_names).relu("relu")
 
 
 def _build_head(feature_map: FeatureMapShape) -> Layer:

@@ -44,11 +44,8 @@ def unet(num_convs: int, channels: int) -> Model:
     feature_map, skips = IMAGE_SHAPE, list[FeatureMapShape]()
     for level in range(_DEPTH):
         width = channels * 2**level
-        live_skip_elements = _total_elements(skips)
-        cell = _build_cell(
-            f"encoder {level + 1}", feature_map, [width] * num_convs, live_skip_elements
-        )
-        layers += cell
+        widths = [width] * num_convs
+        layers += _build_cell(f"encoder {level + 1}", feature_map, widths, _total_elements(skips))
         encoder_output = _with_channels(feature_map, width)
         skips.append(encoder_output)
         layers += _build_downsampling(encoder_output, _total_elements(skips))
@@ -59,19 +56,14 @@ def unet(num_convs: int, channels: int) -> Model:
     feature_map = _with_channels(feature_map, bottleneck_channels // 2)
     for level in reversed(range(_DEPTH)):
         skip = skips.pop()
-        concatenated = FeatureMapShape(
-            feature_map.channels + skip.channels, skip.height, skip.width
-        )
+        concatenated = _with_channels(skip, feature_map.channels + skip.channels)
         layers += _build_upsampling(feature_map, concatenated, _total_elements(skips), skip)
         width = channels * 2**level // 2
-        cell = _build_cell(
-            f"decoder {level + 1}", concatenated, [width] * num_convs, _total_elements(skips)
-        )
-        layers += cell
+        widths = [width] * num_convs
+        layers += _build_cell(f"decoder {level + 1}", concatenated, widths, _total_elements(skips))
         feature_map = _with_channels(concatenated, width)
-    return Model(
-        f"unet-{num_convs}-{channels}", (*layers, _build_segmentation_head(feature_map)), 1
-    )
+    layers.append(_build_segmentation_head(feature_map))
+    return Model(f"unet-{num_convs}-{channels}", tuple(layers), 1)
 
 
 def _total_elements(skips: list[FeatureMapShape]) -> int:
@@ -101,9 +93,7 @@ def _build_cell(
     for width in widths:
         key = (feature_map, width)
         if key not in layer_cache:
-            layer_cache[key] = tuple(
-                _build_conv_block(name, feature_map, width, live_skip_elements)
-            )
+            layer_cache[key] = (*_build_conv_block(name, feature_map, width, live_skip_elements),)
         conv_blocks.append(layer_cache[key])
         feature_map = _with_channels(feature_map, width)
     return chain.from_iterable(conv_blocks)
@@ -132,23 +122,14 @@ def _build_conv_block(
         launches=(3, 1),
         function=Dropout(is_channelwise=True),
     )
-    yield _build_layer(
-        LayerBuilder(output_shape, (dropout,)), f"{name} dropout", live_skip_elements
-    )
-    yield _build_layer(
-        LayerBuilder(output_shape, (_build_instance_norm(output_shape),)),
-        f"{name} norm",
-        live_skip_elements,
-    )
+    function = Normalisation("instance", width)
+    norm = replace(build_batch_norm("norm", output_shape), parameters=0, function=function)
     relu = Elementwise(
         "relu", 4.0 * elements, 6.0 * elements, 2.0 * elements, function=Activation("leaky relu")
     )
-    yield _build_layer(LayerBuilder(output_shape, (relu,)), f"{name} relu", live_skip_elements)
-
-
-def _build_instance_norm(feature_map: FeatureMapShape) -> Elementwise:
-    function = Normalisation("instance", feature_map.channels)
-    return replace(build_batch_norm("norm", feature_map), parameters=0, function=function)
+    for operator in (dropout, norm, relu):
+        builder = LayerBuilder(output_shape, (operator,))
+        yield _build_layer(builder, f"{name} {operator.name}", live_skip_elements)
 
 
 def _build_downsampling(feature_map: FeatureMapShape, live_skip_elements: int) -> Iterator[Layer]:
@@ -158,13 +139,10 @@ def _build_downsampling(feature_map: FeatureMapShape, live_skip_elements: int) -
     """
     gradient_sum_bytes = 6.0 * feature_map.elements
     stash = Elementwise("skip", 0.0, gradient_sum_bytes, launches=(0, 1), function=Identity())
-    yield replace(
-        _build_layer(LayerBuilder(feature_map, (stash,)), "skip", live_skip_elements),
-        skip_outputs=(LAYER_INPUT,),
-    )
-    yield _build_layer(
-        LayerBuilder(feature_map).max_pool("down", 2, stride=2), "down", live_skip_elements
-    )
+    stash_layer = _build_layer(LayerBuilder(feature_map, (stash,)), "skip", live_skip_elements)
+    yield replace(stash_layer, skip_outputs=(LAYER_INPUT,))
+    pool = LayerBuilder(feature_map).max_pool("down", 2, stride=2)
+    yield _build_layer(pool, "down", live_skip_elements)
 
 
 def _build_upsampling(

@@ -26,9 +26,8 @@ def vgg(depth: int, image: int = 224, thinning: int = 1) -> Model:
         width = scale_channels(channels, thinning)
         group, feature_map = _build_conv_group(f"conv{group_number}", feature_map, width, num_convs)
         layers += group
-    return Model(
-        f"vgg{depth}", (*layers, *_build_classifier(feature_map, scale_channels(4096, thinning))), 1
-    )
+    layers += _build_classifier(feature_map, scale_channels(4096, thinning))
+    return Model(f"vgg{depth}", tuple(layers), 1)
 
 
 def _build_conv_group(
@@ -44,13 +43,9 @@ def _build_conv_group(
             layers.append(middle_layer)
             continue
         conv_name = f"{name}_{layer_number}"
+        is_first = conv_name == "conv1_1"
         builder = builder.conv(
-            conv_name,
-            channels,
-            3,
-            padding=1,
-            bias=True,
-            needs_input_gradient=conv_name != "conv1_1",
+            conv_name, channels, 3, padding=1, bias=True, needs_input_gradient=not is_first
         ).relu(f"{conv_name} relu")
         if layer_number == num_convs:
             builder = builder.max_pool(f"{conv_name} pool", 2, stride=2)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -131,14 +131,8 @@ def _model_name(config: HfConfig) -> str:
 
 def _language_model_config(config: HfConfig) -> HfConfig:
     """Return the language model's sub-config of a multimodal model."""
-    text_config = next(
-        (
-            config.get_subconfig(key)
-            for key in _TEXT_CONFIG_KEYS
-            if config.get_subconfig(key).content
-        ),
-        None,
-    )
+    subconfigs = map(config.get_subconfig, _TEXT_CONFIG_KEYS)
+    text_config = next((subconfig for subconfig in subconfigs if subconfig.content), None)
     if text_config is None or "hidden_size" in config.content:
         return config
     inherited_keys = ("model_type", "architectures")
@@ -153,13 +147,13 @@ def _require_model_type(config: HfConfig) -> str:
     if (model_type := _detect_model_type(config)) is not None:
         return model_type
     declared_type = config.get_str("model_type") or ", ".join(_architecture_classes(config))
-    model_type = ", ".join(MODEL_TYPES)
+    supported = ", ".join(MODEL_TYPES)
     if catalogue_name := _find_in_catalogue(config):
         raise ConfigError(
             f'describes {catalogue_name}; set name = "{catalogue_name}" instead of file'
         )
     if not declared_type:
-        raise ConfigError(f"model_type: is missing; {_CAPTURE_HINT}; supported: {model_type}")
+        raise ConfigError(f"model_type: is missing; {_CAPTURE_HINT}; supported: {supported}")
     if any(key in config.content for key in _VISION_MODEL_KEYS):
         raise ConfigError(
             f"model_type: {declared_type[:40]!r} is a vision model, whose config files are"
@@ -167,26 +161,14 @@ def _require_model_type(config: HfConfig) -> str:
         )
     raise ConfigError(
         f"model_type: {declared_type[:40]!r} is not supported; {_CAPTURE_HINT}, set its"
-        f' dimensions with family = "llama" or "gpt", or use the closest of {model_type}'
+        f' dimensions with family = "llama" or "gpt", or use the closest of {supported}'
     )
 
 
 def _find_in_catalogue(config: HfConfig) -> str | None:
     """Return the catalogue name of the non-transformer that the config describes."""
-    candidates = (
-        config.get_str("architecture"),
-        config.get_str("_name_or_path"),
-        _resnet_name(config),
-    )
-    name_by_key = {_normalise_name(name): name for name in NON_TRANSFORMERS}
-    return next(
-        (
-            name_by_key[_normalise_name(candidate)]
-            for candidate in candidates
-            if _normalise_name(candidate) in name_by_key
-        ),
-        None,
-    )
+    names = config.get_str("architecture"), config.get_str("_name_or_path"), _resnet_name(config)
+    return _first_match(names, NON_TRANSFORMERS)
 
 
 def _resnet_name(config: HfConfig) -> str:
@@ -198,22 +180,18 @@ def _resnet_name(config: HfConfig) -> str:
 
 
 def _detect_model_type(config: HfConfig) -> str | None:
-    type_by_key = {_normalise_name(name): name for name in _PARSERS}
     name = config.get_str("model_type").replace("_text", "").replace("_vl", "")
     candidates = [_MODEL_TYPE_ALIASES.get(name, name)]
     for name in _architecture_classes(config):
-        suffix = next(
-            (class_suffix for class_suffix in _CLASS_SUFFIXES if name.endswith(class_suffix)), ""
-        )
+        suffix = next(filter(name.endswith, _CLASS_SUFFIXES), "")
         candidates.append(name.removesuffix(suffix))
-    return next(
-        (
-            type_by_key[_normalise_name(name)]
-            for name in candidates
-            if _normalise_name(name) in type_by_key
-        ),
-        None,
-    )
+    return _first_match(candidates, _PARSERS)
+
+
+def _first_match(candidates: Iterable[str], names: Iterable[str]) -> str | None:
+    """Return the name that the earliest candidate spells, ignoring case and separators."""
+    name_by_key = {_normalise_name(name): name for name in names}
+    return next(filter(None, map(name_by_key.get, map(_normalise_name, candidates))), None)
 
 
 def _architecture_classes(config: HfConfig) -> list[str]:

@@ -59,17 +59,11 @@ def parse_bart(model_type: str, config: HfConfig) -> ParsedConfig:
         "heads": decoder_heads,
         "kv_heads": decoder_heads,
     }
-    block_overrides: list[BlockOverrides] = [{}] * encoder_layers + [
-        decoder_overrides
-    ] * decoder_layers
+    dimensions: list[BlockOverrides] = [{}] * encoder_layers
+    dimensions += [decoder_overrides] * decoder_layers
+    sides = _encoder_decoder_overrides(encoder_layers, decoder_layers, traits)
     shape = replace(parsed.shape, attention="materialized")
-    return parsed._replace(
-        shape=apply_block_overrides(
-            shape,
-            _encoder_decoder_overrides(encoder_layers, decoder_layers, traits),
-            block_overrides,
-        )
-    )
+    return parsed._replace(shape=apply_block_overrides(shape, sides, dimensions))
 
 
 def parse_t5(config: HfConfig) -> ParsedConfig:
@@ -112,13 +106,11 @@ def parse_t5(config: HfConfig) -> ParsedConfig:
         num_experts, ffn_hidden = config.get_int("num_experts"), shape.feed_forward
         moe = MoeShape(experts=num_experts, top_k=1, expert_feed_forward=ffn_hidden)
         shape = replace(shape, experts=moe)
+        encoder_moe_layers = config.get_int("num_sparse_encoder_layers", 3, minimum=0)
+        decoder_moe_layers = config.get_int("num_sparse_decoder_layers", 3, minimum=0)
         block_overrides.append(
-            _dense_block_overrides(
-                encoder_layers, config.get_int("num_sparse_encoder_layers", 3, minimum=0)
-            )
-            + _dense_block_overrides(
-                decoder_layers, config.get_int("num_sparse_decoder_layers", 3, minimum=0)
-            )
+            _dense_block_overrides(encoder_layers, encoder_moe_layers)
+            + _dense_block_overrides(decoder_layers, decoder_moe_layers)
         )
     return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
 

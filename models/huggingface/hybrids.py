@@ -25,10 +25,8 @@ _LAYER_TYPE_ALIASES = {"linear_attention": "mamba", "full_attention": "attention
 
 def parse_nemotron_h(config: HfConfig) -> ParsedConfig:
     """Parse a Nemotron-H, whose blocks are Mamba-2, attention, an MLP or MoE."""
-    pattern = [
-        _LAYER_TYPE_BY_SYMBOL.get(symbol, symbol)
-        for symbol in config.get_str("hybrid_override_pattern")
-    ]
+    symbols = config.get_str("hybrid_override_pattern")
+    pattern = [_LAYER_TYPE_BY_SYMBOL.get(symbol, symbol) for symbol in symbols]
     names = config.get_str_list("layers_block_type", "layer_types") or pattern
     layer_types = [_LAYER_TYPE_ALIASES.get(name, name) for name in names]
     recurrence = ChunkedScanShape(
@@ -193,17 +191,11 @@ def parse_gemma4(config: HfConfig) -> ParsedConfig:
     block_overrides = [
         global_overrides if name == "full_attention" else local_overrides for name in layer_types
     ]
-    return parsed._replace(
-        shape=apply_block_overrides(
-            shape,
-            block_overrides,
-            [_per_layer_overrides(per_layer_config, index) for index in range(shape.layers)],
-            [
-                kv_shared_overrides if index >= first_kv_shared_layer else {}
-                for index in range(shape.layers)
-            ],
-        )
-    )
+    indices = range(shape.layers)
+    per_layer = [_per_layer_overrides(per_layer_config, index) for index in indices]
+    kv_sharing = [kv_shared_overrides if i >= first_kv_shared_layer else {} for i in indices]
+    shape = apply_block_overrides(shape, block_overrides, per_layer, kv_sharing)
+    return parsed._replace(shape=shape)
 
 
 _DEFAULT_COMPRESSION_RATIOS = {
@@ -229,9 +221,8 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
         name: rate_config.get_int(name, rate) for name, rate in _DEFAULT_COMPRESSION_RATIOS.items()
     }
     layer_types = config.get_str_list("layer_types")
-    ratios = [ratio_by_type.get(name, 0) for name in layer_types] or config.get_int_list(
-        "compress_ratios"
-    )
+    ratios = [ratio_by_type.get(name, 0) for name in layer_types]
+    ratios = ratios or config.get_int_list("compress_ratios")
     num_layers = parsed.shape.layers
     if len(ratios) < num_layers:
         raise ConfigError(f"compress_ratios: has {len(ratios)} entries for {num_layers} layers")
@@ -258,18 +249,14 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
 def _per_layer_overrides(per_layer_config: HfConfig, index: int) -> BlockOverrides:
     """Return the overrides that a transformers 5 config lists for one layer."""
     field_by_key = {"head_dim": "head_width", "num_key_value_heads": "kv_heads"}
-    layer_config = per_layer_config.get_subconfig(
-        next((k for k in per_layer_config.content if k in _layer_index_keys(index)), "")
-    )
+    spellings = f"{index}", f"{index:02d}"
+    layer_key = next((key for key in per_layer_config.content if key in spellings), "")
+    layer_config = per_layer_config.get_subconfig(layer_key)
     return {
         field_by_key[key]: layer_config.get_int(key)
         for key in field_by_key
         if key in layer_config.content
     }
-
-
-def _layer_index_keys(index: int) -> tuple[str, str]:
-    return f"{index}", f"{index:02d}"
 
 
 _PER_LAYER_KEYS = ("layer_types", "mlp_layer_types", "first_k_dense_replace")

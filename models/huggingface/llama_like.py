@@ -215,17 +215,16 @@ def parse_attention_pattern(
     Blocks that differ only in their window stay one kind, whose attention has the mean cost.
     """
     layer_types = parse_layer_types(config, shape.layers, variant.full_attention_period)
-    if config.resolve_key("index_topk", "index_n_heads", "sparse_attention_config") in (
-        config.content
-    ):
+    sparse_key = config.resolve_key("index_topk", "index_n_heads", "sparse_attention_config")
+    if sparse_key in config.content:
         return _parse_sparse_attention(shape, config)
     is_linear_attention = [name == "linear_attention" for name in layer_types]
     if any(is_linear_attention) or "linear_num_value_heads" in config.content:
         recurrent_overrides: BlockOverrides = {"recurrence": parse_gated_delta_rule(config)}
-        recurrent_flags = [name != "full_attention" for name in layer_types]
-        return shape, [
-            [recurrent_overrides if is_recurrent else {} for is_recurrent in recurrent_flags]
+        overrides = [
+            {} if name == "full_attention" else recurrent_overrides for name in layer_types
         ]
+        return shape, [overrides]
     is_chunked = "attention_chunk_size" in config.content
     key = "attention_chunk_size" if is_chunked else "sliding_window"
     window = config.get_int(key, 0, minimum=0)
@@ -238,14 +237,9 @@ def parse_attention_pattern(
     if heads != shape.heads and any(local_flags):
         local_overrides: BlockOverrides = {"window": window, "heads": heads}
         return shape, [[local_overrides if is_local else {} for is_local in local_flags]]
-    windowed_fraction = (
-        sum(local_flags) / shape.layers
-        if variant.full_attention_period or any(local_flags)
-        else 1.0
-    )
-    windowed_shape = replace(
-        shape, window=window, windowed=windowed_fraction, is_chunked=is_chunked
-    )
+    has_pattern = variant.full_attention_period or any(local_flags)
+    fraction = sum(local_flags) / shape.layers if has_pattern else 1.0
+    windowed_shape = replace(shape, window=window, windowed=fraction, is_chunked=is_chunked)
     return windowed_shape, [[{}] * shape.layers]
 
 
@@ -283,12 +277,8 @@ def _parse_sparse_attention(
     sparse_flags = sparse_config.get_int_list("sparse_attention_freq")
     names = ["indexed_attention" if is_sparse else "" for is_sparse in sparse_flags]
     layer_types = config.get_str_list("layer_types") or names or [""] * shape.layers
-    return shape, [
-        [
-            sparse_overrides if layer_type == "indexed_attention" else {}
-            for layer_type in layer_types
-        ]
-    ]
+    overrides = [sparse_overrides if name == "indexed_attention" else {} for name in layer_types]
+    return shape, [overrides]
 
 
 def _parse_indexer_types(config: HfConfig, num_layers: int) -> list[str]:

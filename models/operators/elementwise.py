@@ -70,12 +70,8 @@ class Elementwise:
         """Return the forward kernels, combined into one `KernelWork`."""
         num_bytes = self._local_bytes(self.forward_bytes, shard)
         if self.cast_elements and shard.has_fused_casts:
-            bytes_saved_by_cast = (
-                shard.dtype_bytes - shard.gemm_input_dtype_bytes
-            ) * self.cast_elements
-            num_bytes = num_bytes - bytes_saved_by_cast * shard.samples / num_shards(
-                self.split, shard
-            )
+            saved_by_cast = (shard.dtype_bytes - shard.gemm_input_dtype_bytes) * self.cast_elements
+            num_bytes = num_bytes - saved_by_cast * shard.samples / num_shards(self.split, shard)
         launches = self.launches[0]
         if launches == 0:
             return ()

@@ -16,7 +16,7 @@ class Embedding:
     """An embedding lookup with a dense gradient.
 
     Fields:
-        rows_per_sample: Per sample, such as the number of tokens.
+        rows_per_sample: Lookups, such as the number of tokens.
         owns_table: False if the table belongs to another layer.
     """
 
@@ -46,14 +46,8 @@ class Embedding:
         ranks.
         """
         launches = 4 if self.split is Split.VOCABULARY else 1
-        return (
-            memory_kernel(
-                f"{self.name} F",
-                self._lookup_bytes(shard),
-                launches=launches,
-                function="embedding forward",
-            ),
-        )
+        name, num_bytes = f"{self.name} F", self._lookup_bytes(shard)
+        return (memory_kernel(name, num_bytes, launches=launches, function="embedding forward"),)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return no kernels, because indices have no gradient."""
@@ -65,13 +59,8 @@ class Embedding:
         if self.is_frozen:
             return ()
         # A dense gradient is written in full, however few rows were looked up.
-        table_bytes = (
-            shard.dtype_bytes
-            * self.num_embeddings
-            * self.embedding_dim
-            / num_shards(self.split, shard)
-        )
-        bytes_accessed = self._lookup_bytes(shard) + table_bytes
+        table_bytes = shard.dtype_bytes * self.num_embeddings * self.embedding_dim
+        bytes_accessed = self._lookup_bytes(shard) + table_bytes / num_shards(self.split, shard)
         return (memory_kernel(f"{self.name} W", bytes_accessed, function="embedding weight"),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:

@@ -31,9 +31,8 @@ def forward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, 
     """Return the cast of a high-precision input: one read and two FP8 writes."""
     if not shard.has_fused_casts or not linear.casts_input:
         return ()
-    bytes_accessed = (shard.dtype_bytes + 2 * shard.gemm_input_dtype_bytes) * _local_input_elements(
-        linear, shard
-    )
+    bytes_per_element = shard.dtype_bytes + 2 * shard.gemm_input_dtype_bytes
+    bytes_accessed = bytes_per_element * _local_input_elements(linear, shard)
     return (memory_kernel(f"{linear.name} cast F", bytes_accessed),)
 
 

@@ -56,9 +56,7 @@ class LocallyConnected:
     @property
     def sliding_window(self) -> SlidingWindow:
         """The geometry of the windows on the input."""
-        height, width = (
-            int(self.window.input_extent(num_outputs)) for num_outputs in self.output_size
-        )
+        height, width = (int(self.window.input_extent(side)) for side in self.output_size)
         return SlidingWindow(self.window, self.channels_in, (height, width), self.output_size)
 
     def local_parameters(self, tp_size: float) -> float:
@@ -67,11 +65,9 @@ class LocallyConnected:
 
     def _local_input_elements(self, shard: ShardSpec) -> float:
         """Return the input elements per sample that the largest patch reads."""
-        return (
-            self.input_elements
-            if shard.tp_size == 1
-            else self.sliding_window.patch_input_elements(shard.tp_size)
-        )
+        if shard.tp_size == 1:
+            return self.input_elements
+        return self.sliding_window.patch_input_elements(shard.tp_size)
 
     def _kernel(self, name: str, shard: ShardSpec, dims: tuple[float, float, float]) -> KernelWork:
         rows, columns, inner = dims

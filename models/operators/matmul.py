@@ -14,7 +14,7 @@ class Linear:
     """A linear layer, or several that read the same input.
 
     Fields:
-        rows: Input rows per sample, such as tokens.
+        rows_per_sample: Input rows, such as tokens.
         bias: Adding the bias is fused into the GEMM; its gradient is not.
         owns_weight: False if the weight is tied to another layer's.
         needs_input_gradient: False if the input is the training sample.
@@ -65,10 +65,8 @@ class Linear:
         """Return `(rows, columns, inner)` for each GEMM of the forward pass."""
         rows, columns, inner = self._local_dims(shard)
         split_sizes = self.split_sizes if self.is_unfused else ()
-        widths = [columns * split_size / self.out_features for split_size in split_sizes] or [
-            columns
-        ]
-        return [(rows, width, inner) for width in widths]
+        widths = [columns * split_size / self.out_features for split_size in split_sizes]
+        return [(rows, width, inner) for width in widths or [columns]]
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernels of Y = X A."""
@@ -174,7 +172,7 @@ def _block_scaled_cast_kernels(
     Source: from memory, Transformer Engine's quantizers and torchao's `mx_linear.py`.
     """
     quantization = shard.quantization
-    assert quantization is not None, "asked for where there are some"
+    assert quantization is not None, "only quantized GEMMs have casts"
     read_bytes = quantization.num_reads * shard.dtype_bytes
     lhs_elements = [rows * inner for rows, _, inner in shapes]
     num_elements: float = sum(lhs_elements) if direction == "input" else lhs_elements[0]
@@ -209,7 +207,7 @@ def _dynamic_cast_kernel(
     cublasLtMatmul (from memory).
     """
     quantization = shard.quantization
-    assert quantization is not None, "asked for where there are some"
+    assert quantization is not None, "only quantized GEMMs have casts"
     rhs_elements: float = sum(inner * columns for _, columns, inner in shapes)
     lhs_elements = [rows * inner for rows, _, inner in shapes]
     cast_bytes = quantization.num_reads * shard.dtype_bytes + quantization.operand_bytes

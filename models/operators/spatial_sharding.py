@@ -46,11 +46,9 @@ class RankGrid(NamedTuple):
             return {cell: rank for rank, cell in enumerate(cells)}
         block_ranks = RankGrid(self.rows // 2, self.columns // 2).rank_by_cell()
         return {
-            (2 * row + row_offset, 2 * column + column_offset): 4 * rank
-            + 2 * row_offset
-            + column_offset
+            (2 * row + down, 2 * column + right): 4 * rank + 2 * down + right
             for (row, column), rank in block_ranks.items()
-            for row_offset, column_offset in product((0, 1), (0, 1))
+            for down, right in product((0, 1), (0, 1))
         }
 
 
@@ -90,10 +88,8 @@ class SlidingWindow(NamedTuple):
 
     def max_patch_size(self, num_ranks: float) -> tuple[int, int]:
         """Return the height and width of the largest output patch."""
-        return (
-            -(-self.output_size[0] // build_rank_grid(num_ranks).rows),
-            -(-self.output_size[1] // build_rank_grid(num_ranks).columns),
-        )
+        rows, columns = build_rank_grid(num_ranks)
+        return -(-self.output_size[0] // rows), -(-self.output_size[1] // columns)
 
     def max_patch_fraction(self, num_ranks: float) -> float:
         """Return the largest patch as a fraction of the output."""
@@ -137,13 +133,9 @@ class SlidingWindow(NamedTuple):
         """Count the positions along a dimension for each (owner, reader) pair."""
         overlaps: dict[tuple[int, int], int] = {}
         for reader, outputs in enumerate(shard_ranges(self.output_size[dimension], num_ranks)):
-            read_range = self.input_range(dimension, outputs)
-            for owner, owned_range in enumerate(
-                shard_ranges(self.input_size[dimension], num_ranks)
-            ):
-                overlap = min(read_range.stop, owned_range.stop) - max(
-                    read_range.start, owned_range.start
-                )
+            read = self.input_range(dimension, outputs)
+            for owner, owned in enumerate(shard_ranges(self.input_size[dimension], num_ranks)):
+                overlap = min(read.stop, owned.stop) - max(read.start, owned.start)
                 if outputs and overlap > 0:
                     overlaps[owner, reader] = overlap
         return overlaps
