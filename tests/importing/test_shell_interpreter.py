@@ -126,3 +126,12 @@ def test_shift_loop_consumes_positional_arguments():
 def test_python_only_comparisons_are_unknown_values(expression):
     (command,) = interpret_script(f"echo $(({expression}))").commands
     assert display_text(command[1]) == f"$(({expression}))"
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "quotient", "remainder"),
+    [(7, 2, 3, 1), (-7, 2, -3, -1), (7, -2, -3, 1), (-7, -2, 3, -1), (0, -2, 0, 0)],
+)
+def test_division_rounds_towards_zero_as_in_bash(left, right, quotient, remainder):
+    (command,) = interpret_script(f"A={left}; B={right}; echo $((A / B)) $((A % B))").commands
+    assert command[1:] == [str(quotient), str(remainder)]

@@ -32,8 +32,9 @@ _BINARY_OPERATORS: Mapping[type[ast.operator], Callable[[int, int], int]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
     ast.Mult: operator.mul,
-    ast.FloorDiv: operator.floordiv,
-    ast.Mod: operator.mod,
+    # Bash rounds quotients towards zero, and Python rounds them down.
+    ast.FloorDiv: lambda a, b: a // b if (a < 0) == (b < 0) else -(-a // b),
+    ast.Mod: lambda a, b: a % abs(b) if a >= 0 else -(-a % abs(b)),
 }
 _COMPARISON_OPERATORS: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
     ast.Eq: operator.eq,
