@@ -276,7 +276,7 @@ def _estimate_algorithm(
     name, steps = closed_forms[0].algorithm, closed_forms[0].steps
     for tuner_estimate in tuner_estimates:
         algorithm, protocol = tuner_estimate.algorithm, tuner_estimate.protocol
-        if protocol not in (allowed.protocol or protocol) or _is_fitted(algorithm, protocol, group):
+        if allowed.protocol not in {"", protocol} or _is_fitted(algorithm, protocol, group):
             continue
         time = corrected_tuner_time(tuner_estimate, size, group.nccl_topology)
         latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)

@@ -164,6 +164,14 @@ def test_small_and_large_messages_take_different_protocols():
     assert [estimate.protocol for estimate in estimates] == ["ll128", "simple"]
 
 
+def test_requiring_ll128_excludes_ll():
+    # LL would be faster at this size, and its name is a prefix of the required one.
+    allowed = AllowedAlgorithms("double-binary-tree", "ll128")
+    assert (
+        select_algorithm("all-reduce", 8.0, make_dp_group("a100", 8), allowed).protocol == "ll128"
+    )
+
+
 def test_protocol_can_be_set_explicitly():
     comm_group = make_dp_group("a100", 8)
     slow = select_algorithm("all-reduce", MEGABYTE, comm_group, AllowedAlgorithms("ring", "simple"))
