@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
@@ -97,11 +97,10 @@ def coarsen_traffic(
     is_merged = any(messages[sequence].num_calls > 1 for sequence in traffic)
     if not is_merged and _count_events(traffic, workload, microbatches) <= MAX_EVENTS:
         return traffic
-    repeated = cache(Traffic.repeated)  # equal messages share one `Traffic` object
-    return {
-        sequence: repeated(call_traffic, messages[sequence].num_calls)
-        for sequence, call_traffic in traffic.items()
-    }
+    calls = {sequence: (traffic[sequence], messages[sequence].num_calls) for sequence in traffic}
+    # Equal messages keep sharing one `Traffic` object.
+    repeated = {call: Traffic.repeated(*call) for call in dict.fromkeys(calls.values())}
+    return {sequence: repeated[call] for sequence, call in calls.items()}
 
 
 def _count_events(
