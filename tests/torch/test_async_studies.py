@@ -13,7 +13,7 @@ from rehearsal.calibration.studies import learning_curves, results
 from rehearsal.calibration.studies.async_plans import (
     SCHEME_NAMES,
     ks_distance,
-    predicted,
+    predict_row,
     to_distribution,
 )
 from rehearsal.calibration.studies.real_curves import measure_real_curve
@@ -33,7 +33,7 @@ def load_rows(name):
 def rows_and_predictions():
     """The study's stored rows, each with the current prediction of its plan."""
     return [
-        (row, predicted(SampledPlan(row["name"], row["kind"], json.loads(row["plan"]))))
+        (row, predict_row(SampledPlan(row["name"], row["kind"], json.loads(row["plan"]))))
         for row in load_rows("emulated-apart-plans")
     ]
 

@@ -113,12 +113,14 @@ def test_busy_loops_run_inside_their_context():
 @needs_emulation
 def test_study_plan_runs_and_matches_predicted_communication(profile_dir):
     """Two 64 x 64 layers with biases give one all-reduce of 33,280 bytes."""
-    row = real_plans.predicted(SampledPlan("small", "tree", SMALL_PLAN), profile_dir)
+    row = real_plans.predict_row(SampledPlan("small", "tree", SMALL_PLAN), profile_dir)
     assert 0 < row.extra_predictions["own_cores_s"] <= row.predicted_time
-    measured_row = real_plans.measured(row, 1, profile_dir)
+    measured_row = real_plans.measure_row(row, 1, profile_dir)
     assert real_plans.is_as_predicted(measured_row)
     assert measured_row.measurement.median_time > 0
-    (entry,) = tomllib.loads("\n".join(real_plans.report([measured_row], 7, profile_dir)))["row"]
+    (entry,) = tomllib.loads("\n".join(real_plans.format_report([measured_row], 7, profile_dir)))[
+        "row"
+    ]
     assert entry["ledger_equal"] is True
     assert str(profile_dir) not in entry["plan"]
 
@@ -135,9 +137,9 @@ def test_resume_keeps_measured_rows(tmp_path, profile_dir, study):
         measurement=StudyMeasurement((1.0, 2.0, 1.5), figures),
     )
     lines = (
-        real_plans.report([measured_row, pending_row], 1, profile_dir)
+        real_plans.format_report([measured_row, pending_row], 1, profile_dir)
         if study is real_plans
-        else timed_plans.report([measured_row, pending_row], 1)
+        else timed_plans.format_report([measured_row, pending_row], 1)
     )
     results.write(path, lines)
     first, second = merge_for_resume(load_rows(path, study.FIGURES), [first_row, pending_row])

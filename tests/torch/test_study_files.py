@@ -30,7 +30,7 @@ def measured_plans(monkeypatch):
         figures = {"measured_bytes": row.extra_predictions["sent_bytes"], "load": 0.0}
         return replace(row, measurement=StudyMeasurement((7.0,), figures))
 
-    monkeypatch.setattr(timed_plans, "measured", fake_measure)
+    monkeypatch.setattr(timed_plans, "measure_row", fake_measure)
     return plans_run
 
 
@@ -85,14 +85,14 @@ def test_new_study_backs_up_the_previous_files(tmp_path, plans, measured_plans, 
 
 
 def test_interrupted_study_keeps_finished_rows(tmp_path, measured_plans, monkeypatch):
-    original_measure = timed_plans.measured
+    original_measure = timed_plans.measure_row
 
     def measure_once_then_interrupt(*arguments):
         if measured_plans:
             raise KeyboardInterrupt
         return original_measure(*arguments)
 
-    monkeypatch.setattr(timed_plans, "measured", measure_once_then_interrupt)
+    monkeypatch.setattr(timed_plans, "measure_row", measure_once_then_interrupt)
     path = tmp_path / "rows.toml"
     assert run_study(path) == 130
     assert [entry.get("steps_s") for entry in load_rows(path)] == [[7.0], None]

@@ -109,7 +109,7 @@ def test_error_names_a_hung_rank():
 
 def test_error_names_a_disconnected_link():
     def unplug(network, _):
-        network.set_link(int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0]), up=False)
+        network.set_link(int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0]), up=False)
 
     message = error_after_fault(unplug)
     assert message.endswith("disconnected links: host 0 → host 1, host 1 → host 0")
