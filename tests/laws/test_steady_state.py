@@ -1,7 +1,7 @@
 """Steady-state extrapolation gives the same step as simulating every round."""
 
 import pickle
-from dataclasses import astuple
+from dataclasses import astuple, replace
 
 import pytest
 from hypothesis import given, settings
@@ -120,6 +120,14 @@ def test_result_can_be_pickled_after_its_lazy_fields_are_read(microbatches):
     result = simulate(make_small_plan(pipeline=2, data=2, microbatches=microbatches))
     before = result.to_json()
     assert pickle.loads(pickle.dumps(result)).to_json() == before
+
+
+@pytest.mark.parametrize("microbatches", [2, 40])
+def test_lazy_job_and_timeline_can_be_copied(microbatches):
+    result = simulate(make_small_plan(pipeline=2, data=2, microbatches=microbatches))
+    assert replace(result.job).workload is result.job.workload
+    for timeline in (replace(result.timeline), pickle.loads(pickle.dumps(result.timeline))):
+        assert timeline.activity == result.timeline.activity
 
 
 def test_three_of_six_interleaved_rounds_suffice():

@@ -6,22 +6,24 @@ over the step. The full step is simulated only if its ops or spans are accessed,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
-from functools import partial
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from typing_extensions import override
 
 from rehearsal.simulator.lowering.cache import get_workload
-from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, compute_once
-from rehearsal.simulator.prediction.results.timeline import LazyTimeline, Timeline, build_timeline
+from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
+from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, lower_and_time
 from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
-
-_SCHEDULED_PLAN_FIELDS = tuple(job_field.name for job_field in fields(ScheduledPlan))
+from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -95,28 +97,18 @@ def extrapolate_long_step(
         seed: Seed of ECMP routing.
     """
     short_timeline = build_timeline(steady.short_step.job, steady.short_step.times)
-    lazy_schedule = {
-        "schedule": lambda job: choose_schedule(job.resolved, job.stages, job.cost_model)
-    }
-    job = _build_lazy_job(base, lazy_schedule, seed)
+    job = _build_lazy_job(base, seed)
     # `extra_rounds` counts from the longer short step, `num_extra_rounds` from the shorter.
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
-    eager_fields = {
-        "sim_ranks": short_timeline.sim_ranks,
-        "start_times": short_timeline.start_times,
-        "step_time": step_time,
-    }
-    run_full = compute_once(lambda: run_job(job))
-    lazy_names = ("spans", "activity")
-    full_timeline = LazyTimeline.made(
-        eager_fields, {name: partial(_get_timeline_field, run_full, name) for name in lazy_names}
+    full_timeline = new_lazy(
+        _DeferredTimeline,
+        _run=partial(run_job, job),
+        sim_ranks=short_timeline.sim_ranks,
+        step_time=step_time,
+        start_times=short_timeline.start_times,
     )
-    shorter_job = _build_lazy_job(steady.shorter, {}, seed)
-    run_shorter = compute_once(lambda: run_job(shorter_job))
-    all_names = (*eager_fields, *lazy_names)
-    shorter_timeline = LazyTimeline.made(
-        {}, {name: partial(_get_timeline_field, run_shorter, name) for name in all_names}
-    )
+    shorter_job = _build_lazy_job(steady.shorter, seed)
+    shorter_timeline = new_lazy(_DeferredTimeline, _run=partial(run_job, shorter_job))
     extrapolation = StepExtrapolation(
         (shorter_job, shorter_timeline),
         (steady.short_step.job, short_timeline),
@@ -127,41 +119,65 @@ def extrapolate_long_step(
     return (job, full_timeline), extrapolation
 
 
-def _get_timeline_field(get_timeline: Callable[[], Timeline], name: str, _: object) -> Any:
-    return getattr(get_timeline(), name)
+class _DeferredTimeline(Timeline):
+    """A timeline whose job is simulated on the first access to a field that is not yet known."""
+
+    _run: Callable[[], Timeline]
+
+    @cached_property
+    @gc_disabled()
+    def _simulated(self) -> Timeline:
+        return self._run()
+
+    sim_ranks = cached_property(lambda self: self._simulated.sim_ranks)
+    spans = cached_property(lambda self: self._simulated.spans)
+    step_time = cached_property(lambda self: self._simulated.step_time)
+    start_times = cached_property(lambda self: self._simulated.start_times)
 
 
-def _build_lazy_job(
-    base: ScheduledPlan, lazy_fields: Mapping[str, Callable[[Job], object]], seed: int
-) -> Job:
-    """Return a job whose ops, and any `lazy_fields`, are computed on first access."""
-    eager_fields = {name: getattr(base, name) for name in _SCHEDULED_PLAN_FIELDS}
-    op_fields: dict[str, Callable[[Job], object]]
-    if base.resolved.cluster.has_graph:
-        names = ("workload", "timings", "routed")
-        op_fields = {name: partial(_compute_routed_fields, seed, names, name) for name in names}
-    else:
-        eager_fields["routed"] = None
-        op_fields = {
-            "workload": lambda job: get_workload(job.resolved, job.stages, job.schedule),
-            "timings": lambda job: estimate_timings(job.cost_model, job.workload),
-        }
-    return _LazyJob.made(
-        {name: value for name, value in eager_fields.items() if name not in lazy_fields},
-        {**op_fields, **lazy_fields},
+def _build_lazy_job(base: ScheduledPlan, seed: int) -> Job:
+    return new_lazy(
+        _LazyJob,
+        _base=base,
+        _seed=seed,
+        resolved=base.resolved,
+        cost_model=base.cost_model,
+        stages=base.stages,
     )
 
 
-def _compute_routed_fields(seed: int, names: Sequence[str], name: str, job: Job) -> object:
-    """Lower and time a job on a graph, store all of `names`, and return `name`."""
-    timed_job = lower_and_time(job, seed=seed)
-    for field_name in names:
-        # One routing pass yields all these fields, so fill their slots together.
-        object.__setattr__(job, field_name, getattr(timed_job, field_name))
-    return getattr(timed_job, name)
+class _LazyJob(Job):
+    """A job that is scheduled, lowered and timed on first access."""
 
+    _base: ScheduledPlan
+    _seed: int
 
-class _LazyJob(LazyFields, Job):
-    """A `Job` whose fields are computed on first access."""
+    @cached_property
+    @gc_disabled()
+    @override
+    def schedule(self) -> Schedule:
+        return self._base.schedule or choose_schedule(self.resolved, self.stages, self.cost_model)
 
-    __slots__ = ("_unread",)
+    @cached_property
+    @gc_disabled()
+    def _on_graph(self) -> Job | None:
+        """The routed job. Routing changes the workload and the timings, so all come together."""
+        return lower_and_time(self, seed=self._seed) if self.resolved.cluster.has_graph else None
+
+    @cached_property
+    @gc_disabled()
+    @override
+    def workload(self) -> Workload:
+        if self._on_graph:
+            return self._on_graph.workload
+        return get_workload(self.resolved, self.stages, self.schedule)
+
+    @cached_property
+    @gc_disabled()
+    @override
+    def timings(self) -> dict[KernelSequence, OpTiming]:
+        if self._on_graph:
+            return self._on_graph.timings
+        return estimate_timings(self.cost_model, self.workload)
+
+    routed = cached_property(lambda self: self._on_graph and self._on_graph.routed)

@@ -10,6 +10,17 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 V = TypeVar("V")
 
 
+def new_lazy(cls: type[V], /, **attributes: object) -> V:
+    """Create a frozen dataclass instance whose remaining fields are computed on first access.
+
+    A lazy class keeps the dataclass's `__init__`, because `dataclasses.replace` calls it.
+    """
+    instance = object.__new__(cls)
+    for name, value in attributes.items():
+        object.__setattr__(instance, name, value)
+    return instance
+
+
 def compute_once(compute: Callable[[], V]) -> Callable[[], V]:
     """Like `functools.cache` for a function without arguments, but cheaper to create."""
     values: list[V] = []
@@ -33,16 +44,8 @@ class LazyFields:
 
     @classmethod
     def made(cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]) -> Self:
-        """Create an instance without calling `__init__`.
-
-        Args:
-            known: Values by field name.
-            unread: For every other field, a function that computes it from the instance.
-        """
-        instance = cls.__new__(cls)
-        for name, value in {**known, "_unread": unread}.items():
-            object.__setattr__(instance, name, value)
-        return instance
+        """Create an instance from `known` values and, for other fields, functions of it."""
+        return new_lazy(cls, **known, _unread=unread)
 
     def __getattr__(self, name: str) -> Any:
         """Compute and store a lazy field. Python calls this only for empty slots."""

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
+
+from typing_extensions import override
 
 from rehearsal.simulator.engines.dependencies import get_workload_order
 from rehearsal.simulator.engines.graph import OpTimes
-from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
+from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.step_time import step_start_times, step_time
 from rehearsal.simulator.primitives.workload import Op, SimulatedRank, Stream
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Seconds
 
 
@@ -71,43 +75,47 @@ class Timeline:
     @property
     def activity(self) -> list[RankActivity]:
         """The compute and communication activity of each rank."""
-        return _activity_from_spans(self)
+        activities = [RankActivity([], []) for _ in self.sim_ranks]
+        for op, rank, start, end, compute, communication in self.spans:
+            if op.stream == "compute":
+                activities[rank].compute_spans.append((start, end, compute, communication))
+            elif communication > 0:
+                activities[rank].comm_spans.append((start, end))
+        return activities
 
 
-def _activity_from_spans(timeline: Timeline) -> list[RankActivity]:
-    activities = [RankActivity([], []) for _ in timeline.sim_ranks]
-    for op, rank, start, end, compute, communication in timeline.spans:
-        if op.stream == "compute":
-            activities[rank].compute_spans.append((start, end, compute, communication))
-        elif communication > 0:
-            activities[rank].comm_spans.append((start, end))
-    return activities
-
-
-class LazyTimeline(LazyFields, Timeline):
+class _LazyTimeline(Timeline):
     """A timeline whose spans are built on first access."""
 
-    __slots__ = ("_unread", "activity")
+    _job: Job
+    _times: OpTimes | None = None  # None in a copy, which has its spans
+
+    @cached_property
+    @gc_disabled()
+    @override
+    def spans(self) -> tuple[Span, ...]:
+        assert self._times is not None
+        return _build_spans(self._job, self._times)
+
+    @cached_property
+    @gc_disabled()
+    @override
+    def activity(self) -> list[RankActivity]:
+        times = self._times
+        if times is None or times.network_time or times.overlap_delay or times.contention_delay:
+            return super().activity
+        return _activity_from_times(self._job, times)
 
 
 def build_timeline(job: Job, times: OpTimes) -> Timeline:
     """Build the timeline of a job whose ops ran at `times`."""
-    eager_fields = {
-        "sim_ranks": job.workload.sim_ranks,
-        "step_time": step_time(job, times),
-        "start_times": step_start_times(job, times),
-    }
-    has_contention = bool(times.network_time or times.overlap_delay or times.contention_delay)
-    return LazyTimeline.made(
-        eager_fields,
-        {
-            "spans": lambda _: _build_spans(job, times),
-            "activity": lambda lazy_timeline: (
-                _activity_from_spans(lazy_timeline)
-                if has_contention
-                else _activity_from_times(job, times)
-            ),
-        },
+    return new_lazy(
+        _LazyTimeline,
+        _job=job,
+        _times=times,
+        sim_ranks=job.workload.sim_ranks,
+        step_time=step_time(job, times),
+        start_times=step_start_times(job, times),
     )
 
 
