@@ -11,8 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.topologies.graphs.ecmp import ecmp_index
-from rehearsal.topologies.graphs.layouts import MultipathPolicy
+from rehearsal.topologies.graphs.layouts import MultipathPolicy, ecmp_index
 from rehearsal.topologies.graphs.ragged_arrays import (
     BoolArray,
     FloatArray,

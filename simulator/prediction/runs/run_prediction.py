@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import astuple, fields, replace
-from typing import TYPE_CHECKING
 
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.low_precision import peak_flops
@@ -30,7 +29,6 @@ from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.transfers import build_worker_message_stats
-from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.simulator.prediction.runs.worker_steps import (
     WorkerStepPredictor,
     apply_memory_settings,
@@ -41,9 +39,6 @@ from rehearsal.simulator.prediction.runs.worker_steps import (
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
 
 
 def simulate_run(plan: ResolvedPlan, *, engine: Engine, seed: int) -> Prediction:
@@ -133,6 +128,10 @@ def _build_run_prediction(
     steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
     lost_fraction = sum(rates.lost_steps_per_s for rates in worker_rates) / steps_per_s
     worker_plan, (peak, device) = _find_peak_memory(context)
+    link_usage = None
+    # A synchronous all-reduce is part of the step, so only independent workers add traffic.
+    if context.node_links is not None and context.sync.spec.has_independent_workers:
+        link_usage = compute_link_usage(context, scheme, context.node_links, worker_rates)
     record = RunRecord(
         plan=plan,
         cluster=context.cluster,
@@ -148,7 +147,7 @@ def _build_run_prediction(
         steps_per_period=sum(scheme.steps_per_period()),
         neighbors=scheme.neighbors,
         collisions=scheme.collisions,
-        link_usage=_link_usage(context, scheme, worker_rates),
+        link_usage=link_usage,
     )
     useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
     step_time = context.steps_per_batch / useful_steps_per_s
@@ -184,15 +183,6 @@ def _build_run_prediction(
         provenance={**step.provenance, "plan_sha256": plan.source.content_hash},
         run=replace(record, messages=message_rows),
     )
-
-
-def _link_usage(
-    context: RunContext, scheme: SchemeTiming, worker_rates: Sequence[WorkerRates]
-) -> RunLinkUsage | None:
-    """Return the workers' traffic on the plan's topology graph, if it has one."""
-    if context.node_links is None or not context.sync.spec.has_independent_workers:
-        return None  # a synchronous all-reduce is part of the step
-    return compute_link_usage(context, scheme, context.node_links, worker_rates)
 
 
 def _run_breakdown(steps: Sequence[Prediction], record: RunRecord, step_time: Seconds) -> Breakdown:

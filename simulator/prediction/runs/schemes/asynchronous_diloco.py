@@ -26,7 +26,7 @@ from typing_extensions import override
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
-from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Seconds
 

@@ -1,17 +1,28 @@
-"""The base class of the timing models of synchronization schemes."""
+"""The base classes of the timing models of synchronization schemes."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import ClassVar
 
+from typing_extensions import override
+
+from rehearsal.simulator.lowering.data_parallel.compression import compressed_bytes
+from rehearsal.simulator.planning.workers import is_model_parallel
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers, PushPayload
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
-from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
+from rehearsal.simulator.prediction.runs.transfers import (
+    WorkerTransfer,
+    mean_receive_rate,
+    mean_send_rate,
+    mean_server_transfer_time,
+)
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
+from rehearsal.simulator.pricing.parameter_servers import server_fractions, variable_sizes
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -57,3 +68,74 @@ class SchemeTiming(ABC):
     def _comm_table(self) -> Iterable[CommTableRow]:
         """Return the messages of all workers in one period."""
         return ()
+
+
+class ParameterServerScheme(SchemeTiming):
+    """A scheme with parameter servers."""
+
+    push_payload_name: ClassVar[str] = "gradient"  # for reports
+
+    @property
+    def push_bytes(self) -> Bytes:
+        """The size of one push."""
+        return self._context.gradient_bytes
+
+    @override
+    def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
+        """Return the pushes and the pulls."""
+        context, num_workers = self._context, len(worker_rates)
+        push_bytes, pull_bytes = self.push_bytes, context.parameter_bytes
+
+        def make_servers(run: RunSimulation) -> ParameterServers:
+            # If the workers run the optimizer, the servers only add their updates.
+            has_optimizer, payload = not self.has_optimizer, PushPayload(push_bytes)
+            return ParameterServers(run.env, context, has_optimizer=has_optimizer, payload=payload)
+
+        push_time = mean_server_transfer_time(
+            context,
+            lambda run, worker: make_servers(run).send(worker),
+            [rates.sent_bytes_per_s for rates in worker_rates],
+        )
+        pull_time = mean_server_transfer_time(
+            context,
+            lambda run, worker: make_servers(run).pull(worker),
+            [rates.received_bytes_per_s for rates in worker_rates],
+        )
+        push_rate = mean_send_rate(worker_rates, push_bytes)
+        pull_rate = mean_receive_rate(worker_rates, pull_bytes)
+        name = self.push_payload_name
+        return (
+            WorkerTransfer(name, "push", num_workers, push_bytes, push_rate, push_time),
+            WorkerTransfer("parameter", "pull", num_workers, pull_bytes, pull_rate, pull_time),
+        )
+
+    def _count_pulls_and_pushes(self) -> tuple[int, int]:
+        """Return the number of pulls and of pushes by all workers in one period."""
+        return self._context.workers.num_workers, self._context.workers.num_workers
+
+    @override
+    def _comm_table(self) -> Iterator[CommTableRow]:
+        """Yield one message per server. A multi-replica worker broadcasts each pull."""
+        context = self._context
+        num_servers = context.sync.servers or context.plan.cluster.nodes
+        num_pulls, num_pushes = self._count_pulls_and_pushes()
+        pulled_bytes = num_pulls * context.parameter_bytes
+        parallelism = context.plan.parallelism
+        if context.replicas_per_worker > 1 and not is_model_parallel(parallelism):
+            yield CommTableRow("broadcast", "data", pulled_bytes, num_pulls)
+        yield CommTableRow("pull", "data", pulled_bytes, num_pulls * num_servers)
+        bytes_per_push = self._compressed_push_bytes(num_servers)
+        yield CommTableRow("push", "data", num_pushes * bytes_per_push, num_pushes * num_servers)
+
+    def _compressed_push_bytes(self, num_servers: int) -> Bytes:
+        """Return the size of a push whose shards are compressed separately."""
+        context, sync = self._context, self._context.sync
+        if sync.compression is None:
+            return self.push_bytes
+        base_size, remainder = divmod(int(context.num_parameters), num_servers)
+        shard_sizes = [base_size + 1] * remainder + [base_size] * (num_servers - remainder)
+        if sync.whole_variables:
+            fractions = server_fractions(variable_sizes(context.median_step.job.model), num_servers)
+            shard_sizes = [round(fraction * context.num_parameters) for fraction in fractions]
+        shards = (context.gradients._replace(num_elements=shard_size) for shard_size in shard_sizes)
+        return sum(compressed_bytes(sync, shard) for shard in shards)

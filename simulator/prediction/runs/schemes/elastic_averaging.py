@@ -26,13 +26,13 @@ from rehearsal.simulator.prediction.runs.node_links import NeighborLinks, NodePo
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
 from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
     build_gossip_graph,
     message_latency,
     neighbor_transfers,
     worker_port_bandwidth,
 )
-from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.pricing.link_fits import connection_bandwidth

@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.runs.parameter_servers import (
     server_memory_rate,
 )
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
-from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.link_fits import get_link_fit
 from rehearsal.topologies.units import Bytes, Seconds
