@@ -259,10 +259,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.resolve",
     "simulator.prediction.memory.device_peaks",
     "simulator.analyses.scaling.conclusion",
-    *(
-        f"simulator.analyses.search.{name}"
-        for name in ("driver", "estimator", "evaluation", "layout")
-    ),
+    *(f"simulator.analyses.search.{name}" for name in ("driver", "estimator", "layout")),
     "simulator.interop.importing.importer",
     "simulator.output.page.sliders",
     "calibration.from_run.next_run",

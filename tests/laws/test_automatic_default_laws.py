@@ -6,8 +6,7 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, compare, simulate
-from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.resolve import automatic_values
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 
 DEVICE_TOML = """name = "card"
 memory = "{} GiB"
@@ -85,7 +84,7 @@ def test_setting_the_automatic_values_explicitly_changes_nothing(seed):
     changes = random_overrides(seed)
     link = {"cluster.network.link": changes.pop("link")}
     plan = make_llama_plan("a100-sxm4-40gb", **changes).replace(link)
-    explicit_plan = plan.replace(automatic_values(freeze_plan(plan)))
+    explicit_plan = plan.replace(automatic_values(resolve_plan(plan)))
     assert simulate(explicit_plan).step_time_s == simulate(plan).step_time_s
     assert simulate(simulate(plan).plan).step_time_s == simulate(plan).step_time_s
     assert compare(plan, explicit_plan).differences == ()
