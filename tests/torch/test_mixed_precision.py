@@ -59,7 +59,7 @@ def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, 
     plan = make_plan(plan_toml, **overrides)
     task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), 2)
-    expected = worlds.reference_parameters(replace(task, plan=make_plan(plan_toml)))
+    expected = worlds.reference_parameters(replace(task, plan=freeze_plan(make_plan(plan_toml))))
     initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:
         error_norm, update_norm = (
