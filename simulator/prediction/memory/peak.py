@@ -61,15 +61,6 @@ from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
-__all__ = [
-    "MemoryBreakdown",
-    "PeakMemory",
-    "find_peak",
-    "find_step_peak",
-    "min_required_bytes",
-    "peak_breakdown_and_rank",
-]
-
 _MAX_SHORT_STEPS = 2  # a peak that keeps moving is at the end of the step
 _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "F": "forward pass",

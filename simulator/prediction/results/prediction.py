@@ -12,10 +12,10 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
+from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
-from rehearsal.simulator.prediction.memory.peak import MemoryBreakdown
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.messages import MessageStats, extrapolate_message_stats
 from rehearsal.simulator.prediction.results.metrics import Breakdown, CommTableRow
