@@ -10,7 +10,7 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── NoNetwork                  2   the plan has no topology to draw (`plot`)
 ├── ExpectationFailed          4   an assertion or tolerance failed
 ├── MissingOptional            5   an optional dependency is not installed
-├── ClusterUnavailableError    5   Dask or Ray is unreachable (`sweeping/executor.py`)
+├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/executor.py`)
 ├── DeviceUnavailable          5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
 └── EmulationError             1   an emulated network failed (`calibration/emulation`)

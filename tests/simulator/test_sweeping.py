@@ -17,7 +17,7 @@ import pytest
 from rehearsal import Plan, scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.sweeping import cache, evaluation, executor
-from rehearsal.simulator.prediction.sweeping.executor import ClusterUnavailableError, SweepExecutor
+from rehearsal.simulator.prediction.sweeping.executor import NoCluster, SweepExecutor
 from tests.laws.small_plans import make_small_plan
 
 SWEEP_GRID = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
@@ -202,7 +202,7 @@ def test_unreachable_dask_scheduler_is_reported(dask, simulate):
         address = f"dask://127.0.0.1:{unlistening_socket.getsockname()[1]}"
         with (
             dask.config.set({"distributed.comm.timeouts.connect": "200ms"}),
-            pytest.raises(ClusterUnavailableError, match="cannot connect to a Dask scheduler"),
+            pytest.raises(NoCluster, match="cannot connect to a Dask scheduler"),
         ):
             scale(small_plan(), SWEEP_GRID, on=address, fresh=True)
 
@@ -262,7 +262,7 @@ def test_ray_connection_error_is_reported(monkeypatch, error_type):
         raise error_type("its own reason")
 
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(init=init))
-    with pytest.raises(ClusterUnavailableError, match=r"127\.0\.0\.1:1: its own reason"):
+    with pytest.raises(NoCluster, match=r"127\.0\.0\.1:1: its own reason"):
         scale(small_plan(), SWEEP_GRID, on="ray://127.0.0.1:1", fresh=True)
 
 

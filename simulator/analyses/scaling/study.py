@@ -99,7 +99,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
 
     Raises:
         PlanError: a key is unknown or has no values.
-        ClusterUnavailableError: the cluster at `on` cannot be reached.
+        NoCluster: the cluster at `on` cannot be reached.
 
     >>> run_study([alexnet, resnet], {"cluster.nodes": [1, 8]})  # doctest: +SKIP
     """

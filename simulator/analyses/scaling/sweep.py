@@ -61,7 +61,7 @@ def scale(  # noqa: PLR0913 - public API
 
     Raises:
         PlanError: a key is unknown or has no values.
-        ClusterUnavailableError: the cluster at `on` cannot be reached.
+        NoCluster: the cluster at `on` cannot be reached.
 
     >>> scale(plan, {"cluster.nodes": [8, 16, 32]})  # doctest: +SKIP
     """

@@ -205,7 +205,7 @@ def search(  # noqa: PLR0913 - public API
         on, fresh: as for `scale`.
 
     Raises:
-        ClusterUnavailableError: no scheduler answers at `on`.
+        NoCluster: no scheduler answers at `on`.
         PlanError: an invalid argument or plan.
 
     >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP

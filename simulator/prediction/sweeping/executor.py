@@ -176,7 +176,7 @@ def _run_chunk(
         del _worker_state.task
 
 
-class ClusterUnavailableError(RehearsalError):
+class NoCluster(RehearsalError):  # noqa: N818 - the name is in the released API reference
     """Raised when a Dask or Ray cluster is unreachable or has no usable workers."""
 
     exit_code = 5
@@ -248,11 +248,11 @@ def _dask_backend(address: str) -> Iterator[SweepBackend]:
     try:
         client = distributed.Client(f"tcp://{address}", set_as_default=False)
     except OSError:  # includes timeouts
-        raise ClusterUnavailableError(f"cannot connect to a Dask scheduler at {address}") from None
+        raise NoCluster(f"cannot connect to a Dask scheduler at {address}") from None
     with client:
         num_cores = sum(client.ncores().values())
         if not num_cores:
-            raise ClusterUnavailableError(f"the Dask cluster at {address} has no workers")
+            raise NoCluster(f"the Dask cluster at {address} has no workers")
         _check_worker_versions(address, lambda: client.run(code_version).values())
         yield SweepBackend(num_cores, {"backend": "dask", "client": client})
 
@@ -265,7 +265,7 @@ def _ray_backend(address: str) -> Iterator[SweepBackend]:
         ray.init(address=f"ray://{address}", log_to_driver=False)
     # Also raised: ValueError without the client extra, RuntimeError on other versions.
     except (OSError, ValueError, RuntimeError) as error:
-        raise ClusterUnavailableError(f"cannot connect to Ray at {address}: {error}") from None
+        raise NoCluster(f"cannot connect to Ray at {address}: {error}") from None
     try:
         _check_worker_versions(address, lambda: [_ray_version(ray, address)])
         import_module("ray.util.joblib").register_ray()
@@ -280,7 +280,7 @@ def _ray_version(ray: Any, address: str) -> str:
         version: str = ray.get(make_version_task(ray).remote())
     except ray.exceptions.RayError as error:
         problem = f"the workers at {address} cannot run rehearsal; is it installed there?"
-        raise ClusterUnavailableError(f"{problem} Ray reported: {error}") from None
+        raise NoCluster(f"{problem} Ray reported: {error}") from None
     return version
 
 
@@ -302,7 +302,7 @@ def _check_worker_versions(address: str, get_versions: Callable[[], Iterable[str
         is_same = False
     if not is_same:
         problem = f"rehearsal is missing or has a different version on the workers at {address}"
-        raise ClusterUnavailableError(f"{problem}; install the same version there")
+        raise NoCluster(f"{problem}; install the same version there")
 
 
 def _import_optional(name: str, package: str) -> Any:
