@@ -127,14 +127,14 @@ def test_study_plan_runs_and_matches_predicted_communication(profile_dir):
 
 @pytest.mark.parametrize("study", [timed_plans, real_plans])
 def test_resume_keeps_measured_rows(tmp_path, profile_dir, study):
-    figures = dict.fromkeys(study.FIGURES, 1.0)
+    metrics = dict.fromkeys(study.METRIC_NAMES, 1.0)
     first_row = StudyRow(sampled_plan=SampledPlan("a", "ring", {"x": 1}), predicted_time=1.0)
     pending_row = StudyRow(sampled_plan=SampledPlan("b", "ring", {"x": 2}), predicted_time=2.0)
     path = tmp_path / "rows.toml"
     measured_row = StudyRow(
         sampled_plan=first_row.sampled_plan,
         predicted_time=1.0,
-        measurement=StudyMeasurement((1.0, 2.0, 1.5), figures),
+        measurement=StudyMeasurement((1.0, 2.0, 1.5), metrics),
     )
     lines = (
         real_plans.format_report([measured_row, pending_row], 1, profile_dir)
@@ -142,10 +142,10 @@ def test_resume_keeps_measured_rows(tmp_path, profile_dir, study):
         else timed_plans.format_report([measured_row, pending_row], 1)
     )
     results.write(path, lines)
-    first, second = merge_for_resume(load_rows(path, study.FIGURES), [first_row, pending_row])
+    first, second = merge_for_resume(load_rows(path, study.METRIC_NAMES), [first_row, pending_row])
     assert first.measurement == measured_row.measurement
     assert second.measurement is None
-    (reloaded,) = load_measured_rows(path, study.FIGURES)
+    (reloaded,) = load_measured_rows(path, study.METRIC_NAMES)
     assert (reloaded.sampled_plan, reloaded.measurement) == (
         first_row.sampled_plan,
         measured_row.measurement,
