@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from itertools import groupby
 from typing import Any
 
@@ -34,7 +33,6 @@ _BACKWARD_OPS = {
 }
 
 
-@lru_cache(maxsize=4096)
 def _size_to_json(size: SymbolicSize) -> Any:
     return size.to_json()
 

@@ -38,6 +38,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
@@ -97,10 +98,10 @@ def calibrate(
     >>> calibrate([("plan.toml", "4.1 s")]).save("site.toml")  # doctest: +SKIP
     """
     pairs = [
-        (resolve_plan(plan if isinstance(plan, Plan) else Plan.load(plan)), source)
+        (_check_and_resolve(plan if isinstance(plan, Plan) else Plan.load(plan)), source)
         for plan, source in runs
     ]
-    resolved_target = resolve_plan(target) if target else None
+    resolved_target = _check_and_resolve(target) if target else None
     _check_plans([plan for plan, _ in pairs], resolved_target)
     new_runs, notes = [], []
     for plan, source in pairs:
@@ -197,8 +198,13 @@ def _load_stored_runs(previous_runs: CalibratedRuns | None, profile_name: str) -
             message = f"the plan of stored run {run_number} no longer loads: {reason}"
             issue = PlanIssue("calibration.runs", message, "delete that run from the file")
             raise PlanError([issue], "the profile") from None
-        runs.append(MeasuredRun(resolve_plan(plan), record))
+        runs.append(MeasuredRun(_check_and_resolve(plan), record))
     return runs
+
+
+def _check_and_resolve(plan: Plan) -> ResolvedPlan:
+    check_simulation_cost(plan)
+    return resolve_plan(plan)
 
 
 def _check_plans(plans: Sequence[ResolvedPlan], target: ResolvedPlan | None) -> None:

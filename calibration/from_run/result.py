@@ -59,7 +59,7 @@ class Calibration:
         write_text(Path(path), self.profile)
 
     def text(self) -> str:
-        """Return the report that `simulate calibrate --from-run` prints."""
+        """Return the report that `simulate calibrate` prints for measured runs."""
         memory = [f"Peak memory, {line}" for line in self.memory]
         sections = (
             *(self._format_runs(), self._format_warnings(), self._format_parameters(), memory),

@@ -284,8 +284,10 @@ def _sequence_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     if parallelism.sequence and parallelism.context > 1:
         for index, rule in enumerate(parallelism.layers):
             if rule.context:
-                problem = "a per-layer context setting combined with sequence parallelism"
-                f" {UNSUPPORTED_MESSAGE}"
+                problem = (
+                    "a per-layer context setting combined with sequence parallelism"
+                    f" {UNSUPPORTED_MESSAGE}"
+                )
                 key = f"parallelism.layers[{index}].context"
                 yield PlanIssue(key, problem, "set sequence = false, or remove the key")
     if not is_routing_balanced(plan):

@@ -8,6 +8,7 @@ applies to a profile that was calibrated on runs of another device.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies import catalogue
@@ -24,7 +25,7 @@ def select_profile(plan: Plan, device: Device) -> Profile:
     name = plan.cluster.profile or device.profile
     # Chained comparison: the plan asks for generic, which is not the device's default.
     if name == "generic" != device.profile:
-        return replace(load_profile("generic"), takes_layers=False)
+        return _generic_profile_without_layers()
     profile = load_profile(name)
     if not is_file_name(name) or name == device.profile or not profile.bases:
         return profile
@@ -49,6 +50,11 @@ def select_profile(plan: Plan, device: Device) -> Profile:
         bases=(*device_profile.bases, device_profile.name),
         **{key: getattr(profile, key) for key in calibrated_fields},
     )
+
+
+@cache  # the cost model's caches are keyed by the identity of the profile
+def _generic_profile_without_layers() -> Profile:
+    return replace(load_profile("generic"), takes_layers=False)
 
 
 def _is_builtin_device_profile(name: str, device: Device) -> bool:

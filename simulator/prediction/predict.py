@@ -28,6 +28,8 @@ def predict(  # noqa: PLR0913 - a plan and five options
     if isinstance(plan, Plan):
         check_simulation_cost(plan)  # first, because choosing defaults is slow on such a plan too
     resolved = resolve_plan(plan, profile)
+    if resolved.source is not plan:
+        check_simulation_cost(resolved.source)  # an automatic ZeRO-3 costs more to simulate
     if resolved.is_run:
         from rehearsal.simulator.prediction.runs.run_prediction import simulate_run  # noqa: PLC0415 - NumPy
 

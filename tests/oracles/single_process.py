@@ -28,7 +28,6 @@ from rehearsal.calibration.torch_engine.processes.rank import RankContext
 from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule, neuron_split_layers
 from rehearsal.simulator.planning.tables.value_types import DenseScheme
-from rehearsal.simulator.prediction.freeze import freeze_plan
 
 
 def train_single_process(task: TrainingTask, member: RankContext) -> dict[str, Any]:
@@ -41,7 +40,7 @@ def train_single_process(task: TrainingTask, member: RankContext) -> dict[str, A
     rule = first_neuron_split_rule(plan.parallelism, model)
     if rule is not None and rule.updates == "each-portion":
         return train_with_chunk_updates(task, network, rule.scheme or "in-turn")
-    optimizer = make_optimizer(freeze_plan(plan), list(network.parameters()))
+    optimizer = make_optimizer(plan, list(network.parameters()))
     num_microbatches = plan.batch.global_ // plan.batch.micro
     loss_fn = get_loss_function(model)
     for step in range(_num_steps(task)):
@@ -72,8 +71,8 @@ def train_with_chunk_updates(
     dense_params = list(network.layers[-num_dense_layers:].parameters())
     early_params = list(network.layers[:-num_dense_layers].parameters())
     dense_optimizer, early_optimizer = (
-        make_optimizer(freeze_plan(plan), dense_params),
-        make_optimizer(freeze_plan(plan), early_params),
+        make_optimizer(plan, dense_params),
+        make_optimizer(plan, early_params),
     )
     loss_fn, dtype = get_loss_function(network.model), next(network.parameters()).dtype
     num_chunks = count_sample_slices(scheme, replicas)

@@ -17,7 +17,7 @@ async def serve(scheduler):
     async with node:
         sys.stdout.write(f"{node.address}\n")
         sys.stdout.flush()
-        await node.completed_steps()
+        await node.finished()
 
 
 if __name__ == "__main__":

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.cli import main
+from rehearsal.simulator.errors import TooExpensive
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning import final_model
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 PLANS = Path(__file__).parents[2] / "plans"
@@ -103,3 +105,31 @@ def test_plans_that_train_the_same_model_share_it():
     fused = plan.replace({"training.framework": "megatron"})
     assert fused.build_model() is not plan.build_model()
     assert fused.replace({"cluster.nodes": 1}).build_model() is fused.build_model()
+
+
+def test_results_expose_plain_plans():
+    result = simulate(PLANS / "easgd-facebook-128gpu.toml")
+    plans = (
+        result.plan,
+        result.memory_plan,
+        result.job.plan,
+        result.run.plan,
+        result.run.memory_plan,
+    )
+    assert [type(plan) for plan in plans] == [Plan] * 5
+
+
+def test_the_generic_profile_is_shared_between_plans():
+    plan = Plan.from_mapping(NEEDS_SHARDING, {"cluster.profile": "generic"})
+    assert freeze_plan(plan).profile is freeze_plan(plan.replace(nodes=2)).profile
+
+
+def test_an_oversized_plan_is_refused_even_if_it_is_already_resolved():
+    plan = Plan.from_mapping(NEEDS_SHARDING, {"batch.micro": 1, "model.layers": 8000})
+    resolved = freeze_plan(plan.replace({"parallelism.zero": 3}))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("REHEARSAL_MAX_CPU_TIME", "1 s")
+        with pytest.raises(TooExpensive, match="layer by layer"):
+            predict(resolved)
+        with pytest.raises(TooExpensive, match="layer by layer"):
+            calibrate([(resolved.source, "4 s")])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -213,7 +214,7 @@ class Difference:
         return any(not key.startswith("run.") for key in self.values)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Comparison(Tabular):
     """Result of `compare`: how each differing key changes step time and memory.
 
@@ -233,7 +234,7 @@ class Comparison(Tabular):
     differences: tuple[Difference, ...]
     num_orders: int
 
-    @property
+    @cached_property
     def costs(self) -> tuple[RunCost, RunCost] | None:
         """Time, cost and energy of both training runs; None without a run length.
 

@@ -249,9 +249,9 @@ class Prediction:
 # Functions rather than properties, because every member of `Result` is public API.
 def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the resolved form of `result.plan`."""
-    return result.job.resolved if result.run is None else result.run.plan
+    return result.job.resolved if result.run is None else result.run.resolved
 
 
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
     """Return the resolved form of `result.memory_plan`."""
-    return result.job.resolved if result.run is None else result.run.memory_plan
+    return result.job.resolved if result.run is None else result.run.resolved_memory_plan

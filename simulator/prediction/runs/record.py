@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.workers import WorkerLayout
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
@@ -56,7 +57,7 @@ class RunRecord:
 
     Fields:
         workers: Layout of the workers on the nodes.
-        memory_plan, memory_device: The worker and device that are closest to OOM.
+        resolved_memory_plan, memory_device: The worker and device that are closest to OOM.
         step_time_s: Time of a worker's local step.
         staleness: Histogram of gradient staleness for each worker.
         updates_per_s: Update rate of the shared parameters.
@@ -69,10 +70,10 @@ class RunRecord:
         messages: Messages between workers, per global step.
     """
 
-    plan: ResolvedPlan
+    resolved: ResolvedPlan
     cluster: Cluster
     workers: WorkerLayout
-    memory_plan: ResolvedPlan
+    resolved_memory_plan: ResolvedPlan
     memory_device: Device
     step_time_s: Seconds
     worker_rates: tuple[WorkerRates, ...]
@@ -85,6 +86,16 @@ class RunRecord:
     collisions: Count | None = None
     link_usage: RunLinkUsage | None = None
     messages: tuple[WorkerMessageStats, ...] = ()
+
+    @property
+    def plan(self) -> Plan:
+        """The plan of the whole job."""
+        return self.resolved.source
+
+    @property
+    def memory_plan(self) -> Plan:
+        """The plan of the worker that is closest to OOM."""
+        return self.resolved_memory_plan.source
 
     @property
     def steps_per_s(self) -> PerSecond:

@@ -133,10 +133,10 @@ def _build_run_prediction(
     if context.node_links is not None and context.sync.spec.has_independent_workers:
         link_usage = compute_link_usage(context, scheme, context.node_links, worker_rates)
     record = RunRecord(
-        plan=plan,
+        resolved=plan,
         cluster=context.cluster,
         workers=context.workers,
-        memory_plan=worker_plan,
+        resolved_memory_plan=worker_plan,
         memory_device=device,
         step_time_s=step.step_time_s,
         worker_rates=worker_rates,
