@@ -24,18 +24,18 @@ from bench_utils import (
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
-SIZES = ("64 MiB", "64 kB")
+MESSAGE_SIZES = ("64 MiB", "64 kB")
 MAX_TIME_RATIO = 3  # goal, relative to the ring only
 _SEEDS = count()
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratios."""
+    """Print the CPU time of automatic algorithm selection relative to a fixed ring."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--hosts", type=int, default=1024)
     options = parser.parse_args()
-    for size in SIZES:
+    for size in MESSAGE_SIZES:
         runs = {name: make_prediction_run(name, size, options.hosts) for name in ("auto", "ring")}
         samples = run_interleaved(runs, options.repeats)
         cpu_times = cpu_times_by_run(samples)

@@ -24,7 +24,7 @@ from event_engine import make_bare_simpy_run
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.schemes.asynchronous import AsynchronousScheme
+from rehearsal.simulator.prediction.runs.schemes.asynchronous_sgd import AsynchronousScheme
 
 NUM_WORKERS = 1_000
 TARGET_UPDATES_PER_S = 10_000
@@ -51,7 +51,7 @@ def build_plan(*, is_on_graph: bool) -> Plan:
 
 
 def main() -> None:
-    """Run the benchmark and print the update rates."""
+    """Print the simulated parameter updates per CPU second, against bare SimPy."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument("--fat-tree", action="store_true")

@@ -28,12 +28,12 @@ class BenchmarkSample:
 
 
 def time_function(function: Callable[[], float]) -> BenchmarkSample:
-    """Time `function` once, after a garbage collection. It returns its work count."""
+    """Time one call of `function`, which returns how many units of work it did."""
     gc.collect()
     wall, cpu = time.perf_counter(), time.process_time()
-    count = function()
+    work_count = function()
     cpu, wall = time.process_time() - cpu, time.perf_counter() - wall
-    return BenchmarkSample(cpu, wall, count)
+    return BenchmarkSample(cpu, wall, work_count)
 
 
 def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> BenchmarkSample:

@@ -27,7 +27,7 @@ RECOMPUTE_MODES = {"none": "none", "selective": "attn_only", "full": "full"}
 
 
 def load(checkout: Path, *, has_debug_calls: bool = True) -> Callable[[dict[str, Any]], None]:
-    """Return a function that predicts the time and memory of one layout."""
+    """Import Calculon; return a function that runs its model on one execution config."""
     sys.path.insert(0, str(checkout))
     for name in ("pandas", "psutil"):  # only its command line needs these
         sys.modules.setdefault(name, ModuleType(name))
@@ -70,7 +70,7 @@ def without_debug_calls(cls: type) -> type:
 
 
 def to_execution_config(plan: Plan) -> dict[str, Any]:
-    """Convert a plan's layout to Calculon's execution config."""
+    """Convert a plan's parallelism and batch settings to Calculon's execution config."""
     parallelism = plan.parallelism
     return {
         "num_procs": plan.world_size,

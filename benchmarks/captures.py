@@ -1,4 +1,4 @@
-"""Measure the CPU time and memory of capturing and searching full-size models.
+"""Measure the CPU time and memory of tracing full-size models and searching their plans.
 
 Each capture runs in a new process, so import time is included.
 
@@ -73,18 +73,26 @@ def dpo(batch_size: int, sequence_length: int = 2048) -> tuple[Any, Any]:
 
 
 def measure_capture(name: str, folder: Path) -> str:
-    """Capture and search one model, and return its line of the report."""
-    source, out = f"{__file__}:dpo", folder / f"{name}.capture.json"
+    """Trace one model, search for its best parallelism and return the timings as a line."""
+    model_reference, capture_path = f"{__file__}:dpo", folder / f"{name}.capture.json"
     if name != DPO_CASE:
-        source = str(folder / f"{name}.json")
-        Path(source).write_text(json.dumps(CONFIGS[name]))
-    argv = [sys.executable, "-m", "rehearsal", "capture", source, "--out", str(out)]
+        model_reference = str(folder / f"{name}.json")
+        Path(model_reference).write_text(json.dumps(CONFIGS[name]))
+    argv = [
+        sys.executable,
+        "-m",
+        "rehearsal",
+        "capture",
+        model_reference,
+        "--out",
+        str(capture_path),
+    ]
     _, status, usage = os.wait4(os.posix_spawn(argv[0], argv, os.environ), 0)
     if status:
         return f"{name}: failed"
     plan = Plan.from_mapping(
         {
-            "model": {"file": str(out)},
+            "model": {"file": str(capture_path)},
             "batch": {"global": 256},
             "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
         }
@@ -93,7 +101,7 @@ def measure_capture(name: str, folder: Path) -> str:
     best = simulate(search(plan).best)
     return (
         f"{name}: capture {usage.ru_utime + usage.ru_stime:.1f} CPU s,"
-        f" {usage.ru_maxrss / 2**20:.2f} GiB, {out.stat().st_size / 1e6:.1f} MB file;"
+        f" {usage.ru_maxrss / 2**20:.2f} GiB, {capture_path.stat().st_size / 1e6:.1f} MB file;"
         f" step {result.step_time_s:.3f} s, {best.step_time_s:.3f} s after a search of"
         f" {time.process_time() - start:.1f} CPU s"
     )

@@ -27,15 +27,17 @@ COMMANDS_AND_BASELINES = {
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratios."""
+    """Print the start-up time of each command relative to its baseline."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=15)
     repeats = parser.parse_args().repeats
     for name, (command, baseline) in COMMANDS_AND_BASELINES.items():
-        _compare(name, command, baseline, repeats)
+        _compare_with_baseline(name, command, baseline, repeats)
 
 
-def _compare(name: str, command: list[str], baseline: list[str], repeats: int) -> None:
+def _compare_with_baseline(
+    name: str, command: list[str], baseline: list[str], repeats: int
+) -> None:
     samples = run_interleaved(
         {
             "ours": lambda: time_process(command, environment=ENVIRONMENT),

@@ -39,7 +39,7 @@ from numpy.typing import ArrayLike
 from simgrid_ring import SIMGRID_MODEL, format_ring_input, run_simgrid_ring, simgrid_version
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
 from rehearsal.topologies.graphs import Routes, build_topology
@@ -74,7 +74,7 @@ class PrecomputedRouter:
 
     @property
     def representative(self) -> IntArray:
-        """The identity map, as no links are merged."""
+        """The link that stands in for each link: itself, as no symmetric links are merged."""
         return np.arange(len(self.bandwidth))
 
     def routes(self, _: ArrayLike, *, bundled: bool = False) -> Routes:
@@ -118,8 +118,8 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         simgrid_binary = Path(folder) / "simgrid_ring"
-        source = Path(__file__).with_name("simgrid_ring.cpp")
-        skip_reason = compile_simgrid_program(source, simgrid_binary)
+        simgrid_source = Path(__file__).with_name("simgrid_ring.cpp")
+        skip_reason = compile_simgrid_program(simgrid_source, simgrid_binary)
         if skip_reason:
             print(f"SimGrid skipped: {skip_reason}")
         binary = None if skip_reason else simgrid_binary
@@ -134,7 +134,7 @@ def main() -> None:
 
 
 def compare_variants(num_ranks: int, repeats: int, simgrid_binary: Path | None) -> list[str]:
-    """Benchmark all variants on one ring, and return the lines of the results."""
+    """Time each all-reduce simulation method on one ring; return the results as TOML lines."""
     num_messages = 2 * (num_ranks - 1) * num_ranks
     router = build_network("ring", num_ranks)
     outcomes = SimulationOutcomes()
@@ -178,7 +178,7 @@ def compare_variants(num_ranks: int, repeats: int, simgrid_binary: Path | None) 
 
 
 def benchmark_fluid_only(family: str, num_ranks: int, repeats: int) -> list[str]:
-    """Benchmark the fluid model on one network, and return the result lines."""
+    """Time the flow-level all-reduce model on one network; return the results as TOML lines."""
     router = build_network(family, num_ranks)
     outcomes = SimulationOutcomes()
     samples = run_interleaved(make_fluid_runs(router, num_ranks, outcomes), repeats)
@@ -204,7 +204,7 @@ def build_network(family: str, num_ranks: int) -> RoutedNetwork:
 def make_fluid_runs(
     router: Router, num_ranks: int, outcomes: SimulationOutcomes
 ) -> dict[str, Callable[[], BenchmarkSample]]:
-    """Return the benchmark runs of the three fluid variants."""
+    """Return flow-level runs: from scratch, with cached routes and with cached traffic."""
     traffic = place_all_reduce(router, num_ranks)
     pairs = [(rank, (rank + 1) % num_ranks) for rank in range(num_ranks)]
     precomputed_router = PrecomputedRouter(router, router.routes(pairs))
@@ -308,7 +308,7 @@ def format_case(
     samples: Mapping[str, list[BenchmarkSample]],
     outcomes: SimulationOutcomes,
 ) -> list[str]:
-    """Format the samples of one network as TOML lines."""
+    """Format the CPU times and simulated times for one network as TOML lines."""
     lines = ["[[case]]", f'network = "{family}"', f"ranks = {num_ranks}"]
     for name, seconds in cpu_time_per_run(samples).items():
         key = name.lower().replace(", ", "_").replace(" ", "_")

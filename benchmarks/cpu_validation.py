@@ -36,7 +36,7 @@ LAYOUT_WEIGHTS = (3, 3, 1, 1, 1, 1)
 
 
 def sample_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
-    """Sample a `[model]` table, and return it with suitable micro-batch sizes."""
+    """Sample a plan's `[model]` section, and return it with suitable micro-batch sizes."""
     family = rng.choices(["gpt", "llama", "mlp", "resnet", "lstm"], [3, 3, 2, 2, 1])[0]
     if family == "mlp":
         hidden_size = [rng.choice([256, 512, 768, 1024])] * rng.choice([2, 3, 4])
@@ -65,12 +65,12 @@ def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
     rng, plans = Random(seed), []
     while len(plans) < NUM_PLANS:
         model, micro_batch_sizes = sample_model(rng)
-        layout = rng.choices(list(LAYOUTS), LAYOUT_WEIGHTS)[0]
-        parallelism, micro_batch_size = LAYOUTS[layout], rng.choice(micro_batch_sizes)
-        num_microbatches = rng.choice([2, 4] if layout == "PP" else [1, 2])
+        parallel_strategy = rng.choices(list(LAYOUTS), LAYOUT_WEIGHTS)[0]
+        parallelism, micro_batch_size = LAYOUTS[parallel_strategy], rng.choice(micro_batch_sizes)
+        num_microbatches = rng.choice([2, 4] if parallel_strategy == "PP" else [1, 2])
         num_ranks = 2 if parallelism else 1
         cluster = {"device": device, "devices_per_node": num_ranks, "fabric": "loopback"}
-        tables = {
+        plan_sections = {
             "model": model,
             "batch": {
                 "micro": micro_batch_size,
@@ -86,7 +86,7 @@ def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
             "cluster": cluster,
         }
         try:
-            plan = Plan.from_mapping(tables)
+            plan = Plan.from_mapping(plan_sections)
             resolved = resolve_plan(apply_backend_overrides(plan))
             check_runnable(resolved)
         except PlanError:
@@ -95,7 +95,7 @@ def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
         flop = (built_model.forward_flop() + built_model.backward_flop()) * plan.batch.global_
         if FLOP_PER_RANK[0] <= flop / num_ranks <= FLOP_PER_RANK[1]:
             family = model.get("name") or model["family"]
-            plans.append((f"{len(plans):02} {family}, {layout}", plan))
+            plans.append((f"{len(plans):02} {family}, {parallel_strategy}", plan))
     return plans
 
 
@@ -111,12 +111,12 @@ def main() -> None:
         calibrate(profile)
     results_path = arguments.folder / f"seed-{arguments.seed}.jsonl"
     lines = results_path.read_text().splitlines() if results_path.exists() else []
-    rows = {row["plan"]: row for row in map(json.loads, lines)}
+    results_by_plan = {plan_result["plan"]: plan_result for plan_result in map(json.loads, lines)}
     for name, plan in sample_plans(arguments.seed, str(profile)):
-        if name not in rows:
+        if name not in results_by_plan:
             comparison = predict_and_run(name, plan, RUN_OPTIONS)
             step = comparison.metrics[0]
-            rows[name] = {
+            results_by_plan[name] = {
                 "plan": name,
                 "predicted_s": round(step.predicted, 5),
                 "measured_s": round(step.measured, 5),
@@ -125,11 +125,13 @@ def main() -> None:
                 "load": round(os.getloadavg()[0], 2),
             }
             with results_path.open("a") as file:
-                file.write(json.dumps(rows[name]) + "\n")
-        row = rows[name]
-        times = f"{1e3 * row['predicted_s']:8.1f} ms {1e3 * row['measured_s']:8.1f} ms"
-        print(f"{name:<24}{times} {row['error']:+8.1%}", flush=True)
-    errors = [row["error"] for row in rows.values()]
+                file.write(json.dumps(results_by_plan[name]) + "\n")
+        plan_result = results_by_plan[name]
+        times = (
+            f"{1e3 * plan_result['predicted_s']:8.1f} ms {1e3 * plan_result['measured_s']:8.1f} ms"
+        )
+        print(f"{name:<24}{times} {plan_result['error']:+8.1%}", flush=True)
+    errors = [plan_result["error"] for plan_result in results_by_plan.values()]
     print(
         f"median absolute error {statistics.median(map(abs, errors)):.1%},"
         f" worst {max(errors, key=abs):+.1%}, bias {statistics.median(errors):+.1%}"

@@ -24,8 +24,8 @@ from bench_utils import (
 )
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import OpGraph, build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
@@ -36,21 +36,21 @@ MAX_TIME_RATIO = 2
 NUM_RANKS = 64
 
 
-def unfolded_plan() -> Plan:
+def build_gpt3_replica_plan() -> Plan:
     """Return GPT-3 on one replica of 64 GPUs, with TP 8 and PP 8."""
     plan = Plan.load(PLANS_DIR / "gpt-175b-512gpu.toml")
     return plan.replace({"cluster.nodes": 8, "batch.global": 16})
 
 
-def overlapping_plan() -> Plan:
-    """Return Llama 3.1 405B on a switch, where sends overlap almost every kernel."""
+def build_overlapping_plan() -> Plan:
+    """Return a Llama 3.1 405B plan whose pipeline sends overlap almost every kernel."""
     plan = Plan.load(PLANS_DIR / "llama3-405b-2048gpu.toml")
     link = {"link": "infiniband-ndr", "adapters_per_node": 8}
     return plan.replace({"cluster.network": link})
 
 
 def make_bare_simpy_run(num_timeouts: int, num_processes: int) -> Callable[[], float]:
-    """Return a run in which `num_processes` processes share the timeouts."""
+    """Return a function that runs `num_timeouts` SimPy timeouts over `num_processes`."""
     timeouts_per_process = num_timeouts // num_processes
 
     def loop(environment: simpy.Environment) -> simpy.events.ProcessGenerator:
@@ -68,24 +68,24 @@ def make_bare_simpy_run(num_timeouts: int, num_processes: int) -> Callable[[], f
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratios."""
+    """Print the event engine's CPU time relative to bare SimPy for three large plans."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=9)
     repeats = parser.parse_args().repeats
-    unfolded = build_job(resolve_plan(unfolded_plan()), is_folded=False)
+    unfolded = build_job(resolve_plan(build_gpt3_replica_plan()), is_folded=False)
     folded = build_job(resolve_plan(Plan.load(PLANS_DIR / "gpt-1t-3072gpu.toml")))
-    overlapping = build_job_graph(build_job(resolve_plan(overlapping_plan())))
+    overlapping = build_job_graph(build_job(resolve_plan(build_overlapping_plan())))
     assert overlapping.overlap is not None, "this plan's sends must slow down its kernels"
     graphs = {
-        f"{NUM_RANKS} ranks, unfolded": build_graph(unfolded.workload, unfolded.timings),
-        "GPT-1T, folded to 64 ranks": build_graph(folded.workload, folded.timings),
+        f"{NUM_RANKS} ranks, unfolded": build_op_graph(unfolded.workload, unfolded.timings),
+        "GPT-1T, folded to 64 ranks": build_op_graph(folded.workload, folded.timings),
         "Llama-405B, sends beside kernels": overlapping,
     }
     for name, graph in graphs.items():
-        _compare(name, graph, repeats)
+        _compare_with_simpy(name, graph, repeats)
 
 
-def _compare(name: str, graph: OpGraph, repeats: int) -> None:
+def _compare_with_simpy(name: str, graph: OpGraph, repeats: int) -> None:
     num_events = len(graph.device_time)  # one per op
 
     def make_engine_run(simulate: Callable[[OpGraph], object]) -> Callable[[], BenchmarkSample]:
@@ -103,7 +103,7 @@ def _compare(name: str, graph: OpGraph, repeats: int) -> None:
             "bare": lambda: time_function(single_process),
             "event": make_engine_run(simulate_events),
             "bare 64": lambda: time_function(multi_process),
-            "longest path": make_engine_run(longest_path),
+            "longest path": make_engine_run(compute_longest_path),
         },
         repeats,
     )

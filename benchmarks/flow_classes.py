@@ -18,7 +18,7 @@ from tests.oracles.contended_plans import measure_approximation_errors
 
 
 def main() -> None:
-    """Simulate the seeded plans, and print the distribution of the errors."""
+    """Print the step-time errors of flow-level against message-level simulation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plans", type=int, default=200)
     parser.add_argument("--write", type=Path, help="also save the table")
@@ -26,7 +26,7 @@ def main() -> None:
     default, reports_approximation, one_flow, merged, uncontended = np.abs(
         [measure_approximation_errors(seed) for seed in range(options.plans)]
     ).T
-    rows = {
+    errors_by_method = {
         "default": default,
         "  no approximation named": default[reports_approximation == 0],
         "every collective as one flow": one_flow,
@@ -34,7 +34,7 @@ def main() -> None:
         "contention ignored": uncontended,
     }
     lines = [f"{'error of the step time':<30}plans  over 1%    90th     worst  seed"]
-    for name, values in rows.items():
+    for name, values in errors_by_method.items():
         seed = "" if len(values) < options.plans else values.argmax()
         lines.append(
             f"{name:<30}{len(values):>5}{(values > 0.01).sum():>9}"

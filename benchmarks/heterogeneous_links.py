@@ -32,7 +32,7 @@ from bench_utils import (
 )
 from simgrid_ring import format_ring_input, run_simgrid_ring
 
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -45,7 +45,7 @@ RELATIVE_TOLERANCE = 1e-6  # limited by SimGrid's precision
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratios."""
+    """Print the CPU time per simulated message, relative to SimGrid, on two networks."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--ranks", type=int, default=64)
@@ -78,7 +78,7 @@ def build_heterogeneous_network(family: str, **parameters: Any) -> RoutedNetwork
 
 
 def compare(family: str, router: RoutedNetwork, repeats: int, simgrid_binary: Path | None) -> None:
-    """Benchmark both simulators on one network and print the results."""
+    """Time Rehearsal and SimGrid on one network's all-reduce and print the results."""
     num_ranks = router.num_endpoints
     num_messages = 2 * (num_ranks - 1) * num_ranks
     rounds = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].build_rounds(num_ranks, SIZE)

@@ -26,7 +26,7 @@ SPMV_PER_SAMPLE = 20  # a single one is near the clock's resolution
 
 
 def main() -> None:
-    """Run the benchmark and print the times and ratios."""
+    """Print the time of max-min fair rate allocation relative to SpMV, per routing mode."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=25)
     parser.add_argument("--flows", type=int, default=10_000)
@@ -45,7 +45,7 @@ def main() -> None:
 
 
 def compare(routing: str, routes: Routes, bandwidth: np.ndarray, repeats: int) -> None:
-    """Print the times of a filling round and of an SpMV, and their ratio."""
+    """Print the times of one progressive-filling round and of an SpMV, and their ratio."""
     flows = Flows(routes.offsets, routes.link, routes.fraction, np.ones(len(routes.latency)))
     shape = (len(routes.latency), len(bandwidth))
     matrix = csr_array((routes.fraction, routes.link, routes.offsets), shape=shape)

@@ -1,4 +1,4 @@
-"""Count how many seeded mutations of the prediction path the fast test suite notices.
+"""Mutation testing: count the mutants of the prediction code that the fast tests kill.
 
 Each mutant replaces one arithmetic or comparison operator with another of its kind. One
 instrumented run of the suite records which tests evaluate each operator. A mutant then runs only
@@ -60,7 +60,7 @@ class Mutant(NamedTuple):
     description: str
 
 
-def operator_of(node: ast.AST) -> type | None:
+def get_mutable_operator(node: ast.AST) -> type | None:
     """Return the type of a node's operator, if it is one that can be mutated."""
     if isinstance(node, ast.BinOp) and isinstance(node.op, ARITHMETIC):
         return type(node.op)
@@ -78,18 +78,18 @@ def replace_operator(node: ast.AST, name: str) -> None:
 
 
 def sample_mutants(tree: Path, seed: int, count: int) -> list[Mutant]:
-    """Draw operators uniformly from the prediction path, and a replacement for each."""
+    """Sample operators from the prediction code, each with a random replacement."""
     rng = random.Random(seed)
     sites = [
         (str(path.relative_to(tree)), position, node)
         for folder in PREDICTION_PATH
         for path in sorted((tree / folder).rglob("*.py"))
         for position, node in enumerate(ast.walk(ast.parse(path.read_text("utf-8"))))
-        if operator_of(node)
+        if get_mutable_operator(node)
     ]
     mutants = []
     for path, position, node in rng.sample(sites, count):
-        original = operator_of(node)
+        original = get_mutable_operator(node)
         family = ARITHMETIC if original in ARITHMETIC else COMPARISONS
         name = rng.choice([other for other in family if other is not original]).__name__
         description = f"{path}:{node.lineno}: {original.__name__} -> {name} in {ast.unparse(node)}"
@@ -180,25 +180,28 @@ def main() -> None:
     parser.add_argument("--retry", nargs="+", metavar="TEST_FILE", default=[])
     options = parser.parse_args()
     folder = options.folder.resolve()
-    tree, log, results = folder / "tree", folder / "coverage.tsv", folder / "killed.json"
-    if not tree.exists():
+    checkout, log, results = folder / "tree", folder / "coverage.tsv", folder / "killed.json"
+    if not checkout.exists():
         shutil.copytree(
-            ROOT, tree, symlinks=True, ignore=shutil.ignore_patterns(".venv", ".git", ".*_cache")
+            ROOT,
+            checkout,
+            symlinks=True,
+            ignore=shutil.ignore_patterns(".venv", ".git", ".*_cache"),
         )
-    mutants = sample_mutants(tree, options.seed, options.count)
+    mutants = sample_mutants(checkout, options.seed, options.count)
     if not log.exists():
-        record_coverage(tree, mutants, log)
+        record_coverage(checkout, mutants, log)
     selections = select_tests(log, len(mutants))
     killed = json.loads(results.read_text()) if results.exists() else {}
     if options.retry:
-        shutil.copytree(ROOT / "tests", tree / "tests", dirs_exist_ok=True)
-        if run_pytest(tree, *options.retry):
+        shutil.copytree(ROOT / "tests", checkout / "tests", dirs_exist_ok=True)
+        if run_pytest(checkout, *options.retry):
             parser.error("the tests of --retry fail without a mutation")
         killed = {index: True for index in killed if killed[index]}
     pending = [index for index in range(len(mutants)) if str(index) not in killed]
     with ThreadPoolExecutor(2) as pool:
         outcomes = pool.map(
-            lambda index: is_killed(tree, mutants[index], options.retry or selections[index]),
+            lambda index: is_killed(checkout, mutants[index], options.retry or selections[index]),
             pending,
         )
         for index, outcome in zip(pending, outcomes, strict=True):

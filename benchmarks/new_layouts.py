@@ -1,4 +1,4 @@
-"""Measure the CPU time of predicting a layout that the process has not seen.
+"""Measure the CPU time of predicting a parallel configuration with cold caches.
 
 Each repeat is a new process. After one prediction to load the code, it predicts each
 layout of GPT-3 175B on 512 A100s once: it changes the plan, simulates it, and reads
@@ -56,7 +56,7 @@ def predict(base: Plan, overrides: dict[str, Any], engine: str) -> None:
 
 
 def measure(schedule: str, engine: str, checkout: Path | None) -> dict[str, float]:
-    """Return the mean CPU time per layout of Rehearsal and of each baseline [ms]."""
+    """Return the mean CPU time per prediction of Rehearsal and of each baseline [ms]."""
     base = Plan.load(PLAN)
     all_overrides = [{"parallelism.tensor": 2, "parallelism.data": None}, *iter_layouts(schedule)]
     runs = {REHEARSAL: [partial(predict, base, overrides, engine) for overrides in all_overrides]}
@@ -84,7 +84,7 @@ def cpu_time(run: Callable[[], None]) -> float:
 
 
 def main() -> None:
-    """Run the benchmark and print the times and ratios."""
+    """Print the CPU time per prediction for each pipeline schedule, against Calculon."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--engine", choices=["analytical", "event"], default="analytical")

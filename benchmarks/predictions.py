@@ -48,7 +48,7 @@ LLAMA_OVERRIDES = {  # on 16,384 devices behind a switch, as Meta trained it
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratios."""
+    """Print the CPU time per prediction for each kind of plan change, against a baseline."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
@@ -80,7 +80,7 @@ def main() -> None:
 
 
 def make_step_time_run(next_plan: Callable[[], Plan], engine: Engine) -> Callable[[], float]:
-    """Return a run that predicts the step time of one plan."""
+    """Return a function to benchmark that predicts the step time of `next_plan()`."""
 
     def run() -> float:
         simulate(next_plan(), engine=engine)
@@ -90,7 +90,7 @@ def make_step_time_run(next_plan: Callable[[], Plan], engine: Engine) -> Callabl
 
 
 def make_full_result_run(next_plan: Callable[[], Plan]) -> Callable[[], float]:
-    """Return a run that also computes a plan's memory, MFU and time breakdown."""
+    """Return a function to benchmark that predicts step time, memory, MFU and breakdown."""
 
     def run() -> float:
         result = simulate(next_plan(), engine="analytical")
@@ -127,7 +127,7 @@ def vary_bandwidth(plan: Plan) -> Callable[[], Plan]:
 
 
 def make_sweep_run(plan: Plan) -> Callable[[], float]:
-    """Return a run that predicts 200 uncached sweep points."""
+    """Return a function to benchmark that predicts a sweep of 200 uncached plans."""
     sweep_axes = {
         "parallelism.tensor": [4, 8],
         "parallelism.pipeline": [8, 16],
@@ -143,7 +143,7 @@ def make_sweep_run(plan: Plan) -> Callable[[], float]:
 
 
 def make_calculon_run(checkout: Path, plan: Plan) -> Callable[[], float]:
-    """Return a run that predicts a plan's layout with Calculon."""
+    """Return a function to benchmark that predicts a plan with Calculon."""
     predict, execution = calculon_model.load(checkout), calculon_model.to_execution_config(plan)
 
     def run() -> float:

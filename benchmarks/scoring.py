@@ -1,4 +1,4 @@
-"""Measure the cost of scoring the published tables, in cold predictions.
+"""Measure the CPU time of scoring the published measurements, relative to a prediction.
 
 It compares the CPU time of scoring the first release's files with that of one process that predicts
 GPT-3 on 512 GPUs.
@@ -24,7 +24,7 @@ FIRST_RELEASE_COMMIT = "a0c9be1"  # the goal covers today's versions of this rel
 
 
 def main() -> None:
-    """Run the benchmark and print the time ratio."""
+    """Print the CPU time of `simulate score` relative to one cold-start prediction."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("files", metavar="FILE", nargs="*", type=Path)

@@ -1,4 +1,4 @@
-"""Compare the best layout of `search` with layouts that it did not generate.
+"""Compare the best parallel configuration of `search` with random and nearby ones.
 
 For each seeded job, two references are predicted one by one:
 
@@ -40,7 +40,7 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
@@ -51,7 +51,7 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 Layout = dict[str, Any]
 
-FAMILIES = {
+MODELS_BY_FAMILY = {
     "dense": [
         ("gpt2-xl", 3, 6),
         ("llama3-8b", 3, 9),
@@ -88,7 +88,7 @@ DRAWS_PER_LAYOUT = 40  # small jobs have fewer layouts than requested
 
 
 class SearchScore(NamedTuple):
-    """The step times of the search result and of each reference's best layout [s]."""
+    """Step times of the search result and of the best random and neighbouring plans [s]."""
 
     search_time: float
     best_random_time: float
@@ -100,9 +100,9 @@ class SearchScore(NamedTuple):
 def sample_job(seed: int) -> Plan:
     """Sample a job from a seed, cycling through the model families."""
     rng = random.Random(seed)
-    family = list(FAMILIES)[seed % len(FAMILIES)]
-    models = FAMILIES[family]
-    name, low, high = models[seed // len(FAMILIES) % len(models)]
+    family = list(MODELS_BY_FAMILY)[seed % len(MODELS_BY_FAMILY)]
+    models = MODELS_BY_FAMILY[family]
+    name, low, high = models[seed // len(MODELS_BY_FAMILY) % len(models)]
     num_gpus = 2 ** rng.choice([low, high, rng.randint(low, high)])
     link, num_nics = rng.choice(NETWORKS)
     model: dict[str, Any] = {"name": name}
@@ -138,7 +138,7 @@ def divisors(number: int) -> list[int]:
 
 
 def layout_choices(plan: Plan) -> dict[str, list[Any]]:
-    """Return the values of each layout key. Most combinations are invalid."""
+    """Return the candidate values of each parallelism setting; most mixes are invalid."""
     model, parallel_sizes = plan.build_model(), divisors(plan.cluster.num_devices)
     return {
         "tensor": parallel_sizes,
@@ -158,8 +158,8 @@ def layout_choices(plan: Plan) -> dict[str, list[Any]]:
     }
 
 
-def random_layouts(plan: Plan, num_layouts: int, seed: int) -> list[Layout]:
-    """Sample distinct supported layouts, favouring small parallel sizes."""
+def sample_random_layouts(plan: Plan, num_layouts: int, seed: int) -> list[Layout]:
+    """Sample distinct valid parallel configurations, favouring small parallel sizes."""
     rng, values = random.Random(seed), layout_choices(plan)
     num_gpus, model = plan.cluster.num_devices, plan.build_model()
 
@@ -199,16 +199,16 @@ def random_layouts(plan: Plan, num_layouts: int, seed: int) -> list[Layout]:
             layout["order"] = RANK_ORDERS[rng.random() < 0.2]
         if layout.get("schedule") == "interleaved":
             layout["virtual_stages"] = rng.randint(2, 8)
-        if (key := repr(layout)) not in seen and apply_layout(plan, layout):
-            layout_by_key[key] = layout
-        seen.add(key)
+        if (layout_repr := repr(layout)) not in seen and apply_layout(plan, layout):
+            layout_by_key[layout_repr] = layout
+        seen.add(layout_repr)
         if len(layout_by_key) == num_layouts:
             break
     return list(layout_by_key.values())
 
 
 def iter_neighbor_layouts(best: Plan) -> Iterator[Layout]:
-    """Yield changes of one key, plus any changes needed to keep the plan valid."""
+    """Yield the parallel configurations that differ from `best` in one setting."""
     for name, values in layout_choices(best).items():
         for value in values:
             change = {name: value}
@@ -227,7 +227,7 @@ def iter_neighbor_layouts(best: Plan) -> Iterator[Layout]:
 
 
 def apply_layout(plan: Plan, layout: Layout) -> Plan | None:
-    """Apply a layout to a plan. Return None if it is invalid or unsupported."""
+    """Return the plan with these parallelism settings; None if invalid or unsupported."""
     overrides = {
         f"{'batch' if name == 'micro' else 'parallelism'}.{name}": value
         for name, value in layout.items()
@@ -257,7 +257,7 @@ def busiest_gpu_time(plan: ResolvedPlan) -> float:
 def find_fastest(
     plan: Plan, layouts: Iterable[Layout], best_time: float = inf
 ) -> tuple[float, Layout]:
-    """Return the fastest layout that safely fits and beats `best_time`."""
+    """Return the step time and settings of the fastest parallel configuration that fits."""
     capacity, best_layout = plan.build_cluster().device.memory, {}
     # Like the search's candidates, a layout is judged as it is, without automatic defaults.
     candidates = [
@@ -280,7 +280,7 @@ def find_fastest(
 
 @gc_disabled()
 def score_search(seed: int, num_layouts: int, cache: dict[str, Any] | None = None) -> SearchScore:
-    """Search one job, and predict its random and neighbouring layouts.
+    """Compare one job's search result with random and neighbouring configurations.
 
     `cache` keeps the best random layout of earlier runs, which is predicted again.
     """
@@ -290,7 +290,7 @@ def score_search(seed: int, num_layouts: int, cache: dict[str, Any] | None = Non
     cpu_time = time.process_time() - start
     search_time = simulate(best).step_time_s if best else inf
     if (cache_key := f"{seed} {num_layouts}") not in cache:
-        layouts = random_layouts(plan, num_layouts, seed)
+        layouts = sample_random_layouts(plan, num_layouts, seed)
         cache[cache_key] = len(layouts), find_fastest(plan, layouts)[1]
     num_sampled, layout = cache[cache_key]
     best_random_time, _ = find_fastest(plan, [layout] if layout else [])
@@ -301,12 +301,12 @@ def score_search(seed: int, num_layouts: int, cache: dict[str, Any] | None = Non
 
 
 def compare_with_published() -> None:
-    """Compare the search result with the layout of each large published run."""
-    for file in read_score_files([str(PUBLISHED_DIR)]):
+    """Compare the searched with the published parallel configuration of each large run."""
+    for score_file in read_score_files([str(PUBLISHED_DIR)]):
         plans = []
-        for row in file.rows:
+        for row in score_file.rows:
             with suppress(RehearsalError):
-                plans.append(build_row_plan(file, row))
+                plans.append(build_row_plan(score_file, row))
         large_plans = [
             candidate
             for candidate in plans
@@ -318,7 +318,7 @@ def compare_with_published() -> None:
             continue
         plan = max(large_plans, key=lambda candidate: candidate.world_size)
         published_result = simulate(plan)
-        label = f"{Path(file.path).stem:<26} {plan.world_size:>6,} GPUs"
+        label = f"{Path(score_file.path).stem:<26} {plan.world_size:>6,} GPUs"
         if published_result.fits != "yes":
             print(f"{label}  skipped: predicted close to OOM or beyond", flush=True)
             continue
@@ -353,7 +353,7 @@ def _cpu_time(command: list[str]) -> float:
 
 
 def main() -> None:
-    """Print how much slower each search result is than its references."""
+    """Print each search result's slowdown against the best random and neighbouring plans."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=30)
     parser.add_argument("--first", type=int, default=0, help="seed of the first job")

@@ -1,4 +1,4 @@
-"""Measure the regret of choosing the predicted-fastest of published layouts.
+"""Measure how much slower the predicted-best published parallel configuration really is.
 
 Published tables contain groups of plans that differ only in their parallel layout. In each group,
 the measured time of the predicted-fastest plan is compared with the best measured time.
@@ -22,7 +22,7 @@ from statistics import mean
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.score import build_row_plan
-from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
@@ -49,7 +49,7 @@ THROUGHPUT_QUANTITIES = ("samples_per_s", "tokens_per_s", "tokens_per_s_per_devi
 
 
 def main() -> None:
-    """Print the regret of the top prediction, per table and overall."""
+    """Print how much slower the predicted-best plan is than the best, per file and overall."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="*", default=[str(PUBLISHED_DIR)])
     all_regrets: list[float] = []
@@ -71,7 +71,7 @@ def format_regrets(regrets: list[float]) -> str:
 
 
 def iter_layout_groups(file: ScoreFile) -> Iterator[list[tuple[float, Plan]]]:
-    """Yield groups of (measured cost, plan) that differ only in their layout."""
+    """Yield groups of (measured cost, plan) that differ only in parallelism settings."""
     groups_by_config: dict[str, list[tuple[float, Plan]]] = defaultdict(list)
     stem = Path(file.path).stem
     for row in file.rows:

@@ -41,7 +41,7 @@ class RandomFlow(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlowCase:
-    """Flows on the links of a network."""
+    """A test case for both simulators: random flows and a network's link parameters."""
 
     case_index: int
     network_name: str
@@ -51,7 +51,7 @@ class FlowCase:
 
 
 def iter_cases(case_set: str, num_cases: int, seed: int) -> Iterator[FlowCase]:
-    """Yield random cases. A case does not depend on `num_cases`."""
+    """Yield `num_cases` reproducible random networks with flows, of the kind `case_set`."""
     for case_index in range(num_cases):
         rng = np.random.default_rng([seed, CASE_SETS.index(case_set), case_index])
         network = random_network(rng)
@@ -151,12 +151,12 @@ def _sample_flows(
     sizes = 10.0 ** rng.uniform(5.0, 9.0, num_flows)
     flows = []
     for index in range(num_flows):
-        links, fraction = flow_routes.for_pair(index)
-        num_subflows = _num_subflows(fraction)
+        links, link_fractions = flow_routes.for_pair(index)
+        num_subflows = _num_subflows(link_fractions)
         if num_subflows > MAX_SUBFLOWS:
-            links, fraction = single_paths.for_pair(index)
+            links, link_fractions = single_paths.for_pair(index)
             num_subflows = 1
-        subflows_per_link = np.rint(fraction * num_subflows).astype(np.int64)
+        subflows_per_link = np.rint(link_fractions * num_subflows).astype(np.int64)
         delay = float(latency[links].sum())
         weight = 1.0 / delay if delay else float(subflows_per_link.max())
         subflow_bytes = max(round(sizes[index] / num_subflows), 1)
@@ -169,7 +169,7 @@ def _sample_flows(
 
 
 def _num_subflows(fraction: FloatArray) -> int:
-    """Return the fractions' common denominator, or more than `MAX_SUBFLOWS`."""
+    """Return how many equal subflows reproduce a route's ECMP split across its links."""
     denominator = 1
     for value in np.unique(fraction):
         multiples = value * np.arange(1, MAX_SUBFLOWS + 1)

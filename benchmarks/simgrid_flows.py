@@ -143,7 +143,7 @@ def find_worst_differences(
 
 
 def format_header(simgrid_binary: Path, seed: int) -> str:
-    """Format the header of the results file."""
+    """Format the date, seed and package versions as the TOML header of the results file."""
     packages = ("rehearsal", "numpy", "simpy")
     return "\n".join(
         [
@@ -161,7 +161,7 @@ def format_header(simgrid_binary: Path, seed: int) -> str:
 
 
 def format_case_set(case_set: str, precision: str, case_differences: list[FlowDifference]) -> str:
-    """Format the differences of one set of cases as TOML."""
+    """Format the flow-time differences from SimGrid for one set of cases as TOML."""
     relative_errors = np.array([difference.relative_error for difference in case_differences])
     num_flows = sum(len(difference.case.flows) for difference in case_differences)
     lines = [
@@ -180,10 +180,14 @@ def format_case_set(case_set: str, precision: str, case_differences: list[FlowDi
         "worst = [",
     ]
     for difference in case_differences[:NUM_WORST_CASES]:
-        row = f'case = {difference.case.case_index}, network = "{difference.case.network_name}"'
-        row += f", flows = {len(difference.case.flows)}, flow = {difference.flow_index}"
-        row += f", ours_s = {difference.fluid_time!r}, simgrid_s = {difference.simgrid_time!r}"
-        lines.append(f"  {{ {row}, difference = {difference.relative_error:.2e} }},")
+        inline_fields = (
+            f'case = {difference.case.case_index}, network = "{difference.case.network_name}"'
+        )
+        inline_fields += f", flows = {len(difference.case.flows)}, flow = {difference.flow_index}"
+        inline_fields += (
+            f", ours_s = {difference.fluid_time!r}, simgrid_s = {difference.simgrid_time!r}"
+        )
+        lines.append(f"  {{ {inline_fields}, difference = {difference.relative_error:.2e} }},")
     return "\n".join([*lines, "]", ""])
 
 

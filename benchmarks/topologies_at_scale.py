@@ -29,7 +29,7 @@ BASELINE = [sys.executable, "-c", "import numpy, simpy"]
 
 
 class CommandCase(NamedTuple):
-    """A command to measure.
+    """A `simulate` command to benchmark, with its plan and its CPU time goal.
 
     Fields:
         max_time_ratio: The goal for its CPU time, relative to the baseline.
@@ -123,7 +123,7 @@ def run_cold(command: list[str]) -> BenchmarkSample:
 
 
 def measure_case(name: str, repeats: int) -> str:
-    """Measure one case and return its line of the table."""
+    """Measure one command's CPU time and peak RSS, and return them as a line of text."""
     case = CASES[name]
     with tempfile.TemporaryDirectory() as folder:
         plan = Path(folder) / "plan.toml"
@@ -142,7 +142,7 @@ def measure_case(name: str, repeats: int) -> str:
 
 
 def main() -> None:
-    """Run the benchmark and print the table."""
+    """Print the CPU time and peak RSS of each selected command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--repeats", type=int, default=3)

@@ -1,4 +1,4 @@
-"""Compare the built-in models with transformers modules run on fake tensors.
+"""Compare predicted memory and kernel launches with Hugging Face models on fake tensors.
 
     python benchmarks/transformers_memory.py [MODEL_TYPE ...]
 
@@ -72,7 +72,7 @@ HfConfig = dict[str, Any]
 
 
 class BlockErrors(NamedTuple):
-    """Relative errors of the built-in model against the recorded module."""
+    """Relative errors in a transformer block's saved activation bytes and kernel launches."""
 
     saved_bytes: float
     launches: float
@@ -80,8 +80,12 @@ class BlockErrors(NamedTuple):
 
 def load_config(model_type: str, num_blocks: int = _NUM_BLOCKS) -> HfConfig:
     """Return a model type's default config, with fewer blocks."""
-    rows = json.loads(_CONFIGS_FILE.read_text("utf-8"))["models"]
-    config = next(row["config"] for row in rows if row["config"]["model_type"] == model_type)
+    recorded_models = json.loads(_CONFIGS_FILE.read_text("utf-8"))["models"]
+    config = next(
+        recorded_model["config"]
+        for recorded_model in recorded_models
+        if recorded_model["config"]["model_type"] == model_type
+    )
     config = config.get("text_config", config) | _CONFIG_OVERRIDES.get(model_type, {})
     for key, value in config.items():
         if key in {"num_hidden_layers", "n_layer", "n_layers", "num_layers"}:
@@ -116,7 +120,7 @@ def _example_inputs(config: HfConfig) -> dict[str, torch.Tensor]:
 def _equivalent_plan(
     config: HfConfig, library: str, recompute: str = "none"
 ) -> Iterator[ResolvedPlan]:
-    """Yield the plan of the same job, with the library's defaults."""
+    """Yield the plan that trains this Hugging Face config with `library`'s defaults."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "config.json"
         file.write_text(json.dumps(config), "utf-8")
@@ -133,14 +137,14 @@ def _equivalent_plan(
 
 
 def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
-    """Return the errors of saved bytes and launches, in BF16 or under autocast."""
+    """Return the relative errors in a block's saved activations and kernel launches."""
     module, inputs = build_without_data(
         lambda _: (_build_module(config), _example_inputs(config)), _MICRO_BATCH
     )
     trace = record_trace(module, inputs, "autocast" if is_autocast else "bf16")
-    block_segments = {index for index, segment in enumerate(trace.segments) if segment.path}
-    saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_segments)
-    launches = sum(call.segment in block_segments and call.kind != "view" for call in trace.calls)
+    block_indices = {index for index, segment in enumerate(trace.segments) if segment.path}
+    saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_indices)
+    launches = sum(call.segment in block_indices and call.kind != "view" for call in trace.calls)
     with _equivalent_plan(config, "hf-ddp" if is_autocast else "hf-ddp-5") as plan:
         shard = build_shard_spec(plan)
         blocks = [layer for layer in plan.built_model.layers if layer.role == "block"]
@@ -160,7 +164,7 @@ def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
 
 
 def fsdp_error(config: HfConfig, recompute: str = "none") -> float:
-    """Return the error of the peak of live tensors under FSDP2."""
+    """Return the relative error of the predicted peak allocated memory under FSDP2."""
     with _equivalent_plan(config, "hf-fsdp", recompute) as plan:
         predicted = find_step_peak(partition_plan(plan)).breakdown.allocated
     return predicted / _fsdp_peak(config, is_checkpointed=recompute == "full") - 1
@@ -176,11 +180,11 @@ class _MemoryTracker(TorchDispatchMode):
 
     def track(self, storage: Any) -> None:
         """Count a storage that is new or was resized."""
-        key = storage._cdata
-        if key not in self.sizes:
-            weakref.finalize(storage, self._free, key)
-        self.live_bytes += storage.nbytes() - self.sizes.get(key, 0)
-        self.sizes[key] = storage.nbytes()
+        storage_id = storage._cdata
+        if storage_id not in self.sizes:
+            weakref.finalize(storage, self._free, storage_id)
+        self.live_bytes += storage.nbytes() - self.sizes.get(storage_id, 0)
+        self.sizes[storage_id] = storage.nbytes()
         self.peak_bytes = max(self.peak_bytes, self.live_bytes)
 
     def _free(self, key: int) -> None:
@@ -232,14 +236,14 @@ def _make_fake(module: torch.nn.Module) -> None:
     """Replace meta tensors with fake CPU tensors; tied weights stay tied."""
     fake_by_meta: dict[Any, Any] = {}
     for child in module.modules():
-        tables: tuple[dict[str, Any], ...] = child._parameters, child._buffers
-        for table in tables:
-            for name, meta_tensor in table.items():
+        tensor_dicts: tuple[dict[str, Any], ...] = child._parameters, child._buffers
+        for tensors_by_name in tensor_dicts:
+            for name, meta_tensor in tensors_by_name.items():
                 if meta_tensor is not None:
                     fake_tensor = torch.empty(meta_tensor.shape, dtype=meta_tensor.dtype)
-                    is_parameter = table is child._parameters
+                    is_parameter = tensors_by_name is child._parameters
                     replacement = torch.nn.Parameter(fake_tensor) if is_parameter else fake_tensor
-                    table[name] = fake_by_meta.setdefault(meta_tensor, replacement)
+                    tensors_by_name[name] = fake_by_meta.setdefault(meta_tensor, replacement)
 
 
 @contextmanager
@@ -290,7 +294,7 @@ def _without_dispatch_modes(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def main() -> None:
-    """Print a row of errors for each model type."""
+    """Print the memory and kernel-launch prediction errors of each model type."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("types", nargs="*", default=MODEL_TYPES, metavar="MODEL_TYPE")
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")

@@ -1,4 +1,4 @@
-"""Compare the HTML report's estimates with full simulations, in error and time.
+"""Compare the HTML report's fast step-time estimates with full simulations.
 
 It samples plans of 256 to 1,024 GPUs on contended graphs. For each plan whose page would use
 estimates, it compares the one-key changes of the sensitivity chart.
@@ -16,13 +16,13 @@ from typing import Any
 import numpy as np
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.page.document import choose_variant_method
+from rehearsal.simulator.output.page.html_report import choose_variant_method
 from rehearsal.simulator.output.page.sensitivity import build_sensitivity_requests
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.sweeping.evaluation import evaluate_request
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
+from rehearsal.simulator.prediction.sweeping.point_evaluation import evaluate_request
 
-LAYOUTS: tuple[tuple[str, dict[str, Any]], ...] = (
+MODELS_AND_PARALLELISM: tuple[tuple[str, dict[str, Any]], ...] = (
     ("llama3-70b", {"tensor": 8, "pipeline": 4, "zero": 1}),
     ("llama3-70b", {"tensor": 4, "pipeline": 8, "context": 2, "zero": 1}),
     ("llama3-8b", {"zero": 3, "shard": 64}),
@@ -46,8 +46,8 @@ MAX_CHANGES = 16
 
 
 def sample_plan(rng: Random) -> Plan:
-    """Sample a plan on a contended graph."""
-    model, parallelism = rng.choice(LAYOUTS)
+    """Sample a plan of 256 to 1,024 GPUs on a network topology with shared links."""
+    model, parallelism = rng.choice(MODELS_AND_PARALLELISM)
     num_nodes = rng.choice((32, 64, 128))
     nics = {"link": rng.choice(LINKS), "adapters_per_node": 8}
     return Plan.model_validate(

@@ -1,7 +1,7 @@
 """One interface for everything that differs between a CPU and a CUDA GPU.
 
 No other module calls `torch.cuda`, so the code that cannot run without a GPU is all
-here. `tests/torch/test_devices.py` checks these calls against torch's signatures.
+here. `tests/torch/test_cuda_device.py` checks these calls against torch's signatures.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _MILLISECOND = parse_quantity("1 ms", "s")
 _CYCLES_PER_SECOND = 2_000_000_000  # approximate GPU clock rate
 _CAPTURE_WARMUP_STEPS = 3  # steps, as in PyTorch's notes on CUDA graphs
 _MIN_FP8_CAPABILITY = (8, 9)  # compute capability
-_AMPERE = (8, 0)  # the first with bf16, TF32 and FlashAttention
+_AMPERE_CAPABILITY = (8, 0)  # the first with bf16, TF32 and FlashAttention
 _MAX_FLASH_HEAD_DIM = 192  # largest that the backward pass supports on all such GPUs
 _LSE_ALIGNMENT = 32  # queries, in the memory-efficient attention kernel
 
@@ -90,7 +90,7 @@ class Device:
         return None
 
     def peak_reserved_memory(self) -> Bytes | None:
-        """Return `peak_memory` plus the allocator's cached blocks [B]."""
+        """Return the peak allocated plus cached memory since the last reset, if tracked [B]."""
         return None
 
     def memory_overhead(self) -> Bytes:
@@ -101,7 +101,7 @@ class Device:
         """Return the allocator's unused blocks to the driver."""
 
     def cache_size(self) -> Bytes:
-        """Return the size of the cache that consecutive kernels would reuse [B]."""
+        """Return the size of the GPU's L2 cache, or 0 on a CPU [B]."""
         return 0.0
 
     @contextmanager
@@ -245,7 +245,7 @@ class Cuda(Device):
 
     @override
     def supported_dtypes(self) -> tuple[str, ...]:
-        if torch.cuda.get_device_capability() < _AMPERE:
+        if torch.cuda.get_device_capability() < _AMPERE_CAPABILITY:
             return ("fp16", "fp32")
         return ("bf16", "fp32", "tf32", "fp16")
 
@@ -350,7 +350,7 @@ class Cuda(Device):
 def _supports_flash_attention(queries: Tensor) -> bool:
     """Return whether FlashAttention accepts these queries on the current GPU."""
     is_supported_input = queries.dtype.itemsize == 2 and queries.shape[-1] <= _MAX_FLASH_HEAD_DIM
-    return bool(torch.cuda.get_device_capability() >= _AMPERE and is_supported_input)
+    return bool(torch.cuda.get_device_capability() >= _AMPERE_CAPABILITY and is_supported_input)
 
 
 def get_device(name: str | torch.device) -> Device:

@@ -25,22 +25,22 @@ from typing import Any
 
 import click
 
+from rehearsal.calibration.command_runner import back_up_results, run_program
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
 from rehearsal.calibration.machine.benchmark_grids import GRIDS
 from rehearsal.calibration.machine.calibrate import calibrate
-from rehearsal.calibration.machine.copies import benchmark_copies, benchmark_fp8_gemms
+from rehearsal.calibration.machine.copy_benchmarks import benchmark_copies, benchmark_fp8_gemms
 from rehearsal.calibration.machine.kernel_sweep import log_to_stderr
 from rehearsal.calibration.machine.plan_validation import built_in_plans, shares_gpus, validate_plan
 from rehearsal.calibration.machine.step_comparison import (
     iter_step_comparisons,
     summarize_comparisons,
 )
-from rehearsal.calibration.machine.study_models import STUDIES
-from rehearsal.calibration.program import back_up_results, run_program
+from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import write_text
@@ -54,7 +54,7 @@ NamedPlans = Sequence[tuple[str, Plan]]
 
 
 class _GpuSuite:
-    """The results so far, saved to disk after every task."""
+    """Runs the GPU benchmarks and plan validations, saving the results after each one."""
 
     def __init__(self, folder: Path, device: DeviceName) -> None:
         self._folder, self._device = folder, device
@@ -81,7 +81,7 @@ class _GpuSuite:
             write_text(self._folder / RESULTS_FILE, to_toml(self.results))
 
     def validate(self, name: str, plan: Plan) -> None:
-        """Run one plan, and add it to the results and the score file."""
+        """Run one plan for real and save its measurements and its prediction error."""
         get_device(self._device).empty_cache()  # its ranks need this GPU's memory
         profile_path = self._folder / PROFILE_FILE
         existing_profile = profile_path if profile_path.exists() else None
@@ -103,20 +103,20 @@ class _GpuSuite:
             back_up_results(self._folder / SCORES_FILE)
         self._scores.append(score)
         environment = self.results["conditions"]
-        meta = {
+        score_metadata = {
             "title": f"Plans run on {get_device(self._device).name()}",
             "source": ", ".join(f"{k} {v}" for k, v in environment.items()),
             "quantity": "step_time_s",
         }
         base_plan = {"cluster": {"device": PROFILE_FILE}}
-        tables = {"meta": meta, "plan": base_plan, "row": self._scores}
-        write_text(self._folder / SCORES_FILE, to_toml(tables))
+        score_file_sections = {"meta": score_metadata, "plan": base_plan, "row": self._scores}
+        write_text(self._folder / SCORES_FILE, to_toml(score_file_sections))
 
 
 def run_suite(
     folder: Path, device: DeviceName, grid: str, budget: Seconds, plans: NamedPlans = ()
 ) -> dict[str, Any]:
-    """Run every phase within its part of the time budget and return the results.
+    """Calibrate the device, validate plans and run benchmarks within a time budget.
 
     Args:
         folder: Output directory.
@@ -148,8 +148,10 @@ def run_suite(
 
     def run_step_benchmarks() -> None:
         deadline, results["steps"] = time.monotonic() + phase_budgets["steps"], []
-        for row in iter_step_comparisons(profile_path, device, grid, deadline, results["skipped"]):
-            results["steps"].append(row)
+        for comparison in iter_step_comparisons(
+            profile_path, device, grid, deadline, results["skipped"]
+        ):
+            results["steps"].append(comparison)
 
     suite.run_task("copies", run_copy_benchmarks)
     suite.run_task("steps", run_step_benchmarks)

@@ -13,7 +13,7 @@ from rehearsal.calibration.scoring.kernels import format_convolution_errors
 
 
 def format_gemm_errors() -> str:
-    """Format the GEMM and attention errors of every table."""
+    """Format the held-out GEMM and attention time errors of each published benchmark."""
     header = f"{'device':16} {'rate':5} {'kind':10} {'rows':>4}"
     lines = [f"{header} {'median':>7} {'MAPE':>6} {'bias':>6}  profile"]
     for path in sorted(KERNEL_FITS_DIR.glob("*.toml")):

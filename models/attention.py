@@ -11,18 +11,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 from math import sqrt
 
+from rehearsal.models.attention_softmax import MaskedSoftmax
 from rehearsal.models.compressed_attention import build_indexer
-from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.functions import (
-    HeadGains,
-    HeadNorm,
-    Heads,
-    JoinedHeads,
-    LatentHeads,
-    Normalisation,
-)
-from rehearsal.models.hf_implementation import HfImplementation
-from rehearsal.models.kernel_bytes import (
+from rehearsal.models.elementwise_costs import (
     FUSED_ROPE_BYTES,
     ROPE_CONCATENATION,
     SINKS,
@@ -32,8 +23,17 @@ from rehearsal.models.kernel_bytes import (
     ZERO_COST,
     ElementwiseCost,
 )
+from rehearsal.models.elementwise_functions import (
+    HeadGains,
+    HeadNorm,
+    Heads,
+    JoinedHeads,
+    LatentHeads,
+    Normalisation,
+)
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.hf_implementation import HfImplementation
 from rehearsal.models.operators import BatchedMatmul, Elementwise, Linear, Operator, Split
-from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.models.transformer_elementwise import (
     build_dropout,
     build_hidden_norm,
@@ -91,7 +91,7 @@ def _build_relative_bias(shape: TransformerShape) -> tuple[Elementwise, ...]:
 
 
 def build_output_gate(elements: int) -> Elementwise:
-    """Build the gate on the attention output, of `elements` per sample."""
+    """Build the elementwise gate on the attention output, which has `elements` per sample."""
     return Elementwise(
         "output gate",
         forward_bytes=6.0 * elements,
@@ -165,7 +165,7 @@ def _build_qk_norms(shape: TransformerShape) -> tuple[Operator, ...]:
 
 
 def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
-    """Build the operator that splits, rotates and transposes q, k and v.
+    """Build the operator that splits the QKV projection, applies RoPE and transposes heads.
 
     Without RoPE, attention reads strided views, and backward concatenates the three gradients. With
     RoPE, q and k are rotated and grouped k and v are repeated for all heads. This operator saves q,
@@ -203,7 +203,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
 
 
 def _add_dense_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise:
-    """Add the mask that SDPA saves to the layout, averaged over the blocks.
+    """Add the bytes of SDPA's dense mask, averaged over blocks, to the QKV split operator.
 
     The masked kernel does not support GQA, so k and v are copied to all heads. Falcon's single
     key-value head is broadcast instead.
@@ -223,7 +223,7 @@ def _add_dense_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise
 def _apply_hf_layout(
     layout: Elementwise, shape: TransformerShape, hf_impl: HfImplementation
 ) -> Elementwise:
-    """Return the layout with the RoPE and copies that Hugging Face code runs.
+    """Return the QKV split operator with the RoPE and copies that Hugging Face code runs.
 
     SDPA saves q, k and v as they are. If v is a view of a fused projection, that keeps
     the unrotated q and k alive too. Eager attention copies k and v to all heads.
@@ -262,7 +262,7 @@ def _apply_hf_layout(
 def build_core_attention(
     shape: TransformerShape, qk_head_dim: int, v_head_dim: int
 ) -> tuple[Operator, ...]:
-    """Build the operators that selective activation checkpointing recomputes."""
+    """Build softmax(Q Kᵀ) V, either as FlashAttention or as separate matmuls and softmax."""
     seq_len, heads = shape.sequence_length, shape.heads
     is_causal, has_dropout = shape.traits.is_causal, shape.traits.has_dropout
     if shape.has_fused_attention:
@@ -371,10 +371,10 @@ def _build_down_and_q_projections(
             "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
         )
         return down_projection, q_projection
-    function, cost = Normalisation("rms", query_rank), inner_norm_cost(shape)
+    rms_norm, cost = Normalisation("rms", query_rank), inner_norm_cost(shape)
     return (
         down_projection,
-        build_norm("q norm", seq_len * query_rank, query_rank, function, cost=cost),
+        build_norm("q norm", seq_len * query_rank, query_rank, rms_norm, cost=cost),
         Linear("q up", seq_len, query_rank, query_features, bias=False, split=Split.COLUMN),
     )
 
@@ -382,15 +382,15 @@ def _build_down_and_q_projections(
 def _build_kv_up_projection(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
     seq_len, kv_rank = shape.sequence_length, latent.kv_rank
     kv_features = shape.heads * (latent.plain_width + latent.value_width)
-    function = Normalisation("rms", kv_rank, start=latent.query_rank)
+    rms_norm = Normalisation("rms", kv_rank, start=latent.query_rank)
     return (
-        build_norm("kv norm", seq_len * kv_rank, kv_rank, function, cost=inner_norm_cost(shape)),
+        build_norm("kv norm", seq_len * kv_rank, kv_rank, rms_norm, cost=inner_norm_cost(shape)),
         Linear("kv up", seq_len, kv_rank, kv_features, bias=False, split=Split.COLUMN),
     )
 
 
 def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
-    """Build the RoPE and the concatenation of each head's NoPE and RoPE features.
+    """Build the MLA operator that applies RoPE and joins each head's plain and rotary parts.
 
     It reads the projections and the shared key, and writes and saves q, k and v. In Hugging Face
     code, v is a view of the up projection, which keeps the NoPE keys alive too.
@@ -429,7 +429,7 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     # Queries are the target's; keys and values are the source's.
     layout_length = round((target_length + 2 * source_length) / 3)
     layout_shape = replace(bidirectional, sequence_length=layout_length)
-    return prefix_names(
+    return prefix_operator_names(
         "cross",
         (
             build_hidden_norm("attention norm", shape),
@@ -454,7 +454,7 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     )
 
 
-def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
+def prefix_operator_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
     """Return the operators with `prefix` before their names."""
     return tuple(
         replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # every operator is a dataclass

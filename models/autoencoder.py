@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, scale_channels
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
-from rehearsal.models.functions import Contrast, Pool
+from rehearsal.models.elementwise_functions import Contrast, Pool
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, LocallyConnected, SlidingWindow, Split, Window
 
@@ -39,7 +39,7 @@ class AutoencoderStack(NamedTuple):
 
 
 class CoatesModel(NamedTuple):
-    """A model of Coates et al., with the channel count that best matches its size."""
+    """One locally connected autoencoder of Coates et al. (2013): size, GPUs and channels."""
 
     published_parameters: float
     num_devices: int
@@ -57,7 +57,7 @@ COATES_MODELS: dict[str, CoatesModel] = {
 
 
 def coates2013(name: str, image: int = IMAGE_SHAPE.height, thinning: int = 1) -> Model:
-    """Build a model of `COATES_MODELS`, with its channels divided by `thinning`."""
+    """Build an autoencoder of Coates et al. (2013), with channels divided by `thinning`."""
     channels = scale_channels(COATES_MODELS[name].channels, thinning)
     first_stack = AutoencoderStack(channels, Window(20, 4), Window(3))
     later_stack = AutoencoderStack(channels, Window(10), Window(3))
@@ -66,7 +66,7 @@ def coates2013(name: str, image: int = IMAGE_SHAPE.height, thinning: int = 1) ->
 
 
 def le2012(image: int = IMAGE_SHAPE.height, thinning: int = 1) -> Model:
-    """Build the model of Le et al.: three equal stacks of eight channels."""
+    """Build the autoencoder of Le et al. (2012): three equal stacks of eight channels."""
     stack = AutoencoderStack(scale_channels(8, thinning), Window(18), Window(5))
     return build_locally_connected("le2012", FeatureMapShape(3, image, image), (stack,) * 3)
 

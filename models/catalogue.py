@@ -13,13 +13,17 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Literal, get_args
 
-from rehearsal.models.convolutional.norm_fusion import NORM_KERNELS, NormKernels, fuse_batch_norms
+from rehearsal.models.convolutional.batch_norm_fusion import (
+    NORM_KERNELS,
+    NormKernels,
+    fuse_batch_norms,
+)
 from rehearsal.models.dlrm import fuse_interaction
 from rehearsal.models.lstm import CELL_KERNELS, LstmShape, apply_lstm_kernels, build_lstm
 from rehearsal.models.mlp import build_mlp
 from rehearsal.models.model import Model
-from rehearsal.models.non_transformers import NON_TRANSFORMERS
-from rehearsal.models.open_weights import OPEN_WEIGHTS
+from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS
 from rehearsal.models.overrides import (
     build_custom_shape,
     check_allowed_keys,
@@ -28,7 +32,7 @@ from rehearsal.models.overrides import (
     override_shape,
     required_keys,
 )
-from rehearsal.models.published import PUBLISHED_TRANSFORMERS
+from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
@@ -48,7 +52,7 @@ REQUIRED_KEYS: Mapping[Family, tuple[str, ...]] = {
 
 FAMILIES = get_args(Family)
 
-_TRANSFORMERS = {record.name: record for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHTS)}
+_TRANSFORMERS = {record.name: record for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHT_MODELS)}
 
 
 class UnknownModel(ValueError):  # noqa: N818 - the name is public
@@ -57,7 +61,7 @@ class UnknownModel(ValueError):  # noqa: N818 - the name is public
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelDescription:
-    """The catalogue entry of a model.
+    """The name, family and size of a built-in model, with a citation for its dimensions.
 
     Fields:
         parameters: Trainable parameters, counting tied weights once.
@@ -79,8 +83,8 @@ def model_names() -> tuple[str, ...]:
     return (*NON_TRANSFORMERS, *_TRANSFORMERS)
 
 
-def is_published(name: str) -> bool:
-    """Return whether `name` is a published model."""
+def is_builtin_model(name: str) -> bool:
+    """Return whether `name` is a published model in the built-in catalogue."""
     return name in _TRANSFORMERS or name in NON_TRANSFORMERS
 
 
@@ -95,21 +99,23 @@ def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Mo
         UnknownModel: Nothing matches the name. The message suggests close matches.
         ValueError: An override is not allowed or is invalid.
     """
-    remaining = dict(overrides or {})
-    family = remaining.pop("family", name if name in FAMILIES else None)
+    remaining_overrides = dict(overrides or {})
+    family = remaining_overrides.pop("family", name if name in FAMILIES else None)
     if family is not None:
-        if is_published(name):
+        if is_builtin_model(name):
             raise ValueError(f"family: {name} is a catalogue model; remove family")
-        return _build_custom_model(name, family, remaining)
+        return _build_custom_model(name, family, remaining_overrides)
     if name in _TRANSFORMERS:
-        shape = override_shape(name, _TRANSFORMERS[name].shape, remaining)
+        shape = override_shape(name, _TRANSFORMERS[name].shape, remaining_overrides)
         return build_transformer(name, shape)
     if name not in NON_TRANSFORMERS:
         raise UnknownModel(_unknown_model_message(name))
-    entry, kernels = NON_TRANSFORMERS[name], remaining.pop("kernels", None)
-    check_allowed_keys(name, remaining, allowed=entry.allowed_overrides)
-    model = entry.build(**{key: check_integer(key, remaining[key]) for key in remaining})
-    return model if kernels is None else _apply_kernels(model, kernels)
+    catalogue_entry, kernels = NON_TRANSFORMERS[name], remaining_overrides.pop("kernels", None)
+    check_allowed_keys(name, remaining_overrides, allowed=catalogue_entry.allowed_overrides)
+    model = catalogue_entry.build(
+        **{key: check_integer(key, remaining_overrides[key]) for key in remaining_overrides}
+    )
+    return model if kernels is None else _apply_kernel_backend(model, kernels)
 
 
 def describe_model(name: str) -> ModelDescription:
@@ -130,8 +136,8 @@ def describe_model(name: str) -> ModelDescription:
     )
 
 
-def _apply_kernels(model: Model, kernels: object) -> Model:
-    """Apply a plan's `kernels` key to a model that is not a transformer."""
+def _apply_kernel_backend(model: Model, kernels: object) -> Model:
+    """Return a non-transformer model with the kernel backend that the plan selects."""
     if model.family == "lstm":
         if kernels not in CELL_KERNELS:
             supported = ", ".join(CELL_KERNELS)
@@ -165,7 +171,7 @@ def _build_custom_model(name: str, family: object, overrides: dict[str, object])
             check_integer(key, overrides[key]) for key in LSTM_KEYS
         )
         model = build_lstm(name, LstmShape(layers, hidden, steps, vocabulary))
-        return model if kernels is None else _apply_kernels(model, kernels)
+        return model if kernels is None else _apply_kernel_backend(model, kernels)
     return build_transformer(name, build_custom_shape(str(family), overrides))
 
 

@@ -22,8 +22,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from rehearsal.models.context_parallel import full_score_block
+from rehearsal.models.elementwise_functions import Normalisation
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.functions import Normalisation
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Elementwise, Linear, Operator, ParameterFree, Split
 from rehearsal.models.transformer_elementwise import build_norm, build_parameter
@@ -72,14 +72,16 @@ def build_compressed_attention(
 
 
 def _attended_fraction(shape: TransformerShape, compression: CompressedAttentionShape) -> float:
-    """Return the fraction of the causal triangle that the queries attend to."""
-    seq_len, rate = shape.sequence_length, compression.compression_ratio
+    """Return the fraction of the causal attention scores that compressed attention computes."""
+    seq_len, compression_ratio = shape.sequence_length, compression.compression_ratio
     window_fraction = 1 - max(1 - shape.window / seq_len, 0) ** 2
-    if not rate:
+    if not compression_ratio:
         return min(window_fraction, 1.0)
     # A `top_k` of 0 selects all compressed keys.
-    selected_tokens = compression.top_k * rate or seq_len
-    return min(window_fraction + (1 - max(1 - selected_tokens / seq_len, 0) ** 2) / rate, 1.0)
+    selected_tokens = compression.top_k * compression_ratio or seq_len
+    return min(
+        window_fraction + (1 - max(1 - selected_tokens / seq_len, 0) ** 2) / compression_ratio, 1.0
+    )
 
 
 def _build_compressor(
@@ -90,37 +92,46 @@ def _build_compressor(
     With an indexer, neighbouring compressed vectors overlap, which doubles the features.
     """
     head_dim, indexer = shape.head_dim, compression.indexer
-    seq_len, rate = shape.sequence_length, compression.compression_ratio
+    seq_len, compression_ratio = shape.sequence_length, compression.compression_ratio
     if indexer is None:
-        return _build_compressor_projection("compressor", shape, rate, head_dim, head_dim)
+        return _build_compressor_projection(
+            "compressor", shape, compression_ratio, head_dim, head_dim
+        )
     index_head_dim = indexer.head_dim
-    query_features, rank = indexer.heads * index_head_dim, compression.query_rank
+    query_features, query_rank = indexer.heads * index_head_dim, compression.query_rank
     head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)
     return (
-        *_build_compressor_projection("compressor", shape, rate, 2 * head_dim, head_dim),
         *_build_compressor_projection(
-            "index compressor", shape, rate, 2 * index_head_dim, index_head_dim
+            "compressor", shape, compression_ratio, 2 * head_dim, head_dim
         ),
-        Linear("index queries", seq_len, rank, query_features, bias=False, saves_input=False),
+        *_build_compressor_projection(
+            "index compressor", shape, compression_ratio, 2 * index_head_dim, index_head_dim
+        ),
+        Linear("index queries", seq_len, query_rank, query_features, bias=False, saves_input=False),
         replace(head_weights, saves_input=False),
         IndexerScores(
-            "index scores", indexer.heads, seq_len, index_head_dim, compression.top_k, rate
+            "index scores",
+            indexer.heads,
+            seq_len,
+            index_head_dim,
+            compression.top_k,
+            compression_ratio,
         ),
     )
 
 
 def _build_compressor_projection(
-    name: str, shape: TransformerShape, rate: int, features: int, head_dim: int
+    name: str, shape: TransformerShape, compression_ratio: int, features: int, head_dim: int
 ) -> tuple[Operator, ...]:
     seq_len, hidden = shape.sequence_length, shape.hidden
     return (
         Linear(name, seq_len, hidden, 2 * features, bias=False, saves_input=False),
-        build_parameter(f"{name} places and norm", rate * features + head_dim),
+        build_parameter(f"{name} places and norm", compression_ratio * features + head_dim),
     )
 
 
 def build_hyper_connections(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the mixing of n residual streams before and after a sublayer.
+    """Build the hyper-connections that mix n residual streams before and after a sublayer.
 
     The streams are read for the mixing weights, for the mixture, and for the update, which also
     writes them: 4 n + 2 values per feature.
@@ -197,13 +208,13 @@ class IndexerScores(ParameterFree):
         return (self._kernel("I", shard, 2),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the selected indices."""
-        rows = self.seq_len * shard.samples / shard.sp_size
-        return _INDEX_BYTES * rows * min(self.top_k, self.seq_len)
+        """Return the bytes of the top-k key indices that are saved for backward."""
+        num_queries = self.seq_len * shard.samples / shard.sp_size
+        return _INDEX_BYTES * num_queries * min(self.top_k, self.seq_len)
 
 
 def build_indexer(shape: TransformerShape, indexer: IndexerShape) -> tuple[Operator, ...]:
-    """Build the indexer, whose few small heads select the top keys for each query.
+    """Build DeepSeek's sparse-attention indexer, which selects the top keys for each query.
 
     All attention heads share the selection, so every TP rank computes it.
 
@@ -213,9 +224,9 @@ def build_indexer(shape: TransformerShape, indexer: IndexerShape) -> tuple[Opera
     huggingface/transformers.
     """
     seq_len, hidden = shape.sequence_length, shape.hidden
-    rank = shape.latent.query_rank if shape.latent else hidden
+    query_rank = shape.latent.query_rank if shape.latent else hidden
     heads, head_dim, has_weights = indexer
-    query_projection = Linear("index queries", seq_len, rank, heads * head_dim, bias=False)
+    query_projection = Linear("index queries", seq_len, query_rank, heads * head_dim, bias=False)
     out_features = head_dim + heads * has_weights
     key_projection = Linear(
         "index keys", seq_len, hidden, out_features, bias=False, saves_input=False

@@ -31,7 +31,7 @@ class ScoreBlock(NamedTuple):
 def full_score_block(
     seq_len: float, cp_size: float, *, is_causal: bool, is_balanced: bool = True
 ) -> ScoreBlock:
-    """Return the block of a rank's queries against the keys of all ranks.
+    """Return the attention-score block of one CP rank's queries against all ranks' keys.
 
     A causal mask leaves 1 / 2 of it. Without load balancing, it leaves (2 c - 1) / (2 c) on the
     last rank.
@@ -45,7 +45,7 @@ def full_score_block(
 def ring_score_blocks(
     seq_len: float, cp_size: float, *, is_causal: bool, is_balanced: bool = True
 ) -> tuple[ScoreBlock, ScoreBlock]:
-    """Return the blocks of the first ring-attention step and of each later step.
+    """Return the attention-score blocks of the first and of each later ring-attention step.
 
     The first step uses the local keys. With load balancing, each later step skips half of the
     queries or keys. Without it, the last rank skips nothing.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.models.functions import Loss
+from rehearsal.models.elementwise_functions import Loss
 from rehearsal.models.operators import Elementwise
 
 

@@ -24,6 +24,6 @@ SEQUENTIAL: OperatorInputs = {}
 """No exceptions: every operator reads its predecessor."""
 
 
-def skip_input(position: int) -> str:
-    """Return the name of a popped skip connection, numbered from 1 in push order."""
+def skip_input_name(position: int) -> str:
+    """Return the name by which operators read a layer's n-th skip connection, from n = 1."""
     return f"carried {position}"

@@ -19,8 +19,8 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
-from rehearsal.models.dataflow import LAYER_INPUT, PREVIOUS_OUTPUT, skip_input
-from rehearsal.models.functions import Activation, Loss, Pairs, Stack
+from rehearsal.models.dataflow import LAYER_INPUT, PREVIOUS_OUTPUT, skip_input_name
+from rehearsal.models.elementwise_functions import Activation, Loss, Pairs, Stack
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import (
     BatchedMatmul,
@@ -91,7 +91,7 @@ def build_dlrm(name: str, shape: DlrmShape) -> Model:
             elements,
             role="embedding",
             operator_inputs={
-                table.name: (skip_input(n),) for n, table in enumerate(tables, start=1)
+                table.name: (skip_input_name(n),) for n, table in enumerate(tables, start=1)
             },
             num_skip_inputs=len(tables),
             skip_outputs=tuple(table.name for table in tables),
@@ -139,7 +139,7 @@ def _build_bce_loss() -> Elementwise:
 
 
 def _build_interaction(num_vectors: int, embedding_dim: int) -> Layer:
-    """Build the pairwise dot-product interaction.
+    """Build DLRM's interaction layer: pairwise dot products of dense and embedding vectors.
 
     The vectors are stacked and multiplied by their transpose, and the lower triangle is appended to
     the dense vector. Backward scatters into zeros, runs two matmuls, and adds their results and the
@@ -168,7 +168,7 @@ def _build_interaction(num_vectors: int, embedding_dim: int) -> Layer:
         launches=(2, 2),
         function=Pairs(),
     )
-    embedding_inputs = tuple(skip_input(i) for i in range(1, num_vectors))
+    embedding_inputs = tuple(skip_input_name(i) for i in range(1, num_vectors))
     return Layer(
         "interaction",
         (stack, matmul, lower_triangle),
@@ -182,7 +182,7 @@ def _build_interaction(num_vectors: int, embedding_dim: int) -> Layer:
 
 
 def fuse_interaction(model: Model) -> Model:
-    """Return the model with its interaction fused into one kernel per pass.
+    """Return the DLRM with its pairwise dot-product layer fused into one kernel per pass.
 
     Forward reads the vectors and writes the top MLP's input. Backward reads both, and writes the
     vectors' gradients and a separate gradient for the dense vector.
@@ -190,8 +190,8 @@ def fuse_interaction(model: Model) -> Model:
     Source: NVIDIA/DeepLearningExamples @729963d, PyTorch/Recommendation/DLRM,
         dlrm/cuda_ext/dot_based_interact.py.
     """
-    index = [layer.name for layer in model.layers].index("interaction")
-    layer = model.layers[index]
+    interaction_index = [layer.name for layer in model.layers].index("interaction")
+    layer = model.layers[interaction_index]
     stack, matmul, lower_triangle = layer.operators
     assert isinstance(matmul, BatchedMatmul)
     assert isinstance(lower_triangle, Elementwise)
@@ -206,7 +206,11 @@ def fuse_interaction(model: Model) -> Model:
         replace(lower_triangle, forward_bytes=0.0, backward_bytes=0.0, launches=(0, 0)),
     )
     fused_layer = replace(layer, operators=operators)
-    layers = (*model.layers[:index], fused_layer, *model.layers[index + 1 :])
+    layers = (
+        *model.layers[:interaction_index],
+        fused_layer,
+        *model.layers[interaction_index + 1 :],
+    )
     return replace(model, layers=layers)
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from math import ceil
 
-from rehearsal.models.functions import Addition, Routing
-from rehearsal.models.kernel_bytes import TRANSFORMERS_COMBINE, TRANSFORMERS_DISPATCH
+from rehearsal.models.elementwise_costs import TRANSFORMERS_COMBINE, TRANSFORMERS_DISPATCH
+from rehearsal.models.elementwise_functions import Addition, Routing
 from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.transformer_elementwise import (
@@ -29,7 +29,7 @@ _GROUPED_ROUTING_LAUNCHES = (19, 13)
 def build_dense_mlp(
     shape: TransformerShape, ffn_hidden: int, prefix: str, *, saves_input: bool
 ) -> tuple[Operator, ...]:
-    """Build a dense MLP. Clear `saves_input` if another operator saves its input."""
+    """Build a transformer's dense MLP; `saves_input` is False if another operator saves it."""
     if shape.traits.is_gated:
         return _build_gated_mlp(shape, ffn_hidden, prefix, saves_input=saves_input)
     seq_len, hidden = shape.sequence_length, shape.hidden

@@ -57,7 +57,7 @@ _MAX_LARGE_TILE_HEAD_DIM = 128
 
 @dataclass(frozen=True, slots=True)
 class FlashAttention(ParameterFree):
-    """softmax(Q Kᵀ) V in one kernel.
+    """The FlashAttention operator, which computes softmax(Q Kᵀ) V in one fused kernel.
 
     Fields:
         heads: Before sharding.
@@ -134,12 +134,12 @@ class FlashAttention(ParameterFree):
             shard.dtype_bytes * (2 * v_head_dim + self.head_dim) + 2 * _FP32_BYTES * self.head_dim
         )
 
-    def _full_block(self, shard: ShardSpec) -> ScoreBlock:
+    def _full_score_block(self, shard: ShardSpec) -> ScoreBlock:
         return full_score_block(self.seq_len, shard.cp_size, is_causal=self.is_causal)
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the forward kernel, which runs two matmuls."""
-        return (self.forward_block(self._full_block(shard), shard),)
+        return (self.forward_block(self._full_score_block(shard), shard),)
 
     def forward_block(self, block: ScoreBlock, shard: ShardSpec) -> KernelWork:
         """Return the forward kernel for one block of scores."""
@@ -147,7 +147,7 @@ class FlashAttention(ParameterFree):
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the backward kernel, which runs five matmuls."""
-        return (self.backward_block(self._full_block(shard), shard),)
+        return (self.backward_block(self._full_score_block(shard), shard),)
 
     def backward_block(self, block: ScoreBlock, shard: ShardSpec) -> KernelWork:
         """Return the backward kernel for one block of scores."""
@@ -199,9 +199,9 @@ class FlashAttention(ParameterFree):
         return shard.dtype_bytes * shard.samples * self.seq_len * heads * kv_features
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the log-sum-exp; the next GEMM saves the output."""
-        rows = self.heads * self.seq_len * shard.samples / shard.tp_size
-        return _LOGSUMEXP_BYTES * rows
+        """Return the log-sum-exp bytes saved for backward; the next GEMM saves the output."""
+        num_query_rows = self.heads * self.seq_len * shard.samples / shard.tp_size
+        return _LOGSUMEXP_BYTES * num_query_rows
 
 
 def _upcast_bytes(shard: ShardSpec) -> float:
@@ -210,7 +210,7 @@ def _upcast_bytes(shard: ShardSpec) -> float:
 
 
 def _mean_balanced_step_bytes(bytes_per_element: float) -> float:
-    """Return the mean bytes per element over load-balanced ring steps.
+    """Return the mean memory traffic per element over load-balanced ring-attention steps.
 
     Half of the steps update only half of the rows, and then concatenate both halves.
     """

@@ -21,7 +21,7 @@ SoftmaxKind = Literal["native", "fp32", "fp32-scores"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HfImplementation:
-    """The operators of one `modeling_*.py`. The defaults are Llama's.
+    """Which PyTorch operators Hugging Face uses for a model type; the defaults are Llama's.
 
     Fields:
         norm: `nn.LayerNorm` (`native`), or a norm written out in fp32 that applies its weight after

@@ -1,4 +1,4 @@
-"""Parse integers as pandas, spreadsheets and people write them."""
+"""Parse integers that are written as floats (256.0) or with thousands separators."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _MAX_EXACT_FLOAT = 2**53  # floats represent every integer up to this
 
 
 def coerce_integer(value: object) -> object:
-    """Return the integer that `value` spells, or else `value` unchanged.
+    """Convert a whole float or a string of digits to int; return other values unchanged.
 
     >>> [coerce_integer(value) for value in (256.0, "1,024", "1 024", "8", 2.5, "1,5")]
     [256, 1024, 1024, 8, 2.5, '1,5']

@@ -47,7 +47,7 @@ class QuantizationSpec:
 
 @dataclass(frozen=True, slots=True)
 class ExpertShardSpec:
-    """How the experts of a layer are distributed, and how tokens are sent to them.
+    """How the experts of an MoE layer are spread over GPUs, and how tokens reach them.
 
     Fields:
         ep_size: A GPU holds 1 / ep_size of the experts, and runs them on the tokens of ep_size
@@ -145,7 +145,7 @@ class ConvShape:
 
 @dataclass(frozen=True, slots=True)
 class AttentionWork:
-    """The work of a fused attention kernel.
+    """The FLOP, masking and memory traffic of a fused attention kernel.
 
     Fields:
         heads: Score matrices: attention heads times samples.

@@ -24,8 +24,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from rehearsal.models.model import Layer, Model
-from rehearsal.models.module_names import (
+from rehearsal.models.linear_module_names import (
     FEED_FORWARD_KINDS,
     MEGATRON_MODULE_NAMES,
     LinearModule,
@@ -33,6 +32,7 @@ from rehearsal.models.module_names import (
     get_module_names,
     linear_kind,
 )
+from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 
@@ -70,14 +70,16 @@ def apply_lora(
     targets = (target_modules,) if isinstance(target_modules, str) else target_modules
     lora = _LoraInjector(model, rank, frozenset(targets), is_compiled, is_fused)
     lora_model = model.map_layers(lora.adapt_layer)
-    missing = ", ".join(repr(name[:40]) for name in targets if name not in lora.matched_targets)
+    unmatched_targets = ", ".join(
+        repr(name[:40]) for name in targets if name not in lora.matched_targets
+    )
     error_message = (
-        f"{model.name} has no such linear layer for LoRA to target: {missing}; it has"
+        f"{model.name} has no such linear layer for LoRA to target: {unmatched_targets}; it has"
         f" {', '.join(lora.seen_modules)}"
     )
     if not lora_model.parameters:
         raise ValueError(f"adapter_matrices: {error_message}")
-    notes = [error_message] * bool(missing)
+    notes = [error_message] * bool(unmatched_targets)
     has_expert_adapters = any(layer.expert_parameters for layer in lora_model.layer_counts)
     if _EXPERTS in lora.seen_modules and not has_expert_adapters and target_modules == "all":
         notes.append(
@@ -108,7 +110,7 @@ class _LoraInjector:
                 operators += self._linear_adapters(op, layer)
             elif isinstance(op, ExpertLinear):
                 operators += self._expert_adapters(op)
-            elif op.name == "word embedding" and self._match_target(_EMBEDDING):
+            elif op.name == "word embedding" and self._record_and_match_module(_EMBEDDING):
                 assert isinstance(op, Embedding)
                 operators += _build_embedding_adapter(op, self.rank)
         # Kept for memory accounting, since the frozen copies report no parameters.
@@ -126,8 +128,8 @@ class _LoraInjector:
         shape = self.model.shape
         return bool(shape and shape.hf_implementation)
 
-    def _match_target(self, module: str, *groups: str) -> bool:
-        """Record a module and return whether its name or a group of it is targeted."""
+    def _record_and_match_module(self, module: str, *groups: str) -> bool:
+        """Record a module's name, and return whether LoRA targets it or one of its groups."""
         self.seen_modules[module] = None
         matches = self.targets.intersection((module, *groups))
         self.matched_targets.update(matches)
@@ -136,7 +138,7 @@ class _LoraInjector:
     def _targeted_modules(self, linear: Linear, layer: Layer) -> list[LinearModule]:
         kind, modules = linear_kind(linear), get_linear_modules(linear, self.model)
         if kind == "logits":
-            return [module for module in modules if self._match_target(module.name)]
+            return [module for module in modules if self._record_and_match_module(module.name)]
         if layer.role != "block" and kind != "mlm transform":
             return []
         if kind == "router" and self.is_fused:
@@ -146,7 +148,9 @@ class _LoraInjector:
             groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
         fused_names = {MEGATRON_MODULE_NAMES.get(kind, ""), "qkv" * (linear.name == "qkv")} - {""}
         # Evaluated even if the fused module wins, because matching also records the names.
-        unfused_modules = [module for module in modules if self._match_target(module.name, *groups)]
+        unfused_modules = [
+            module for module in modules if self._record_and_match_module(module.name, *groups)
+        ]
         if self.targets & (fused_names | groups if self.is_fused else fused_names):
             self.matched_targets.update(self.targets & fused_names)
             return [LinearModule(linear.name, linear.out_features)]
@@ -155,8 +159,8 @@ class _LoraInjector:
     def _expert_adapters(self, experts: ExpertLinear) -> Iterator[Operator]:
         groups = () if self.is_fused else (*_ALL_LINEAR_GROUPS, "mlp")
         names = get_module_names(experts, self.model)
-        num_targeted = sum(self._match_target(name, *groups) for name in names)
-        if num_targeted := max(num_targeted, self._match_target(_EXPERTS)):
+        num_targeted = sum(self._record_and_match_module(name, *groups) for name in names)
+        if num_targeted := max(num_targeted, self._record_and_match_module(_EXPERTS)):
             yield from _build_expert_adapter(experts, num_targeted * self.rank)
 
     def _linear_adapters(self, linear: Linear, layer: Layer) -> Iterator[Operator]:
@@ -180,7 +184,7 @@ def _freeze(operator: Operator) -> Operator:
 
 
 def _build_adapter(base_linear: Linear, rank: int, *, saves_input: bool) -> Iterator[Operator]:
-    """Yield LoRA's A and B for one weight."""
+    """Yield the two low-rank LoRA linear layers, A and B, for one frozen linear layer."""
     name, rows = f"{base_linear.name} adapter", base_linear.rows_per_sample
     lora_a = Linear(
         f"{name} down", rows, base_linear.in_features, rank, bias=False, saves_input=saves_input
@@ -191,16 +195,16 @@ def _build_adapter(base_linear: Linear, rank: int, *, saves_input: bool) -> Iter
 
 
 def _build_expert_adapter(experts: ExpertLinear, rank: int) -> Iterator[Operator]:
-    """Yield LoRA's A and B for each expert."""
+    """Yield the two low-rank LoRA matrices, A and B, of every expert as grouped GEMMs."""
     name, without_bias = f"{experts.name} adapter", replace(experts, has_bias=False)
     yield replace(without_bias, name=f"{name} down", out_features=rank, split=Split.ROW)
     yield replace(without_bias, name=f"{name} up", in_features=rank, split=Split.COLUMN)
 
 
-def _build_embedding_adapter(table: Embedding, rank: int) -> Iterator[Operator]:
-    name = f"{table.name} adapter"
-    yield replace(table, name=f"{name} down", embedding_dim=rank)
-    yield Linear(f"{name} up", table.rows_per_sample, rank, table.embedding_dim, bias=False)
+def _build_embedding_adapter(embedding: Embedding, rank: int) -> Iterator[Operator]:
+    name = f"{embedding.name} adapter"
+    yield replace(embedding, name=f"{name} down", embedding_dim=rank)
+    yield Linear(f"{name} up", embedding.rows_per_sample, rank, embedding.embedding_dim, bias=False)
 
 
 def _build_adapter_adds(base_linear: Linear, *, is_compiled: bool) -> Iterator[Operator]:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from rehearsal.models.cross_entropy import build_cross_entropy
 from rehearsal.models.dataflow import LAST_TOKEN, SEQUENTIAL
-from rehearsal.models.functions import Dropout
+from rehearsal.models.elementwise_functions import Dropout
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Lstm, Operator, Split
 
@@ -58,20 +58,20 @@ def build_lstm(name: str, shape: LstmShape) -> Model:
 
 
 def apply_lstm_kernels(model: Model, kernels: str | None, num_stages: int = 1) -> Model:
-    """Return the model with `library`, `eager` or, for None, cuDNN kernels.
+    """Return the LSTM model with the `library`, `eager` or (for None) cuDNN kernel backend.
 
     cuDNN runs the layers of each pipeline stage concurrently.
     """
     num_lstm_layers = sum(isinstance(op, Lstm) for layer in model.layers for op in layer.operators)
     num_concurrent = 1 if kernels else max(num_lstm_layers // num_stages, 1)
 
-    def update_operator(operator: Operator) -> Operator:
+    def set_lstm_backend(operator: Operator) -> Operator:
         if not isinstance(operator, Lstm):
             return operator
         return replace(operator, num_concurrent_layers=num_concurrent, is_fused=kernels != "eager")
 
     return model.map_layers(
-        lambda layer: replace(layer, operators=tuple(map(update_operator, layer.operators)))
+        lambda layer: replace(layer, operators=tuple(map(set_lstm_backend, layer.operators)))
     )
 
 
@@ -90,7 +90,7 @@ def _build_lstm_layer(shape: LstmShape, input_size: int) -> Layer:
 
 
 def _build_dropout(shape: LstmShape, features: int) -> tuple[Operator, ...]:
-    """Build a dropout if the model has any. It reads and writes once."""
+    """Build a dropout operator, or nothing if the LSTM model has no dropout."""
     if not shape.has_dropout:
         return ()
     elements = float(shape.sequence_length * features)
@@ -104,11 +104,13 @@ def _build_dropout(shape: LstmShape, features: int) -> tuple[Operator, ...]:
 
 def _build_head(shape: LstmShape) -> Layer:
     """Build the output layer and the loss. A classifier reads only the last step."""
-    rows = 1 if shape.num_classes else shape.sequence_length
+    predictions_per_sample = 1 if shape.num_classes else shape.sequence_length
     num_classes = shape.num_classes or shape.vocabulary
     operators = (
-        Linear("logits", rows, shape.hidden, num_classes),
-        build_cross_entropy("cross entropy", num_classes, rows),
+        Linear("logits", predictions_per_sample, shape.hidden, num_classes),
+        build_cross_entropy("cross entropy", num_classes, predictions_per_sample),
     )
     operator_inputs = {"logits": (LAST_TOKEN,)} if shape.num_classes else SEQUENTIAL
-    return Layer("head", operators, rows, role="head", operator_inputs=operator_inputs)
+    return Layer(
+        "head", operators, predictions_per_sample, role="head", operator_inputs=operator_inputs
+    )

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from rehearsal.models.cross_entropy import build_cross_entropy
-from rehearsal.models.functions import Activation
+from rehearsal.models.elementwise_functions import Activation
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 
@@ -25,7 +25,7 @@ def build_mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Mode
     layers: list[Layer] = []
     for layer_number, (in_features, out_features) in enumerate(pairwise(widths), start=1):
         layer_name = f"fc{layer_number}"
-        split = _layer_split(layer_number, num_matrices)
+        split = _tensor_parallel_split(layer_number, num_matrices)
         linear = Linear(
             layer_name,
             1,
@@ -53,8 +53,8 @@ def _check_widths(widths: Sequence[int]) -> None:
             raise ValueError(f"widths: {width} at position {position} is below 1")
 
 
-def _layer_split(layer_number: int, num_matrices: int) -> Split:
-    """Return the TP split of a layer, numbered from 1."""
+def _tensor_parallel_split(layer_number: int, num_matrices: int) -> Split:
+    """Return whether an MLP layer (from 1) is column-parallel, row-parallel or replicated."""
     if layer_number == num_matrices and num_matrices % 2:
         return Split.NONE
     return Split.COLUMN if layer_number % 2 else Split.ROW

@@ -1,4 +1,4 @@
-"""A model as a sequence of layers, the description that all engines read.
+"""A model as a sequence of layers, each made of operators.
 
 Identical layers are the same object, so that their time is estimated only once.
 
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
-from rehearsal.models.captured.measurements import LayerMeasurements
+from rehearsal.models.captured.layer_measurements import LayerMeasurements
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT, SEQUENTIAL, OperatorInputs
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.moe import ExpertLinear
@@ -148,7 +148,7 @@ class Model:
 
     @property
     def frozen_parameters(self) -> int:
-        """Number of frozen parameters."""
+        """Number of parameters that are not trained, summed over all layers."""
         return self._sum_over_layers(
             lambda layer: sum(op.parameters for op in layer.frozen_operators)
         )
@@ -159,7 +159,7 @@ class Model:
         return self._sum_over_layers(lambda layer: int(layer.role == "block"))
 
     def even_partition(self, num_stages: int) -> tuple[int, ...]:
-        """Return the blocks per pipeline stage; the first stages get the remainder."""
+        """Return the number of blocks per pipeline stage; the first stages get the remainder."""
         blocks_per_stage, remainder = divmod(self.num_blocks, num_stages)
         return tuple(blocks_per_stage + (stage < remainder) for stage in range(num_stages))
 
@@ -174,7 +174,7 @@ class Model:
 
     @property
     def smallest_spatial_output(self) -> tuple[str, tuple[int, int]] | None:
-        """Name and output height and width of the smallest spatially sharded layer.
+        """Name and output (height, width) of the smallest feature map that TP ranks split.
 
         None if tensor parallelism shards no layer spatially.
         """

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from rehearsal.models.kernel_bytes import ElementwiseCost
+from rehearsal.models.elementwise_costs import ElementwiseCost
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
 from rehearsal.models.operators.operator import ParameterFree, Split
 
@@ -58,7 +58,7 @@ class ExpertLinear:
         """Number of parameters used per token."""
         return self.top_k * (self.in_features + self.has_bias) * self.out_features
 
-    def _local_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+    def _local_gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
         """Return `(rows, columns, inner)` of one expert's GEMM."""
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
@@ -100,20 +100,20 @@ class ExpertLinear:
         if shard.experts.dispatch_dtype_bytes is not None and pass_letter == dispatched_pass:
             read_bytes = 0.0
         num_elements = (
-            self._local_dims(shard)[0] * features * self.num_experts / shard.experts.ep_size
+            self._local_gemm_dims(shard)[0] * features * self.num_experts / shard.experts.ep_size
         )
         bytes_accessed = (read_bytes + 2 * quantization.operand_bytes) * num_elements
         return (memory_kernel(f"{self.name} cast {pass_letter}", bytes_accessed),)
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernels of Y = X A for each expert."""
-        rows, columns, inner = self._local_dims(shard)
+        """Return the forward grouped GEMM of all local experts, and any cast of its input."""
+        rows, columns, inner = self._local_gemm_dims(shard)
         gemm = self._gemm_kernel(f"{self.name} F", shard, (rows, columns, inner))
         return (*self._cast_kernels("F", shard, inner), gemm)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernels of dX = dY Aᵀ for each expert."""
-        rows, columns, inner = self._local_dims(shard)
+        rows, columns, inner = self._local_gemm_dims(shard)
         gemm = self._gemm_kernel(f"{self.name} I", shard, (rows, inner, columns))
         return (*self._cast_kernels("I", shard, columns), gemm)
 
@@ -121,11 +121,11 @@ class ExpertLinear:
         """Return the kernel of dA = Xᵀ dY for each expert."""
         if self.is_frozen:
             return ()
-        rows, columns, inner = self._local_dims(shard)
+        rows, columns, inner = self._local_gemm_dims(shard)
         return (self._gemm_kernel(f"{self.name} W", shard, (inner, columns, rows)),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the input, including padding.
+        """Return the input bytes saved for backward, including padding to expert capacity.
 
         With sequence parallelism, the rows are all-gathered before the first GEMM and saved
         unsharded.
@@ -185,7 +185,7 @@ class TokenExchange(ParameterFree):
         )
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernel of the inverse permutation."""
+        """Return the backward kernel, which permutes the token gradients the opposite way."""
         if self.unfused_cost is None:
             return (memory_kernel(f"{self.name} I", self._bytes_accessed(shard)),)
         bytes_accessed = self.unfused_cost.backward_bytes * self.exchanged_bytes(shard) / 2
@@ -194,7 +194,7 @@ class TokenExchange(ParameterFree):
         )
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the rows that unfused operators save."""
+        """Return the bytes of routed tokens saved for backward; 0 with a fused kernel."""
         if self.unfused_cost is None:
             return 0.0
         return self.unfused_cost.saved_bytes * self.exchanged_bytes(shard) / 2
@@ -208,7 +208,7 @@ class TokenExchange(ParameterFree):
         return shard.dtype_bytes * shard.samples * elements / shard.sp_size
 
     def routing_weight_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of all routing weights.
+        """Return the bytes of the router's top-k weights for all tokens of a micro-batch.
 
         If TP shards the experts, the gradients of these weights are all-reduced.
         """
@@ -216,7 +216,7 @@ class TokenExchange(ParameterFree):
         return shard.dtype_bytes * shard.samples * elements
 
     def token_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the tokens of all TP ranks.
+        """Return the bytes of a micro-batch's token activations before sequence sharding.
 
         If TP shards the experts, this is the size of the all-reduce of the combine's output and of
         the dispatch's gradient.

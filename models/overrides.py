@@ -10,13 +10,8 @@ from dataclasses import fields, replace
 from math import ceil
 from typing import Any, get_args
 
-from rehearsal.models.published import gpt_shape, llama_shape
-from rehearsal.models.transformer_shape import (
-    Kernels,
-    MlaShape,
-    MoeShape,
-    TransformerShape,
-)
+from rehearsal.models.published_transformers import gpt_shape, llama_shape
+from rehearsal.models.transformer_shape import Kernels, MlaShape, MoeShape, TransformerShape
 
 
 def check_allowed_keys(
@@ -79,11 +74,11 @@ _EXPERT_KEYS = (
     "dense_layers",
     "capacity_factor",
 )
-_LATENT_KEYS = tuple(key.name for key in fields(MlaShape))
+_MLA_KEYS = tuple(key.name for key in fields(MlaShape))
 TRANSFORMER_KEYS = (
     *_DIMENSION_KEYS,
     *_EXPERT_KEYS,
-    *_LATENT_KEYS,
+    *_MLA_KEYS,
     "attention",
     "kernels",
     "fused_loss",
@@ -98,12 +93,12 @@ _KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_
 
 
 def required_keys(family: str) -> tuple[str, ...]:
-    """Return the keys from which all other dimensions of a family follow."""
+    """Return the dimensions that a plan must set for a custom transformer of `family`."""
     return (*_REQUIRED_KEYS, "feed_forward") if family == "llama" else _REQUIRED_KEYS
 
 
 def build_custom_shape(family: str, overrides: Mapping[str, object]) -> TransformerShape:
-    """Build the shape of a `gpt`, `bert` or `llama` from `TRANSFORMER_KEYS`."""
+    """Return the dimensions of a custom GPT, BERT or Llama model from the plan's overrides."""
     check_allowed_keys(family, overrides, allowed=TRANSFORMER_KEYS)
     check_required_keys(family, overrides, required_keys(family))
     dims = _validate_overrides(overrides)
@@ -122,7 +117,7 @@ def build_custom_shape(family: str, overrides: Mapping[str, object]) -> Transfor
 def override_shape(
     name: str, shape: TransformerShape, overrides: Mapping[str, object]
 ) -> TransformerShape:
-    """Return `shape` with `overrides` and the changes that follow from them.
+    """Return a transformer's dimensions with `overrides` applied and dependent ones updated.
 
     The MLP stays at 4h for GPT and BERT. Without GQA, KV heads follow the heads. A longer sequence
     extends the learned position table. Experts that were as wide as the dense MLP stay so.
@@ -167,10 +162,10 @@ def _propagate_ffn_to_experts(shape: TransformerShape, dims: dict[str, Any]) -> 
 
 
 def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
-    return {key: _validate_value(key, value) for key, value in overrides.items()}
+    return {key: _validate_override_value(key, value) for key, value in overrides.items()}
 
 
-def _validate_value(key: str, value: object) -> object:
+def _validate_override_value(key: str, value: object) -> object:
     if key == "attention":  # `TransformerShape` validates it
         return value
     if key == "kernels":
@@ -210,11 +205,11 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
         has_mask = dims.pop("padding_mask")
         dims["variant"] = replace(traits, has_padding_mask=has_mask)
     expert_overrides = {key: dims.pop(key) for key in _EXPERT_KEYS if key in dims}
-    latent_overrides = {key: dims.pop(key) for key in _LATENT_KEYS if key in dims}
+    latent_overrides = {key: dims.pop(key) for key in _MLA_KEYS if key in dims}
     return replace(
         shape,
         experts=_override_experts(shape.experts, expert_overrides, ffn_hidden),
-        latent=_override_latent(shape.latent, latent_overrides),
+        latent=_override_mla_shape(shape.latent, latent_overrides),
         **dims,
     )
 
@@ -246,11 +241,11 @@ def _override_experts(
     return MoeShape(**{"expert_feed_forward": ffn_hidden, **overrides})
 
 
-def _override_latent(latent: MlaShape | None, overrides: dict[str, Any]) -> MlaShape | None:
+def _override_mla_shape(latent: MlaShape | None, overrides: dict[str, Any]) -> MlaShape | None:
     if latent is not None:
         return replace(latent, **overrides)
     if not overrides:
         return None
-    required = [key for key in _LATENT_KEYS if key != "query_rank"]
+    required = [key for key in _MLA_KEYS if key != "query_rank"]
     check_required_keys("latent attention", overrides, required)
     return MlaShape(**{"query_rank": 0, **overrides})

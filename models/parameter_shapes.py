@@ -9,7 +9,7 @@ from math import prod
 from typing import NamedTuple
 
 from rehearsal.models.captured.operators import CapturedWithWeights
-from rehearsal.models.functions import HeadGains, Normalisation
+from rehearsal.models.elementwise_functions import HeadGains, Normalisation
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import (
@@ -32,19 +32,19 @@ class ParameterShape(NamedTuple):
 
     @property
     def elements(self) -> int:
-        """Number of elements."""
+        """Number of elements in the unsharded tensor."""
         return prod(self.shape)
 
 
 def layer_parameter_shapes(layer: Layer) -> tuple[ParameterShape, ...]:
-    """Return the parameters that a layer owns, in registration order."""
+    """Return the name and shape of each trainable tensor of a layer, in registration order."""
     return tuple(
         tensor for operator in layer.operators for tensor in operator_parameter_shapes(operator)
     )
 
 
 def operator_parameter_shapes(operator: Operator) -> tuple[ParameterShape, ...]:
-    """Return the parameters that an operator owns, in registration order."""
+    """Return the name and shape of an operator's trainable tensors, in registration order."""
     if not operator.parameters:  # frozen, or its weights are another operator's
         return ()
     if isinstance(operator, CapturedWithWeights):

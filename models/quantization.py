@@ -62,7 +62,7 @@ class Dequantize(ParameterFree):
         )
 
     def local_weights(self, tp_size: float, ep_size: float) -> float:
-        """Return the number of weights on one GPU."""
+        """Return the number of the linear layer's weights on one GPU after TP and EP sharding."""
         linear = self.linear
         num_weights = linear.in_features * linear.out_features
         if isinstance(linear, ExpertLinear):
@@ -89,7 +89,7 @@ class Dequantize(ParameterFree):
         return memory_kernel(name, bytes_accessed, launches=launches * self._num_modules)
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the dequantization; for int8, the input and output conversions."""
+        """Return the weight dequantization kernel; for int8, the input and output conversions."""
         if self.format != "int8":
             return (self._dequantize_kernel("F", shard),)
         linear = self.linear

@@ -1,4 +1,4 @@
-"""The operators of a block that Megatron's `--recompute-modules` name.
+"""Find the operators of a block that Megatron's `--recompute-modules` flag recomputes.
 
 `core_attn`, `mlp`, `moe` and `shared_experts` are checkpoints: they keep their input
 and run again, with their collectives. `layernorm`, `moe_act` and `mla_up_proj` discard
@@ -21,7 +21,7 @@ _Operators = Sequence[Operator]
 
 
 class RecomputeSelection(NamedTuple):
-    """Indices of a block's operators that are recomputed, and that save nothing."""
+    """Indices of a block's operators that are recomputed, and of those that save nothing."""
 
     recomputed: frozenset[int]
     discarded: frozenset[int]
@@ -54,10 +54,10 @@ def _select_discarded_outputs(operators: _Operators, indices: list[int]) -> Reco
     return _make_selection(indices, [candidates[0] for candidates in later_gemms if candidates])
 
 
-def _select_checkpoint(
+def _select_checkpointed_range(
     operators: _Operators, first_names: Sequence[str], end_prefix: str
 ) -> RecomputeSelection:
-    """Select from one of `first_names` up to a name that starts with `end_prefix`."""
+    """Select the operators from one of `first_names` up to one named `end_prefix`*."""
     start = next(iter(_find_by_name(operators, *first_names)), len(operators))
     remaining = range(start, len(operators))
     stop = next((n for n in remaining if operators[n].name.startswith(end_prefix)), len(operators))
@@ -74,16 +74,16 @@ _SELECTORS: Mapping[str, Callable[[_Operators], RecomputeSelection]] = {
     "moe_act": lambda ops: _select_discarded_outputs(
         ops, _find_by_name(ops, "experts swiglu", "experts gelu")
     ),
-    "mlp": lambda ops: _select_checkpoint(ops, ("fc1", "gate up"), "mlp "),
-    "moe": lambda ops: _select_checkpoint(ops, ("router",), "mlp "),
-    "shared_experts": lambda ops: _select_checkpoint(
+    "mlp": lambda ops: _select_checkpointed_range(ops, ("fc1", "gate up"), "mlp "),
+    "moe": lambda ops: _select_checkpointed_range(ops, ("router",), "mlp "),
+    "shared_experts": lambda ops: _select_checkpointed_range(
         ops, ("shared fc1", "shared gate up"), "shared sum"
     ),
 }
 
 
 def select_recomputed(layer: Layer) -> RecomputeSelection:
-    """Return the operators of a block that selective checkpointing affects."""
+    """Return which operators of a block selective checkpointing recomputes or discards."""
     selections = [_SELECTORS[name](layer.operators) for name in layer.recompute_modules]
     return _make_selection(
         [index for selection in selections for index in selection.recomputed],
@@ -91,8 +91,8 @@ def select_recomputed(layer: Layer) -> RecomputeSelection:
     )
 
 
-def has_module(model: Model, name: str) -> bool:
-    """Return whether any block of the model contains the named module."""
+def has_recompute_module(model: Model, name: str) -> bool:
+    """Return whether any block has the module that a `--recompute-modules` name selects."""
     blocks = (layer for layer in set(model.layers) if layer.role == "block")
     return any(_SELECTORS[name](layer.operators).recomputed for layer in blocks)
 

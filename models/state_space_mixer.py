@@ -13,7 +13,7 @@ huggingface/transformers, which the tests count.
 from __future__ import annotations
 
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.state_space import ChunkedScan, ChunkedScanShape, SelectiveScanShape
+from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.transformer_elementwise import build_parameter
 from rehearsal.models.transformer_shape import TransformerShape
 

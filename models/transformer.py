@@ -22,7 +22,7 @@ from rehearsal.models.attention import (
     build_attention,
     build_cross_attention,
     build_latent_attention,
-    prefix_names,
+    prefix_operator_names,
 )
 from rehearsal.models.compressed_attention import (
     build_compressed_attention,
@@ -36,9 +36,9 @@ from rehearsal.models.dataflow import (
     SEQUENTIAL,
     OperatorInputs,
 )
+from rehearsal.models.elementwise_costs import LOSS, SOFTCAP
+from rehearsal.models.elementwise_functions import Activation, Addition, Loss
 from rehearsal.models.feed_forward import build_dense_mlp, build_moe
-from rehearsal.models.functions import Activation, Addition, Loss
-from rehearsal.models.kernel_bytes import LOSS, SOFTCAP
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 from rehearsal.models.state_space_mixer import build_state_space_mixer
@@ -109,7 +109,7 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
 
 
 def _build_attention_residuals(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the weighted sum over the outputs of earlier groups of blocks.
+    """Build the learned weighted sum of earlier blocks' outputs that feeds a sublayer.
 
     An average block reads half of them, once for the scores and once for the sum.
     """
@@ -139,7 +139,7 @@ def _build_per_layer_input(shape: TransformerShape) -> tuple[Operator, ...]:
 
 
 def _build_token_mixer(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the block's attention, or the mixer or linear layer that replaces it."""
+    """Build the block's attention, or the state-space or linear layer that replaces it."""
     if "mixer" in shape.matrices:
         return (_build_square_linear("attention matrix", shape),)
     if shape.recurrence:
@@ -152,7 +152,7 @@ def _build_token_mixer(shape: TransformerShape) -> tuple[Operator, ...]:
 
 
 def block_operator_inputs(shape: TransformerShape, *, is_dense: bool = False) -> OperatorInputs:
-    """Return the inputs of the block's operators that skip their predecessor."""
+    """Map each block operator that reads more than the previous output to its inputs."""
     mlp_input = "mlp norm" if shape.traits.norms > 1 else "attention norm"
     has_experts = shape.experts is not None and not is_dense
     first_mlp_operator = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
@@ -255,7 +255,7 @@ def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: i
     decoder = shape.decoder_shape
     if shape.side == "first target":
         embeddings, _ = _build_embedding_operators(decoder)
-        input_operators = prefix_names("target", map(_tie_embedding_table, embeddings))
+        input_operators = prefix_operator_names("target", map(_tie_embedding_table, embeddings))
         if shape.traits.has_final_norm:
             input_operators = (build_hidden_norm("source norm", shape), *input_operators)
     passthrough_elements = encoder_elements if shape.side == "target" else 0
@@ -302,7 +302,7 @@ def _build_embedding_operators(
         operators.append(
             Embedding("token types", num_token_types, hidden, seq_len, split=Split.NONE)
         )
-    table_names = tuple(operator.name for operator in operators)
+    embedding_names = tuple(operator.name for operator in operators)
     if shape.traits.has_dropout or shape.positions or num_token_types:
         # The sum reads two tensors and writes one. Its backward is free.
         sum_bytes = 6.0 * seq_len * hidden
@@ -313,11 +313,11 @@ def _build_embedding_operators(
         operators.append(build_hidden_norm("embedding norm", shape))
     if shape.traits.has_dropout:
         operators.append(build_dropout("embedding dropout", seq_len * hidden, Split.NONE))
-    return tuple(operators), table_names
+    return tuple(operators), embedding_names
 
 
 def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the per-layer embeddings: a lookup and a projection of the first one."""
+    """Build the extra embeddings for each block: a lookup and a hidden-state projection."""
     seq_len, features = shape.sequence_length, shape.layers * shape.layer_inputs
     return (
         Embedding("layer inputs", shape.layer_vocabulary, features, seq_len),
@@ -371,7 +371,7 @@ def _build_head(shape: TransformerShape) -> Layer:
 
 
 def _build_metric_losses(elements: float, num_metrics: int) -> Elementwise:
-    """Build the losses that metrics recompute from the logits, saving nothing.
+    """Build the extra cross-entropy passes that logged metrics run on the logits.
 
     Each is the forward pass of torch's `cross_entropy`, whichever kernels the training loss
     uses. Under autocast it upcasts the logits and writes the log-softmax.

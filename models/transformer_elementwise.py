@@ -5,15 +5,8 @@ Byte counts are per sample, for a 16-bit dtype.
 
 from __future__ import annotations
 
-from rehearsal.models.functions import (
-    Activation,
-    Addition,
-    Dropout,
-    ElementwiseFunction,
-    Gate,
-    Normalisation,
-)
-from rehearsal.models.kernel_bytes import (
+from rehearsal.models.attention_softmax import scores_kernel_kind
+from rehearsal.models.elementwise_costs import (
     ACTIVATION,
     AUTOCAST_ACTIVATION,
     GATE,
@@ -25,8 +18,15 @@ from rehearsal.models.kernel_bytes import (
     TRANSFORMERS_NORM,
     ElementwiseCost,
 )
+from rehearsal.models.elementwise_functions import (
+    Activation,
+    Addition,
+    Dropout,
+    ElementwiseFunction,
+    Gate,
+    Normalisation,
+)
 from rehearsal.models.operators import Elementwise, Split
-from rehearsal.models.softmax import scores_kernel_kind
 from rehearsal.models.transformer_shape import TransformerShape
 
 
@@ -72,7 +72,7 @@ def build_hidden_norm(
 
 
 def inner_norm_cost(shape: TransformerShape) -> ElementwiseCost:
-    """Return the cost of a norm on a GEMM output, which is 16-bit under autocast."""
+    """Return the bytes per element of a norm inside a sublayer, such as a query-key norm."""
     hf_impl = shape.hf_implementation
     return TRANSFORMERS_NORM[hf_impl.norm] if hf_impl else LAYER_NORM["library"]
 
@@ -87,7 +87,7 @@ def build_norm(  # noqa: PLR0913 - dimensions, function and cost
     cost: ElementwiseCost = LAYER_NORM["library"],
     cast_elements: int = 0,
 ) -> Elementwise:
-    """Build a norm over `elements` per sample, at `cost` per element."""
+    """Build a normalisation operator over `elements` per sample, with `cost` bytes each."""
     return Elementwise(
         name,
         forward_bytes=cost.forward_bytes * elements,

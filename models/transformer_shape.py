@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple, get_args
 
 from rehearsal.models.hf_implementation import LLAMA, HfImplementation
-from rehearsal.models.state_space import ChunkedScanShape, SelectiveScanShape
+from rehearsal.models.state_space_scan import ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, Family, TransformerTraits
 
 __all__ = [
@@ -81,11 +81,11 @@ class MoeShape:
 
     @property
     def shared_ffn_hidden(self) -> int:
-        """FFN hidden size of the shared MLP."""
+        """FFN hidden size of the MLP into which an MoE layer's shared experts are merged."""
         return self.shared_width or self.shared_experts * self.expert_feed_forward
 
     def __post_init__(self) -> None:
-        """Validate the dimensions."""
+        """Raise `ValueError` if an expert count, size or the capacity factor is out of range."""
         _check_minimum(self, ("experts", "top_k", "expert_feed_forward"), 1)
         _check_minimum(self, ("shared_experts", "dense_layers"), 0)
         if self.top_k > self.experts:
@@ -115,7 +115,7 @@ class MlaShape:
     value_width: int
 
     def __post_init__(self) -> None:
-        """Validate the dimensions."""
+        """Raise `ValueError` if a latent rank or head dimension is too small."""
         _check_minimum(self, ("query_rank", "rotary_width"), 0)
         _check_minimum(self, ("kv_rank", "plain_width", "value_width"), 1)
 
@@ -155,7 +155,7 @@ class CompressedAttentionShape(NamedTuple):
 
 
 class BlockKind(NamedTuple):
-    """A kind of block, as its layer name and the shape fields that it overrides."""
+    """One block variant of a hybrid model: its name and the dimensions that it overrides."""
 
     name: str
     overrides: tuple[tuple[str, Any], ...] = ()
@@ -252,7 +252,7 @@ class TransformerShape:
     kinds: tuple[BlockKind, ...] = ()
 
     def __post_init__(self) -> None:
-        """Validate the dimensions."""
+        """Raise `ValueError` if a dimension is out of range or inconsistent with another."""
         if self.family not in get_args(Family):
             choices = ", ".join(get_args(Family))
             raise ValueError(f"family: {self.family!r} is not one of {choices}")
@@ -271,7 +271,7 @@ class TransformerShape:
 
     @property
     def loss_kernels(self) -> Kernels:
-        """Backend of the loss. Transformer Engine's unfused loss is Megatron-LM's."""
+        """Kernel backend of the loss; Transformer Engine's unfused loss is Megatron-LM's."""
         if self.fused_loss or (self.fused_loss is None and self.kernels == "engine"):
             return "engine"
         return "library" if self.kernels == "engine" else self.kernels
@@ -357,12 +357,12 @@ class TransformerShape:
 
     @property
     def traits(self) -> TransformerTraits:
-        """The architectural choices of a block."""
+        """The block's architectural choices, such as norm type, biases, RoPE and gating."""
         return self.variant or TRAITS_BY_FAMILY[self.family]
 
     @property
     def window_fraction(self) -> float:
-        """Fraction of the causal triangle inside the window, averaged over blocks.
+        """Fraction of the causal attention scores in the sliding window, averaged over blocks.
 
         If a fraction v of the blocks has a window of w tokens, this is 1 - v (1 - w / s)²,
         or 1 - v (1 - w / s) for chunked attention.
@@ -384,7 +384,7 @@ class TransformerShape:
 
     @property
     def label(self) -> str:
-        """The model family, under which profiles list what they were fitted to."""
+        """The family name, such as `llama with experts`, that calibration profiles record."""
         features = ["experts"] if self.experts else []
         features += ["latent attention"] if self.latent else []
         features += ["flash attention"] if self.has_fused_attention else []
@@ -392,8 +392,8 @@ class TransformerShape:
         return f"{label} with {', '.join(features)}" if features else label
 
 
-def _check_minimum(record: object, field_names: tuple[str, ...], minimum: int) -> None:
+def _check_minimum(shape: object, field_names: tuple[str, ...], minimum: int) -> None:
     for name in field_names:
-        value = getattr(record, name)
+        value = getattr(shape, name)
         if value < minimum:
             raise ValueError(f"{name}: {value} is below {minimum}")

@@ -11,7 +11,7 @@ Family = Literal["gpt", "bert", "llama"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransformerTraits:
-    """The operators that a transformer block is made of.
+    """The architectural choices of a transformer: norms, biases, gating, RoPE and masks.
 
     Fields:
         label: Name of the architecture, under which calibration is recorded.

@@ -24,7 +24,7 @@ def shrink_png(png: str) -> str:
     return base64.b64encode(buffer.getvalue()).decode("ascii")
 
 
-def regenerate(path: Path) -> None:
+def regenerate_notebook(path: Path) -> None:
     """Execute one notebook in its own folder and replace its outputs."""
     notebook = nbformat.read(path, as_version=4)
     NotebookClient(
@@ -52,4 +52,4 @@ def regenerate(path: Path) -> None:
 if __name__ == "__main__":
     for name in sys.argv[1:]:
         print(name, flush=True)
-        regenerate(Path(name))
+        regenerate_notebook(Path(name))

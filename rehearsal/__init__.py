@@ -19,7 +19,7 @@ if not Path(__file__).with_name("simulator").is_dir():
 
 if TYPE_CHECKING:
     from rehearsal.calibration.capture.capturing import Capture, capture
-    from rehearsal.calibration.from_run.calibrating import calibrate
+    from rehearsal.calibration.from_run.calibrate_runs import calibrate
     from rehearsal.calibration.from_run.result import Calibration
     from rehearsal.simulator.analyses.comparing import Comparison, compare
     from rehearsal.simulator.analyses.learning import learn
@@ -43,7 +43,7 @@ else:
         "Result": "rehearsal.simulator.api",
         "Scaling": "rehearsal.simulator.analyses.scaling",
         "Search": "rehearsal.simulator.analyses.search",
-        "calibrate": "rehearsal.calibration.from_run.calibrating",
+        "calibrate": "rehearsal.calibration.from_run.calibrate_runs",
         "capture": "rehearsal.calibration.capture.capturing",
         "compare": "rehearsal.simulator.analyses.comparing",
         "compare_trace": "rehearsal.simulator.analyses.traces",

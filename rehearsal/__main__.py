@@ -1,4 +1,4 @@
-"""`python -m rehearsal` is `simulate`."""
+"""Run the `simulate` command line as `python -m rehearsal`."""
 
 from rehearsal.simulator.cli import main
 

@@ -45,7 +45,7 @@ def stand_in(name: str) -> None:
 
 
 def redirect_submodules(package: str) -> None:
-    """Make the released names of a package's modules import the current modules."""
+    """Install an import hook that maps a package's legacy submodule names to current ones."""
     sys.meta_path.insert(0, _LegacyNameFinder(package))
 
 

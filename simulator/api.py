@@ -9,11 +9,11 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
-from rehearsal.simulator.output.reporting.notes import plan_notes
-from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+from rehearsal.simulator.output.reporting.plan_notes import plan_notes
+from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan

@@ -6,7 +6,7 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── UnrunnableError            2   the plan cannot be executed here (`torch_engine`)
 ├── UnknownFormat              2   unsupported image format (`plot/style.py`)
 ├── Infeasible                 3   the plan is valid, but cannot run
-│   └── DeadlockError          3   its schedule deadlocks (`engines/graph.py`)
+│   └── DeadlockError          3   its schedule deadlocks (`engines/op_graph.py`)
 ├── NoNetwork                  2   the plan has no topology to draw (`plot`)
 ├── ExpectationFailed          4   an assertion or tolerance failed
 ├── MissingOptional            5   an optional dependency is not installed

@@ -61,7 +61,7 @@ def _isolated_cache_dir(tmp_path_factory):
 
 
 def clear_caches():
-    """Clear all of the simulator's in-memory caches."""
+    """Clear the `functools` caches of all imported simulator modules."""
     for name, module in list(sys.modules.items()):
         if name.startswith("rehearsal.simulator."):
             for value in vars(module).values():

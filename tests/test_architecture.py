@@ -29,7 +29,7 @@ HEAVY_DEPENDENCIES = {
     "pandas": "",
     "joblib": "simulator/prediction/sweeping",
     "click": "simulator/cli calibration",
-    "pydantic": "topologies simulator/planning simulator/cli/schema.py"
+    "pydantic": "topologies simulator/planning simulator/cli/plan_json_schema.py"
     " simulator/prediction/collective_benchmark/plan.py"
     " simulator/prediction/similarity_search/plan.py",
 }
@@ -131,8 +131,10 @@ def import_graph():
 def test_files_do_not_import_each_other_in_a_cycle():
     """The exception: validating a plan loads the plans of its background jobs."""
     graph = import_graph().copy()
-    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.plan")
-    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.text.parser")
+    graph.remove_edge("simulator.planning.rules.background_traffic", "simulator.planning.plan")
+    graph.remove_edge(
+        "simulator.planning.rules.background_traffic", "simulator.planning.text.parser"
+    )
     components = nx.strongly_connected_components(graph)
     assert [sorted(files) for files in components if len(files) > 1] == []
 
@@ -141,11 +143,11 @@ def get_layer(module):
     return module.split(".")[1] if module.startswith("simulator.") else None
 
 
-def test_every_simulator_module_belongs_to_a_layer():
+def test_every_simulator_module_belongs_to_an_architecture_layer():
     assert {get_layer(name) for name in project_modules()} == {*LAYERS, None}
 
 
-def test_a_layer_imports_only_the_layers_below_it():
+def test_simulator_layers_import_only_lower_architecture_layers():
     upward = [
         f"{module} imports {imported}"
         for module, imported in import_graph().edges
@@ -258,13 +260,16 @@ def test_import_scanner_distinguishes_load_time_imports(source, expected, expect
 FREEZE_PLAN_CALLERS = {
     "simulator.prediction.resolve",
     "simulator.prediction.memory.device_peaks",
-    "simulator.analyses.scaling.conclusion",
-    *(f"simulator.analyses.search.{name}" for name in ("driver", "estimator", "layout")),
+    "simulator.analyses.scaling.scaling_summary",
+    *(
+        f"simulator.analyses.search.{name}"
+        for name in ("layout_search", "layout_estimator", "parallel_layout")
+    ),
     "simulator.interop.importing.importer",
-    "simulator.output.page.sliders",
+    "simulator.output.page.what_if_sliders",
     "calibration.from_run.next_run",
     "calibration.torch_engine.dry_run",
-    "calibration.torch_engine.shrinking.plans",
+    "calibration.torch_engine.shrinking.shrink_plan",
 }
 
 
@@ -276,11 +281,11 @@ def importers_of(name):
     }
 
 
-def test_only_listed_modules_skip_the_automatic_defaults():
+def test_only_allowlisted_modules_import_freeze_plan():
     assert importers_of("simulator.prediction.freeze.freeze_plan") == FREEZE_PLAN_CALLERS
 
 
-def test_lowering_cost_models_and_memory_never_see_an_unresolved_plan():
+def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_plan():
     layers = ("lowering", "cost_models", "pricing", "engines", "prediction.memory")
     prefixes = tuple(f"simulator.{layer}." for layer in layers)
     importers = importers_of("simulator.planning.plan.Plan")

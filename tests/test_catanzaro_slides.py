@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.formulas.messages import transfer_time
+from rehearsal.simulator.cost_models.formulas.point_to_point import transfer_time
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs import build_topology

@@ -23,7 +23,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
 from tests.laws.small_plans import get_unit, rescale_quantities
 
 # NumPy wrappers, which have no units.
-ELEMENTWISE = "rehearsal.simulator.cost_models.formulas.elementwise"
+ELEMENTWISE = "rehearsal.simulator.cost_models.formulas.scalar_or_array"
 
 
 def cost_functions():
@@ -57,7 +57,7 @@ QUANTITY_STRATEGY = st.integers(1, 1 << 20).map(float)
 COUNT_STRATEGY = st.integers(1, 4096)
 
 
-def strategy_for(hint):
+def strategy_for_annotation(hint):
     """Return a Hypothesis strategy of positive values for an annotation."""
     unit = get_unit(hint)
     if unit == "1":
@@ -73,7 +73,11 @@ def strategy_for(hint):
     if is_dataclass(hint):
         field_hints = get_type_hints(hint, include_extras=True)
         return st.builds(
-            hint, **{field.name: strategy_for(field_hints[field.name]) for field in fields(hint)}
+            hint,
+            **{
+                field.name: strategy_for_annotation(field_hints[field.name])
+                for field in fields(hint)
+            },
         )
     raise TypeError(f"{hint} has no unit; annotate it, as in topologies/units.py")
 
@@ -127,8 +131,10 @@ def _to_floats(value):
 def assert_homogeneous(function):
     """Raise AssertionError with a counterexample, if there is one."""
     hints = get_unit_hints(function)
-    arguments = {name: strategy_for(hint) for name, hint in hints.items() if name != "return"}
-    strategy_for(hints["return"])  # the result must have a unit too
+    arguments = {
+        name: strategy_for_annotation(hint) for name, hint in hints.items() if name != "return"
+    }
+    strategy_for_annotation(hints["return"])  # the result must have a unit too
 
     @given(st.fixed_dictionaries(arguments), unit_scale_factors())
     @settings(derandomize=True, deadline=None, max_examples=40, database=None)
@@ -143,7 +149,7 @@ def test_every_formula_is_dimensionally_consistent(function):
     assert_homogeneous(function)
 
 
-def test_formulas_are_discovered():
+def test_formula_discovery_finds_known_cost_functions():
     names = {function.__name__ for function in FORMULAS}
     assert {"ring_all_reduce", "best_gemm_time", "followed_by"} <= names
 
@@ -163,7 +169,7 @@ def adds_bytes_to_seconds(size: Bytes, latency: Seconds) -> Seconds:
 @pytest.mark.parametrize(
     "formula", [multiplies_size_by_bandwidth, adds_a_unitless_constant, adds_bytes_to_seconds]
 )
-def test_wrong_formulas_are_rejected(formula):
+def test_dimension_check_fails_for_formulas_with_inconsistent_units(formula):
     with pytest.raises(AssertionError):
         assert_homogeneous(formula)
 

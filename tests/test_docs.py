@@ -14,7 +14,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.planning.tables import value_types
 from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
 
@@ -65,7 +65,7 @@ def test_readme_links_every_page():
     assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
-def test_every_collective_algorithm_is_listed():
+def test_networks_page_lists_every_collective_algorithm():
     algorithms = defaultdict(list)
     for row in COLLECTIVE_ALGORITHMS.values():
         algorithms[row.pattern].append(f"`{row.name}`")
@@ -113,7 +113,7 @@ def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
             command.make_context("simulate", arguments)
 
 
-def test_report_page_shows_the_report_of_its_plan():
+def test_sample_report_in_the_docs_matches_the_gpt_175b_expected_output():
     expected = ROOT / "tests" / "plans" / "expected" / "gpt-175b-512gpu.txt"
     assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8")
 
@@ -161,7 +161,7 @@ def tutorial_sections(*, needs_torch: bool) -> str:
     )
 
 
-def test_readme_runs_as_shown(work_dir, capsys):
+def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     shutil.copytree(ROOT / "plans", work_dir / "plans")
     (work_dir / "docs").mkdir()
     run_page_examples((ROOT / "README.md").read_text("utf-8"), capsys)
@@ -169,7 +169,7 @@ def test_readme_runs_as_shown(work_dir, capsys):
 
 
 @pytest.mark.slow
-def test_tutorial_runs_as_shown(work_dir, capsys):
+def test_tutorial_examples_run_and_print_the_documented_output(work_dir, capsys):
     run_page_examples(tutorial_sections(needs_torch=False), capsys)
     original, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
     # "The original layout is within a few percent of the best."
@@ -183,10 +183,10 @@ def test_real_run_of_the_tutorial_matches_its_prediction(work_dir, capsys):
     assert (work_dir / "gpt-small-2cpu.toml").exists()
 
 
-def test_documented_custom_device_file_works(tmp_path):
-    tables = code_blocks(DOCS / "calibration.md", "toml")
-    index = next(i for i, text in enumerate(tables) if text.startswith('name = "h20"'))
-    device, plan = tables[index : index + 2]
+def test_custom_device_example_in_the_docs_can_be_simulated(tmp_path):
+    toml_blocks = code_blocks(DOCS / "calibration.md", "toml")
+    index = next(i for i, text in enumerate(toml_blocks) if text.startswith('name = "h20"'))
+    device, plan = toml_blocks[index : index + 2]
     (tmp_path / "h20.toml").write_text(device, "utf-8")
     (tmp_path / "plan.toml").write_text(plan, "utf-8")
     assert simulate(Plan.load(tmp_path / "plan.toml")).step_time_s > 0
@@ -203,28 +203,30 @@ def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
 
 
 def test_error_ranges_in_accuracy_page_match_the_measurements():
-    rows = [line.split(" | ") for line in read_page("measurements.md").splitlines()]
-    mape_by_table = {
+    table_rows = [line.split(" | ") for line in read_page("measurements.md").splitlines()]
+    mape_by_score_file = {
         cells[1].strip("`"): float(cells[4].removesuffix(" %"))
-        for cells in rows
+        for cells in table_rows
         if cells[0].startswith("| [")
     }
     documented_ranges = re.findall(r"\| (`[^|]*`) \| (\d+) to (\d+) % \|", read_page("accuracy.md"))
     assert documented_ranges
-    for tables, low, high in documented_ranges:
-        patterns = re.findall("`(.*?)`", tables)
+    for file_patterns_cell, low, high in documented_ranges:
+        patterns = re.findall("`(.*?)`", file_patterns_cell)
         errors = [
-            mape_by_table[name]
+            mape_by_score_file[name]
             for pattern in patterns
-            for name in mape_by_table
+            for name in mape_by_score_file
             if fnmatch(name, pattern)
         ]
-        assert (round(min(errors)), round(max(errors))) == (int(low), int(high)), tables
+        assert (round(min(errors)), round(max(errors))) == (int(low), int(high)), file_patterns_cell
 
 
 def test_accuracy_table_matches_the_measurements_page():
     section = read_page("measurements.md").split("\n## ")[1]
-    table = section[section.index("| regime |") :]
-    assert table in read_page("accuracy.md")
-    (overall_error,) = re.findall(r"^\| all \| \d+ \| \d+ \| ([\d.]+) %", table, re.MULTILINE)
+    accuracy_table = section[section.index("| regime |") :]
+    assert accuracy_table in read_page("accuracy.md")
+    (overall_error,) = re.findall(
+        r"^\| all \| \d+ \| \d+ \| ([\d.]+) %", accuracy_table, re.MULTILINE
+    )
     assert f"{float(overall_error):.0f} % " in (ROOT / "README.md").read_text("utf-8")

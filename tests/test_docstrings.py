@@ -21,7 +21,7 @@ def formula_modules():
         module_info.name
         for module_info in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
     ]
-    names.remove("elementwise")
+    names.remove("scalar_or_array")
     return [
         importlib.import_module(f"rehearsal.simulator.cost_models.formulas.{name}")
         for name in names
@@ -68,7 +68,7 @@ def undocumented(size: Bytes, time: float, other) -> Seconds:
     return size * time * other
 
 
-def test_missing_documentation_is_detected():
+def test_docstring_check_reports_missing_sections_units_and_annotations():
     assert missing_documentation(undocumented) == [
         "Assumes",
         "Source",
@@ -77,7 +77,7 @@ def test_missing_documentation_is_detected():
     ]
 
 
-def test_formulas_are_discovered():
+def test_formula_discovery_finds_at_least_six_functions():
     assert len(FUNCTIONS) >= 6
 
 
@@ -90,16 +90,16 @@ def test_formula_doctests_pass(module):
 
 # Other modules with doctests.
 OTHER_DOCTEST_MODULES = [
-    "rehearsal.simulator.output.reporting.columns",
+    "rehearsal.simulator.output.reporting.table_formatting",
     "rehearsal.simulator.planning.text.toml_writer",
     "rehearsal.simulator.planning.rules.parallel_sizes",
     "rehearsal.simulator.planning.text.synonyms",
-    "rehearsal.simulator.output.reporting.communication",
+    "rehearsal.simulator.output.reporting.communication_table",
     "rehearsal.topologies.units",
 ]
 
 
 @pytest.mark.parametrize("name", OTHER_DOCTEST_MODULES)
-def test_other_doctests_pass(name):
+def test_doctests_outside_the_formula_modules_pass(name):
     results = doctest.testmod(importlib.import_module(name))
     assert results.failed == 0

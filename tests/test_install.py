@@ -182,5 +182,5 @@ main(sys.argv[1:])
         "score calibration/published/coates-2013.toml",
     ],
 )
-def test_predictions_need_no_posix_module_or_signal(command):
+def test_cli_commands_run_without_posix_only_modules_and_signals(command):
     run_python(ROOT, "-c", WITHOUT_POSIX, *command.split())

@@ -43,7 +43,7 @@ assert report.text_report is text_report
     run_python("-c", program)
 
 
-def test_modules_are_attributes_of_the_old_package():
+def test_errors_and_plan_modules_import_from_the_legacy_simulator_package():
     program = """
 from simulator import errors, plan
 import rehearsal
@@ -63,7 +63,7 @@ def test_both_package_names_run_as_modules(name):
 
 
 @pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies"])
-def test_legacy_calibration_commands_run(module):
+def test_legacy_calibration_module_paths_print_their_usage(module):
     assert "Usage" in run_python("-m", f"calibration.{module}", "--help")
 
 

@@ -16,13 +16,13 @@ DOCS = Path(__file__).parents[1] / "docs"
 @pytest.mark.parametrize(
     ("page", "generate"), [("commands.md", command_reference), ("api.md", api_reference)]
 )
-def test_committed_page_is_current(page, generate):
+def test_committed_reference_page_equals_the_generated_one(page, generate):
     is_current = (DOCS / page).read_text("utf-8") == generate()
     assert is_current, f"run: python -m {generate.__module__} > docs/{page}"
 
 
 @pytest.mark.parametrize("name", cli.commands)
-def test_every_option_is_described(name):
+def test_every_cli_option_has_help_text_and_appears_in_the_command_reference(name):
     section = command_reference().split(f"## simulate {name}\n")[1].split("\n## ")[0]
     for option in cli.commands[name].params:
         if isinstance(option, click.Option) and not option.hidden:
@@ -30,7 +30,7 @@ def test_every_option_is_described(name):
             assert all(flag in section for flag in option.opts)
 
 
-def test_every_public_name_is_described():
+def test_every_public_name_appears_in_the_api_reference():
     page = api_reference()
     assert [name for name in rehearsal.__all__ if f"\n## {name}\n" not in page] == []
     assert "load(path: str | os.PathLike[str]" in page.replace("(\n    ", "(")

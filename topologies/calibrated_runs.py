@@ -1,4 +1,4 @@
-"""The `[calibration]` table of a profile: the runs it was fitted to."""
+"""Schema of a calibration profile's `[calibration]` section: the runs it was fitted to."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from rehearsal.topologies.section import Section
+from rehearsal.topologies.toml_section import Section
 
 _PositiveFloat = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 _FiniteFloat = Annotated[float, Field(allow_inf_nan=False)]

@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.topologies.device_file import DataSheet, UnknownHardwareError, load_device_file
-from rehearsal.topologies.device_table import format_sources
+from rehearsal.topologies.device_schema import format_citations
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.names import match_name, suggest_names
-from rehearsal.topologies.profile_file import is_file_name
+from rehearsal.topologies.name_matching import match_name, suggest_names
+from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import (
     BytesPerSecond,
     format_memory,
@@ -41,7 +41,7 @@ def get_device(name: str) -> Device:
     Raises:
         UnknownHardwareError: There is no such device.
     """
-    if is_file_name(name):
+    if is_toml_path(name):
         return load_device_file(Path(name), get_link)
     return _get_catalogue_device(name)
 
@@ -59,26 +59,26 @@ def get_link(name: str) -> Link:
     Raises:
         UnknownHardwareError: There is no such link.
     """
-    entry = _find_entry("links", name)
+    link_entry = _find_entry("links", name)
     return Link(
-        name=entry["name"],
-        bandwidth=parse_quantity(entry["bandwidth"], "B/s"),
-        latency=parse_quantity(entry["latency"], "s"),
-        efficiency=entry["efficiency"],
-        source=format_sources(entry),
-        copy_rate=_parse_rate_limit(entry, "copy_rate"),
-        collective_rate=_parse_rate_limit(entry, "collective_rate"),
-        num_cables=entry.get("cables", 1),
-        kind=entry.get("kind", ""),
-        plugin_latency=parse_quantity(entry.get("plugin_latency", "0 s"), "s"),
-        long_latency=parse_quantity(entry.get("long_latency", "0 s"), "s"),
-        delivers_in_order=entry.get("has_order", True),
+        name=link_entry["name"],
+        bandwidth=parse_quantity(link_entry["bandwidth"], "B/s"),
+        latency=parse_quantity(link_entry["latency"], "s"),
+        efficiency=link_entry["efficiency"],
+        source=format_citations(link_entry),
+        copy_rate=_parse_rate_limit(link_entry, "copy_rate"),
+        collective_rate=_parse_rate_limit(link_entry, "collective_rate"),
+        num_cables=link_entry.get("cables", 1),
+        kind=link_entry.get("kind", ""),
+        plugin_latency=parse_quantity(link_entry.get("plugin_latency", "0 s"), "s"),
+        long_latency=parse_quantity(link_entry.get("long_latency", "0 s"), "s"),
+        delivers_in_order=link_entry.get("has_order", True),
     )
 
 
-def _parse_rate_limit(entry: dict[str, Any], key: str) -> BytesPerSecond:
+def _parse_rate_limit(link_entry: dict[str, Any], key: str) -> BytesPerSecond:
     """Parse an optional bandwidth limit. A missing key means no limit."""
-    text = entry.get(key)
+    text = link_entry.get(key)
     return parse_quantity(text, "B/s") if text else float("inf")
 
 
@@ -94,30 +94,30 @@ def link_names() -> tuple[str, ...]:
 
 def describe_devices() -> list[dict[str, Any]]:
     """Return one table row per device for `simulate list devices`."""
-    return [_describe_device(_read_entry("devices", name)) for name in device_names()]
+    return [_describe_device(_read_catalogue_file("devices", name)) for name in device_names()]
 
 
 def describe_links() -> list[dict[str, str]]:
     """Return one table row per link for `simulate list links`."""
-    return [_describe_link(_read_entry("links", name)) for name in link_names()]
+    return [_describe_link(_read_catalogue_file("links", name)) for name in link_names()]
 
 
-def _describe_device(entry: dict[str, Any]) -> dict[str, Any]:
-    device = get_device(entry["name"])
+def _describe_device(device_entry: dict[str, Any]) -> dict[str, Any]:
+    device = get_device(device_entry["name"])
     peaks = (
         f"{number_format} {format_quantity(rate, 'FLOP/s')}"
         for number_format, rate in device.peak.items()
     )
     return {
         "name": device.name,
-        "device": entry["title"],
+        "device": device_entry["title"],
         "memory": format_memory(device.memory),
         "memory bandwidth": format_quantity(device.memory_bandwidth, "B/s"),
         "peak": ", ".join(peaks),
         "fabric": device.fabric,
-        "host": entry["host"],
+        "host": device_entry["host"],
         "profile": device.profile,
-        "also": ", ".join(entry["aliases"]),
+        "also": ", ".join(device_entry["aliases"]),
         "source": device.source,
         "memory_bytes": device.memory,
         "memory_bandwidth_bytes_per_s": device.memory_bandwidth,
@@ -126,15 +126,15 @@ def _describe_device(entry: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _describe_link(entry: dict[str, Any]) -> dict[str, str]:
-    link = get_link(entry["name"])
+def _describe_link(link_entry: dict[str, Any]) -> dict[str, str]:
+    link = get_link(link_entry["name"])
     return {
         "name": link.name,
-        "link": entry["title"],
+        "link": link_entry["title"],
         "bandwidth": format_quantity(link.bandwidth, "B/s"),
         "latency": format_quantity(link.latency, "s"),
         "efficiency": format_quantity(link.efficiency, "1"),
-        "also": ", ".join(entry["aliases"]),
+        "also": ", ".join(link_entry["aliases"]),
         "source": link.source,
     }
 
@@ -155,21 +155,21 @@ _ENTRY_NAMES = {
 
 
 @cache
-def _read_entry(kind: str, name: str) -> dict[str, Any]:
+def _read_catalogue_file(kind: str, name: str) -> dict[str, Any]:
     return tomllib.loads((_CATALOGUE_DIR / kind / f"{name}.toml").read_text(encoding="utf-8"))
 
 
 def _find_entry(kind: str, name: str) -> dict[str, Any]:
-    """Return the entry for `name`, trying file names before aliases."""
+    """Return the parsed catalogue file of a device or link, found by name or else by alias."""
     if name in _ENTRY_NAMES[kind]:
-        return _read_entry(kind, name)
+        return _read_catalogue_file(kind, name)
     aliases = {
         alias: entry
         for entry in _ENTRY_NAMES[kind]
-        for alias in _read_entry(kind, entry)["aliases"]
+        for alias in _read_catalogue_file(kind, entry)["aliases"]
     }
     if name in aliases:
-        return _read_entry(kind, aliases[name])
+        return _read_catalogue_file(kind, aliases[name])
     valid_names = [*_ENTRY_NAMES[kind], *aliases]
     if (canonical_name := match_name(name, valid_names)) is not None:
         return _find_entry(kind, canonical_name)

@@ -18,10 +18,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from rehearsal.topologies.graphs.network import GraphError, build_network
-from rehearsal.topologies.graphs.node_graph import (
-    NodeGraph,
-    compute_nic_fractions,
-)
+from rehearsal.topologies.graphs.node_graph import NodeGraph, compute_nic_fractions
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
     IntArray,
@@ -74,13 +71,13 @@ class ClusterGraph:
         ]
         bandwidth = self._link_bandwidths(num_nodes)
         intra_links = np.arange(self.inter_node.network.num_links, len(bandwidth))
-        derived = {
+        derived_fields = {
             "num_nodes": num_nodes,
             "bandwidth": bandwidth,
             "representative": np.append(self.inter_node.representative, intra_links),
             "_intra_node_routes": concat_routes([intra_routes, *nic_routes]),
         }
-        for name, value in derived.items():
+        for name, value in derived_fields.items():
             object.__setattr__(self, name, value)
 
     def _link_bandwidths(self, num_nodes: int) -> FloatArray:
@@ -95,7 +92,7 @@ class ClusterGraph:
         return self.num_nodes * self.node.num_devices
 
     def link_name(self, link: int) -> str:
-        """Return `from → to`, prefixed with the node index for an intra-node link."""
+        """Return a link's name as `from → to`, prefixed with the node index if inside a node."""
         num_inter_links = self.inter_node.network.num_links
         if link < num_inter_links:
             return self.inter_node.link_name(link)
@@ -103,7 +100,7 @@ class ClusterGraph:
         return f"node {node}: {self.node.network.link_name(local_link)}"
 
     def describe(self) -> str:
-        """Return one line about the nodes and one about the network between them."""
+        """Return a two-line description of the nodes and of the network between them."""
         node = self.node
         plural = "s" * (node.num_nics != 1)
         node_text = f"{node.network.name} devices, {node.num_nics} NIC{plural}"
@@ -128,31 +125,31 @@ class ClusterGraph:
         num_devices, num_node_endpoints = self.node.num_devices, self.node.network.num_hosts
         host_pairs, host_pair_index = _unique_pairs(node, self.inter_node.num_endpoints)
         inter_routes = self.inter_node.routes(host_pairs, bundled=bundled)
-        # Each route has three segments: the network, the lower node, the higher node. This order
-        # keeps its links ascending.
-        rows, link_offset = np.zeros((2, len(endpoints), 3), np.int64)
-        rows[:, 0] = len(self._intra_node_routes.latency) + host_pair_index
-        rows[:, 1:] = num_node_endpoints * num_node_endpoints + device + (0, num_devices)
+        # Each route has three legs: the network, the lower node, the higher node. This order keeps
+        # its links ascending.
+        leg_indices, link_offset = np.zeros((2, len(endpoints), 3), np.int64)
+        leg_indices[:, 0] = len(self._intra_node_routes.latency) + host_pair_index
+        leg_indices[:, 1:] = num_node_endpoints * num_node_endpoints + device + (0, num_devices)
         link_offset[:, 1:] = self.inter_node.network.num_links + node * self.node.network.num_links
         is_descending, is_same_node = node[:, 0] > node[:, 1], node[:, 0] == node[:, 1]
-        for column in (rows, link_offset):
-            column[is_descending, 1:] = column[is_descending, :0:-1]
-        rows[is_same_node, 1] = (
+        for per_leg_values in (leg_indices, link_offset):
+            per_leg_values[is_descending, 1:] = per_leg_values[is_descending, :0:-1]
+        leg_indices[is_same_node, 1] = (
             device[is_same_node, 0] * num_node_endpoints + device[is_same_node, 1]
         )
-        rows[is_same_node, 2] = 0  # from device 0 to itself: no link
-        segments = concat_routes([self._intra_node_routes, inter_routes]).select(rows.ravel())
-        link = segments.link + np.repeat(link_offset.ravel(), np.diff(segments.offsets))
-        segment_latency = segments.latency.reshape(-1, 3)
+        leg_indices[is_same_node, 2] = 0  # from device 0 to itself: no link
+        legs = concat_routes([self._intra_node_routes, inter_routes]).select(leg_indices.ravel())
+        link = legs.link + np.repeat(link_offset.ravel(), np.diff(legs.offsets))
+        leg_latency = legs.latency.reshape(-1, 3)
         # Add the two nodes first, so that rounding does not depend on the direction.
-        latency = segment_latency[:, 0] + (segment_latency[:, 1] + segment_latency[:, 2])
-        return Routes(segments.offsets[::3], link, segments.fraction, latency)
+        latency = leg_latency[:, 0] + (leg_latency[:, 1] + leg_latency[:, 2])
+        return Routes(legs.offsets[::3], link, legs.fraction, latency)
 
 
 def _unique_pairs(pairs: IntArray, num_hosts: int) -> tuple[IntArray, IntArray]:
-    """Return the distinct pairs and the index of each row among them."""
-    key, inverse = np.unique(pairs[:, 0] * num_hosts + pairs[:, 1], return_inverse=True)
-    return np.stack(np.divmod(key, num_hosts), 1), inverse
+    """Return the distinct host pairs, and the index of each input pair among them."""
+    pair_ids, inverse = np.unique(pairs[:, 0] * num_hosts + pairs[:, 1], return_inverse=True)
+    return np.stack(np.divmod(pair_ids, num_hosts), 1), inverse
 
 
 def _routes_via_nics(
@@ -163,19 +160,19 @@ def _routes_via_nics(
     device, nic = np.nonzero(nic_fractions)
     nic_fraction = nic_fractions[device, nic]
     nic_endpoint = num_devices + nic
-    row = (
+    pair_index = (
         device * num_endpoints + nic_endpoint if outbound else nic_endpoint * num_endpoints + device
     )
-    route_index, position = expand_groups(intra_routes.offsets, row)
+    route_index, position = expand_groups(intra_routes.offsets, pair_index)
     num_links = max(node.network.num_links, 1)
-    key = device[route_index] * num_links + intra_routes.link[position]
-    unique_keys, inverse = np.unique(key, return_inverse=True)
+    device_link_ids = device[route_index] * num_links + intra_routes.link[position]
+    unique_ids, inverse = np.unique(device_link_ids, return_inverse=True)
     fraction = segment_sum(
-        inverse, nic_fraction[route_index] * intra_routes.fraction[position], len(unique_keys)
+        inverse, nic_fraction[route_index] * intra_routes.fraction[position], len(unique_ids)
     )
-    offsets = np.searchsorted(unique_keys, np.arange(num_devices + 1) * num_links)
-    latency = segment_sum(device, nic_fraction * intra_routes.latency[row], num_devices)
-    return Routes(offsets, unique_keys % num_links, fraction, latency)
+    offsets = np.searchsorted(unique_ids, np.arange(num_devices + 1) * num_links)
+    latency = segment_sum(device, nic_fraction * intra_routes.latency[pair_index], num_devices)
+    return Routes(offsets, unique_ids % num_links, fraction, latency)
 
 
 def single_node_network() -> RoutedNetwork:

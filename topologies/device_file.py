@@ -16,7 +16,7 @@ from typing import Any
 
 from pydantic import Field
 
-from rehearsal.topologies.device_table import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
+from rehearsal.topologies.device_schema import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile_file import (
     MAX_FILE_SIZE,
@@ -25,7 +25,7 @@ from rehearsal.topologies.profile_file import (
     profile_names,
 )
 from rehearsal.topologies.text_files import decode_text, read_bytes
-from rehearsal.topologies.validation import (
+from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
     KeyIssue,
@@ -74,13 +74,13 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
     text = ""
     try:
         text = decode_text(read_bytes(path, MAX_FILE_SIZE))
-        tables = parse_toml_cached(text)
-        if _PROFILE_KEYS & tables.keys():
+        toml_data = parse_toml_cached(text)
+        if _PROFILE_KEYS & toml_data.keys():
             if device_table := parse_profile_keys(text).device:
                 return device_table.to_device(str(path))
             problem = "does not define a device: 'device' is missing"
-        elif tables.keys() & _REQUIRED_KEYS:
-            sheet = _validate_data_sheet(path, tables, get_link)
+        elif toml_data.keys() & _REQUIRED_KEYS:
+            sheet = _validate_data_sheet(path, toml_data, get_link)
             return sheet.to_device(sheet.profile)
         else:
             problem = f"does not define a device; a data sheet needs {', '.join(_REQUIRED_KEYS)}"
@@ -96,13 +96,13 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
 
 
 def _validate_data_sheet(
-    path: Path, table: Mapping[str, Any], get_link: Callable[[str], object]
+    path: Path, toml_data: Mapping[str, Any], get_link: Callable[[str], object]
 ) -> DataSheet:
     """Validate a data sheet, reporting schema and reference errors together."""
     default_source = {"name": path.name, "locator": "no source given"}
-    issues = list(_iter_reference_issues(table, get_link))
+    issues = list(_iter_reference_issues(toml_data, get_link))
     try:
-        sheet = validate_section(DataSheet, {"source": default_source, **table})
+        sheet = validate_section(DataSheet, {"source": default_source, **toml_data})
     except InvalidKeysError as error:
         raise InvalidKeysError([*error.issues, *issues]) from None
     if issues:
@@ -111,17 +111,17 @@ def _validate_data_sheet(
 
 
 def _iter_reference_issues(
-    table: Mapping[str, Any], get_link: Callable[[str], object]
+    toml_data: Mapping[str, Any], get_link: Callable[[str], object]
 ) -> Iterator[KeyIssue]:
-    """Yield an issue for each unknown or missing link or profile name."""
-    for key in ("fabric", "host", "pcie", "network"):
-        if isinstance(name := table.get(key), str):
+    """Yield an error for each link or calibration profile a data sheet misnames or lacks."""
+    for link_field in ("fabric", "host", "pcie", "network"):
+        if isinstance(name := toml_data.get(link_field), str):
             try:
                 get_link(name)
             except UnknownHardwareError as error:
-                yield KeyIssue((key,), str(error))
-    if isinstance(name := table.get("profile"), str) and name not in profile_names():
+                yield KeyIssue((link_field,), str(error))
+    if isinstance(name := toml_data.get("profile"), str) and name not in profile_names():
         yield KeyIssue(("profile",), "unknown profile", format_choices(name, profile_names()))
-    if table.get("peer_to_peer") is False and "host" not in table:
+    if toml_data.get("peer_to_peer") is False and "host" not in toml_data:
         problem = "without P2P, transfers go through the host, but the host link is not set"
         yield KeyIssue(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')

@@ -118,7 +118,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
-    """Identical nodes of identical devices on a non-blocking switch.
+    """Identical nodes of identical devices, connected by an ideal non-blocking network.
 
     Fields:
         fabric: Intra-node link of one device.

@@ -22,7 +22,7 @@ from rehearsal.topologies.graphs.routing import Routes, concat_routes
 
 @dataclass(frozen=True, slots=True)
 class NvlinkDomainGraph:
-    """A graph of GPUs in which consecutive nodes share an NVLink switch.
+    """A cluster topology in which the GPUs of consecutive nodes share an NVLink switch.
 
     Fields:
         graph: A cluster of NVSwitch nodes, or a rail-optimized network.
@@ -46,7 +46,7 @@ class NvlinkDomainGraph:
 
     @property
     def representative(self) -> IntArray:
-        """For each link, the link that represents its bundle."""
+        """For each link, the index of the link that stands for its bundle of equivalent links."""
         return self.graph.representative
 
     def link_name(self, link: int) -> str:
@@ -54,7 +54,7 @@ class NvlinkDomainGraph:
         return self.graph.link_name(link)
 
     def describe(self) -> str:
-        """Describe the graph and the size of its NVLink domains."""
+        """Return a text description of the topology and the size of its NVLink domains."""
         return f"{self.graph.describe()}\nNVLink domains of {self.gpus_per_domain} GPUs"
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
@@ -67,9 +67,9 @@ class NvlinkDomainGraph:
         offsets = np.arange(0, len(link) + 1, 2)
         nvlink_routes = Routes(offsets, link, np.ones(len(link)), np.zeros(len(link) // 2))
         network_routes = self.graph.routes(endpoints[~is_direct], bundled=bundled)
-        row = np.empty(len(endpoints), np.int64)
-        row[np.argsort(is_direct, kind="stable")] = np.arange(len(endpoints))
-        return concat_routes([network_routes, nvlink_routes]).select(row)
+        route_order = np.empty(len(endpoints), np.int64)
+        route_order[np.argsort(is_direct, kind="stable")] = np.arange(len(endpoints))
+        return concat_routes([network_routes, nvlink_routes]).select(route_order)
 
     def _nvlink_uplinks(self, gpus: IntArray) -> IntArray:
         """Return the link from each GPU to its node's NVLink switch."""

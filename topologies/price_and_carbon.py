@@ -31,10 +31,12 @@ class CitedRate(NamedTuple):
 
 def hourly_price(device: str) -> CitedRate | None:
     """Return the hourly rental price of a catalogue device, or None if unknown."""
-    entry = _load_table("prices").get(device)
-    if entry is None:
+    price_entry = _load_catalogue_file("prices").get(device)
+    if price_entry is None:
         return None
-    return CitedRate(entry["price"], entry["date"], _format_source(entry["source"]))
+    return CitedRate(
+        price_entry["price"], price_entry["date"], _format_citation(price_entry["source"])
+    )
 
 
 def carbon_intensity(region: str) -> CitedRate:
@@ -43,15 +45,17 @@ def carbon_intensity(region: str) -> CitedRate:
     Raises:
         KeyError: The region is unknown.
     """
-    table = _load_table("regions")
-    entry = table["region"][region]
-    kg_per_kwh = parse_quantity(entry["carbon"], "kg")
-    return CitedRate(kg_per_kwh, str(entry["year"]), _format_source(table["source"]))
+    regions_file = _load_catalogue_file("regions")
+    region_entry = regions_file["region"][region]
+    kg_per_kwh = parse_quantity(region_entry["carbon"], "kg")
+    return CitedRate(
+        kg_per_kwh, str(region_entry["year"]), _format_citation(regions_file["source"])
+    )
 
 
 def region_names() -> tuple[str, ...]:
     """Return the sorted names of all regions."""
-    return tuple(sorted(_load_table("regions")["region"]))
+    return tuple(sorted(_load_catalogue_file("regions")["region"]))
 
 
 def describe_regions() -> list[dict[str, Any]]:
@@ -68,10 +72,10 @@ def describe_regions() -> list[dict[str, Any]]:
     ]
 
 
-def _format_source(source: dict[str, str]) -> str:
+def _format_citation(source: dict[str, str]) -> str:
     return f"{source['name']}, {source['locator']}"
 
 
 @cache
-def _load_table(name: str) -> dict[str, Any]:
+def _load_catalogue_file(name: str) -> dict[str, Any]:
     return tomllib.loads((_CATALOGUE_DIR / f"{name}.toml").read_text(encoding="utf-8"))

@@ -20,7 +20,7 @@ _FAST_NETWORK_BANDWIDTH = parse_quantity("100 Gbit/s", "B/s")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFit:
-    """The fitted performance of a link under one protocol.
+    """The fitted bandwidth efficiency and latencies of a link under one protocol.
 
     Fields:
         efficiency: Fraction of the data-sheet bandwidth that large messages reach.
@@ -80,7 +80,7 @@ class HostFit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepErrors:
-    """The error range of step times predicted with a profile.
+    """The range of relative step-time errors measured for a calibration profile.
 
     Fields:
         low, high: 5 % and 95 % quantiles of measured ÷ predicted - 1.
@@ -261,7 +261,7 @@ class Profile:
 
 
 def with_graph_launch(profile: Profile) -> Profile:
-    """Return a profile whose host launches a captured pass or step as one kernel."""
+    """Return the calibration profile with CUDA graphs: one launch per captured pass or step."""
     return replace(
         profile,
         host_forward=0.0,
@@ -276,7 +276,7 @@ def with_graph_launch(profile: Profile) -> Profile:
 
 
 def with_blocking_launch(profile: Profile) -> Profile:
-    """Return a profile whose host waits for each operator before launching the next.
+    """Return the calibration profile for a host that synchronizes after every operator.
 
     Source: apache/mxnet 1.2.0, src/executor/graph_executor.cc. A training graph is split at every
     weight and weight gradient, and the engine synchronizes after each segment. Since 1.5.0,

@@ -26,9 +26,9 @@ from rehearsal.topologies.profile_schema import (
     PROFILE_FORMAT_VERSION,
     ProfileKeys,
 )
-from rehearsal.topologies.section import Section
 from rehearsal.topologies.text_files import decode_text, read_bytes
-from rehearsal.topologies.validation import (
+from rehearsal.topologies.toml_section import Section
+from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
     KeyIssue,
@@ -52,18 +52,18 @@ class InvalidProfileError(InvalidFileError, UnknownProfileError):
 
 
 def load_profile(name: str) -> Profile:
-    """Load a built-in profile by name, or a user's profile by path.
+    """Load a built-in calibration profile by name, or a user's by path.
 
     Raises:
         UnknownProfileError: The profile does not exist or is invalid.
     """
-    if not is_file_name(name):
+    if not is_toml_path(name):
         return load_builtin_profile(name)
     path, text = Path(name), ""
     try:
         text = decode_text(read_bytes(path, MAX_FILE_SIZE))
         # Bypass the cache if the base is a file: it may change while this text does not.
-        has_base_file = is_file_name(str(parse_toml_cached(text).get("base")))
+        has_base_file = is_toml_path(str(parse_toml_cached(text).get("base")))
         parse = _parse_user_profile.__wrapped__ if has_base_file else _parse_user_profile
         return parse(path.stem, text)
     except OSError as error:
@@ -77,7 +77,7 @@ def load_profile(name: str) -> Profile:
 
 @lru_cache(maxsize=8)
 def _parse_user_profile(stem: str, text: str) -> Profile:
-    """Parse a user's profile and mark its constants so that no layer overrides them."""
+    """Parse a user's calibration profile, marking the constants it sets as not overridable."""
     keys = parse_profile_keys(text)
     profile = _build_profile(stem, keys)
     link_keys = {f"links.{name.partition('.')[0]}" for name in keys.links}
@@ -96,23 +96,23 @@ def parse_profile_keys(text: str) -> ProfileKeys:
     Raises:
         InvalidKeysError: A key is invalid, or the format version is unsupported.
     """
-    tables = parse_toml_cached(text)
-    version = tables.get("format")
+    toml_data = parse_toml_cached(text)
+    version = toml_data.get("format")
     if isinstance(version, int) and version != PROFILE_FORMAT_VERSION:
         problem = (
             f"it has format version {version}; this release reads version {PROFILE_FORMAT_VERSION}"
         )
         raise InvalidKeysError([KeyIssue(("format",), problem)])
     # Files without a version predate the strict schema.
-    return validate_section(ProfileKeys, tables, ignore_unknown=version is None)
+    return validate_section(ProfileKeys, toml_data, ignore_unknown=version is None)
 
 
-def ignored_keys(name: str) -> list[str]:
-    """Return the unknown keys of a profile file. Built-in profiles have none."""
-    if not is_file_name(name):
+def find_unknown_profile_keys(name: str) -> list[str]:
+    """Return the unknown keys in a user's calibration profile file."""
+    if not is_toml_path(name):
         return []
-    tables = parse_toml_cached(decode_text(read_bytes(Path(name), MAX_FILE_SIZE)))
-    return list(iter_unknown_keys(ProfileKeys, tables))
+    toml_data = parse_toml_cached(decode_text(read_bytes(Path(name), MAX_FILE_SIZE)))
+    return list(iter_unknown_keys(ProfileKeys, toml_data))
 
 
 @lru_cache(maxsize=8)
@@ -121,14 +121,14 @@ def parse_toml_cached(text: str) -> Mapping[str, Any]:
     return tomllib.loads(text)
 
 
-def is_file_name(name: str) -> bool:
+def is_toml_path(name: str) -> bool:
     """Return whether a profile or device name is the path of a file."""
     return name.lower().endswith(".toml")
 
 
 @cache
 def load_builtin_profile(name: str) -> Profile:
-    """Load a profile from `topologies/profiles`. Every call returns the same object."""
+    """Load a calibration profile from `topologies/profiles`, caching the result."""
     path = PROFILES_DIR / f"{name}.toml"
     if not path.is_file():
         allowed = ", ".join(profile_names())
@@ -137,12 +137,12 @@ def load_builtin_profile(name: str) -> Profile:
 
 
 def profile_names() -> tuple[str, ...]:
-    """Return the names of all built-in profiles."""
+    """Return the names of all built-in calibration profiles."""
     return _PROFILE_NAMES
 
 
 def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:
-    """Build a profile from a TOML table, ignoring unknown keys."""
+    """Build a calibration profile from parsed TOML, ignoring unknown keys."""
     return _build_profile(name, validate_section(ProfileKeys, table, ignore_unknown=True))
 
 
@@ -164,7 +164,7 @@ def _build_profile(name: str, keys: ProfileKeys) -> Profile:
 
 
 def _derive_profile(name: str, keys: ProfileKeys, parent: Profile) -> Profile:
-    """Return `parent` with the values that `keys` overrides."""
+    """Return the `parent` calibration profile, overridden by the values set in `keys`."""
     values = _explicit_profile_fields(keys)
     values["links"] = {**parent.links, **values["links"]}
     values["parameters"] = {**parent.parameters, **values["parameters"]}
@@ -197,14 +197,14 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _explicit_values(table: Section | None) -> dict[str, Any]:
-    """Return the values that a table sets, excluding its `source`."""
-    names = table.model_fields_set - {"source"} if table else ()
-    return {name: getattr(table, name) for name in names}
+def _explicit_values(section: Section | None) -> dict[str, Any]:
+    """Return the values explicitly set in a TOML section, except its `source` citation."""
+    names = section.model_fields_set - {"source"} if section else ()
+    return {name: getattr(section, name) for name in names}
 
 
 def rebase_profile(name: str, profile: Profile) -> Profile:
-    """Rebuild the built-in profile `name` on top of a modified ancestor.
+    """Rebuild a built-in calibration profile on a modified copy of one it inherits from.
 
     Args:
         name: A profile that inherits, directly or not, from `profile.name`.
@@ -223,5 +223,5 @@ def rebase_profile(name: str, profile: Profile) -> Profile:
 
 
 def default_host_fit() -> HostFit:
-    """Return the host rates of the generic profile."""
+    """Return the host's copy and reduction bandwidths in the generic calibration profile."""
     return load_profile(_GENERIC_PROFILE).host

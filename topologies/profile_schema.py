@@ -13,12 +13,12 @@ from typing import Annotated, Any, get_type_hints
 from pydantic import Field, TypeAdapter, ValidationError, create_model, field_validator
 
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.device_table import DeviceTable
+from rehearsal.topologies.device_schema import DeviceTable
 from rehearsal.topologies.layers import AttentionKernel, layer_parameters
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
-from rehearsal.topologies.section import InvalidValueError, Quantity, Section, StringTuple
-from rehearsal.topologies.validation import explain_error, format_choices
+from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
+from rehearsal.topologies.validation_errors import explain_error, format_choices
 
 PROFILE_FORMAT_VERSION = 1
 """The only supported version of the profile format."""
@@ -116,11 +116,15 @@ class KernelsTable(Section):
 
 def _parse_parameter(name: str, value: Any) -> float:
     """Parse a value of `[parameters]` into SI units."""
-    specs = layer_parameters()
-    if name not in specs:
-        raise InvalidValueError(f"unknown parameter '{name}'", format_choices(name, specs))
+    known_parameters = layer_parameters()
+    if name not in known_parameters:
+        raise InvalidValueError(
+            f"unknown parameter '{name}'", format_choices(name, known_parameters)
+        )
     quantity = Quantity(
-        specs[name].unit, is_positive=specs[name].off > 0, accepts_bare_numbers=True
+        known_parameters[name].unit,
+        is_positive=known_parameters[name].off > 0,
+        accepts_bare_numbers=True,
     )
     try:
         return TypeAdapter[float](Annotated[float, quantity]).validate_python(value)
@@ -160,7 +164,6 @@ class ProfileKeys(Section):
     @field_validator("parameters")
     @classmethod
     def _parse_parameters(cls, values: dict[str, Any]) -> dict[str, float]:
-        """Convert the values to SI units. An empty table loads no layer files."""
         return {name: _parse_parameter(name, value) for name, value in values.items()}
 
     @field_validator("links", mode="before")
@@ -170,9 +173,13 @@ class ProfileKeys(Section):
         if not isinstance(links, dict):
             return links
         flat_links = {}
-        for link, table in links.items():
-            flat_links[link] = dict(table) if isinstance(table, dict) else table
-            for key, protocol_table in table.items() if isinstance(table, dict) else ():
-                if isinstance(protocol_table, dict):
+        for link, link_section in links.items():
+            flat_links[link] = (
+                dict(link_section) if isinstance(link_section, dict) else link_section
+            )
+            for key, protocol_section in (
+                link_section.items() if isinstance(link_section, dict) else ()
+            ):
+                if isinstance(protocol_section, dict):
                     flat_links[f"{link}.{key}"] = {**flat_links[link].pop(key), "protocol": key}
         return flat_links

@@ -32,7 +32,7 @@ class FileTooLargeError(ValueError):
 
 @dataclass(eq=False)
 class PinnedFile:
-    """The last content of a file, served from memory once the file is deleted.
+    """A file's cached content, which `read_bytes` returns after the file is deleted.
 
     It lives as long as a plan refers to it, so a plan outlives its temporary files.
     """
@@ -42,7 +42,7 @@ class PinnedFile:
 
     @override
     def __reduce__(self) -> tuple[Callable[..., PinnedFile], tuple[Path, bytes]]:
-        """Unpickle into the other process's registry."""
+        """Pickle so that unpickling registers the cached file in the receiving process."""
         return _register_pinned_file, (self.path, self.content)
 
 
@@ -55,7 +55,7 @@ def _register_pinned_file(path: Path, content: bytes) -> PinnedFile:
 
 
 def pin_file(path: Path, max_size: str) -> PinnedFile:
-    """Keep a file readable while the result is referenced. Raises like `read_bytes`."""
+    """Cache a file's content so that it survives deletion while the result is referenced."""
     return _PINNED_FILES.get(path.absolute()) or _register_pinned_file(
         path.absolute(), read_bytes(path, max_size)
     )
@@ -63,7 +63,7 @@ def pin_file(path: Path, max_size: str) -> PinnedFile:
 
 @contextmanager
 def ignore_pinned_files() -> Iterator[None]:
-    """Treat deleted files as missing, even if they are pinned."""
+    """Treat deleted files as missing, even if `pin_file` cached their content."""
     token = _IGNORE_PINNED.set(True)
     try:
         yield

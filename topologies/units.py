@@ -33,7 +33,7 @@ class UnitError(ValueError):
 
 
 class _Dimension(NamedTuple):
-    """The wording of error messages and the display units of one dimension."""
+    """The error-message wording and display units of a physical dimension, such as time."""
 
     name: str
     example: str
@@ -214,26 +214,26 @@ def parse_quantity(text: str, unit: str) -> float:
 
 
 def _unit_size(text: str, number: str, symbol: str, unit: str) -> Decimal:
-    """Return the size of the unit `symbol`, which must have the dimension of `unit`."""
+    """Return the base units per `symbol`, or raise if it measures something other than `unit`."""
     if symbol in _AMBIGUOUS_UNITS:
-        ambiguity, (first, second) = _AMBIGUOUS_UNITS[symbol]
+        ambiguity, (first_unit, second_unit) = _AMBIGUOUS_UNITS[symbol]
         raise UnitError(
             f"{text!r} is ambiguous, {symbol!r} may mean {ambiguity}: "
-            f"write '{number} {first}' or '{number} {second}'"
+            f"write '{number} {first_unit}' or '{number} {second_unit}'"
         )
     if symbol not in _UNITS:
         raise UnitError(
             f"{text!r} has the unknown unit {symbol!r}"
-            f"{_did_you_mean(symbol, unit)}, {_format_expected(unit)}"
+            f"{_format_unit_suggestion(symbol, unit)}, {_format_expected(unit)}"
         )
     dimension, size = _UNITS[symbol]
     if dimension == unit:
         return size
     if not symbol:
-        first, second = _DIMENSIONS[unit].suggested_units
+        first_unit, second_unit = _DIMENSIONS[unit].suggested_units
         raise UnitError(
             f"{text!r} has no unit, expected {_DIMENSIONS[unit].name}, such as"
-            f" '{number} {first}' or '{number} {second}'"
+            f" '{number} {first_unit}' or '{number} {second_unit}'"
         )
     raise UnitError(f"{text!r} is {_DIMENSIONS[dimension].name}, {_format_expected(unit)}")
 
@@ -244,7 +244,7 @@ def _format_expected(unit: str) -> str:
     return f"expected {dimension.name}, such as {dimension.example}"
 
 
-def _did_you_mean(symbol: str, unit: str) -> str:
+def _format_unit_suggestion(symbol: str, unit: str) -> str:
     """Suggest a similar unit of the expected dimension, or return an empty string."""
     candidates = [candidate for candidate, (dimension, _) in _UNITS.items() if dimension == unit]
     case_matches = [candidate for candidate in candidates if candidate.lower() == symbol.lower()]
@@ -264,15 +264,16 @@ def format_quantity(value: float, unit: str, digits: int = 3) -> str:
 
 
 def format_count(count: float) -> str:
-    """Format a parameter count as model cards do.
+    """Format a parameter count with a K, M, B or T suffix, as model cards do.
 
     >>> format_count(8_030_261_248)
     '8.03 B'
     """
-    size, suffix = next(
-        (entry for entry in _COUNT_SUFFIXES if count >= entry[0]), _COUNT_SUFFIXES[-1]
+    scale, suffix = next(
+        (scale_and_suffix for scale_and_suffix in _COUNT_SUFFIXES if count >= scale_and_suffix[0]),
+        _COUNT_SUFFIXES[-1],
     )
-    return f"{count / size:.3g} {suffix}"
+    return f"{count / scale:.3g} {suffix}"
 
 
 def format_memory(value: Bytes, digits: int = 3) -> str:
@@ -326,7 +327,7 @@ def convert_to_unit(value: float, symbol: str) -> float:
 
 
 def _format_in_units(value: float, symbols: tuple[str, ...], digits: int) -> str:
-    """Format `value` to `digits` significant digits in the first unit that fits."""
+    """Format `value` in the first of `symbols` that brings the number below 1000."""
     if value == 0 or not math.isfinite(value):
         base_unit = next(candidate for candidate in symbols if _UNITS[candidate][1] == 1)
         return f"{value:g} {base_unit}".rstrip()

@@ -1,7 +1,6 @@
-"""Capture a PyTorch module's training step without a GPU and without weights.
+"""Trace a PyTorch module's training step without a GPU and without weights.
 
-`recorder` runs the module on tensors that have no data (`shape_tensors`), with CUDA's kernel
-choices (`cuda_rules`). `scaling` relates traces at several sizes, `patterns` finds what can be
-sharded, `liveness` tracks memory, and `serialization` writes the file that
+The module runs on tensors that have no data, with CUDA's kernel choices. Traces at several sizes
+show how shapes scale, what can be sharded and when memory peaks. The result is a JSON file that
 `rehearsal.models.captured` reads.
 """

@@ -15,7 +15,7 @@ _PARALLEL_LIST_NAMES = ("expert", "heads")
 
 
 def find_blocks(root: nn.Module, classes: Collection[str] = ()) -> dict[str, nn.Module]:
-    """Return the blocks by module path.
+    """Return the submodules that FSDP, checkpointing and pipelines treat as blocks, by path.
 
     They are the instances of `classes`. Without any, they are the composite elements
     of `ModuleList` and `Sequential` and the composite siblings of one class. If those
@@ -119,7 +119,7 @@ def _signature(module: nn.Module) -> tuple[object, ...]:
 
 
 def _contains_block_list(module: nn.Module) -> bool:
-    """Return whether a module has a list with several composites of one class."""
+    """Return whether a module holds a `ModuleList` or `Sequential` of repeated blocks."""
     for name, submodule in module.named_modules():
         is_parallel = any(word in name for word in _PARALLEL_LIST_NAMES)
         if isinstance(submodule, _LIST_MODULES) and not is_parallel:

@@ -1,4 +1,4 @@
-"""Capture a `build` function or a Hugging Face model into a capture file."""
+"""Trace a PyTorch module or a Hugging Face model into a JSON file that plans can use."""
 
 from __future__ import annotations
 
@@ -14,9 +14,14 @@ from typing import TYPE_CHECKING, Any, get_args
 from typing_extensions import override
 
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.models.captured.file_format import FORMAT, MAX_FILE_SIZE, VERSION, Precision
+from rehearsal.models.captured.file_format import (
+    CAPTURE_FORMAT_NAME,
+    MAX_FILE_SIZE,
+    VERSION,
+    Precision,
+)
 from rehearsal.models.captured.loader import load_captured_model
-from rehearsal.models.captured.unmodelled import find_unmodelled_kernels
+from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import MissingOptional
@@ -30,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Capture:
-    """A captured training step. Save it, and set `model.file` to its path.
+    """The traced training step of a PyTorch module; save it and set `model.file` to its path.
 
     Fields:
         text: The JSON of the capture file.
@@ -91,17 +96,19 @@ def capture(  # noqa: PLR0913 - the options of `simulate capture`
     name = ""
     notes: list[str] = []
     if not callable(build):
-        source = os.fspath(build)
-        if source.endswith(".py") or ".py:" in source:
-            build = user_module.load_build(source)
+        model_location = os.fspath(build)
+        if model_location.endswith(".py") or ".py:" in model_location:
+            build = user_module.load_build(model_location)
         else:
-            loaded = pretrained.load_pretrained(source, sequence_length, trust_remote_code)
+            loaded = pretrained.load_pretrained(model_location, sequence_length, trust_remote_code)
             build, name, sequence_length, notes = loaded
     blocks = (blocks,) if isinstance(blocks, str) else tuple(blocks)
     request = tracer.CaptureRequest(build, batch_size, sequence_length, blocks, device)
     content = tracer.trace_all_precisions(request, precisions)
     content.update(name=name or content["name"], notes=notes + content["notes"])
-    text = json.dumps({"format": FORMAT, "version": VERSION, **content}, separators=(",", ":"))
+    text = json.dumps(
+        {"format": CAPTURE_FORMAT_NAME, "version": VERSION, **content}, separators=(",", ":")
+    )
     if len(text) > parse_quantity(MAX_FILE_SIZE, "B"):
         raise CaptureError(
             f"the capture takes {format_quantity(len(text), 'B')}, above the limit of"

@@ -18,7 +18,7 @@ _NUM_TIME_IDS = 6
 _BUILD_HINT = "write a build function for it, and pass FILE.py:FUNCTION"
 
 
-class Denoising(nn.Module):
+class DenoisingLossModule(nn.Module):
     """Wraps a denoiser so that it returns its mean squared error."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -49,9 +49,9 @@ class Denoiser:
         self.notes: list[str] = []
 
     def build(self, batch_size: int) -> tuple[nn.Module, dict[str, Any]]:
-        """Return the model and its inputs. All batch sizes share one model."""
+        """Return the denoiser with its MSE loss, and random inputs for `batch_size` samples."""
         if self._module is None:
-            self._module = Denoising(self._class.from_config(self._config_dict)).train()
+            self._module = DenoisingLossModule(self._class.from_config(self._config_dict)).train()
         config = self._module.model.config
         signature = inspect.signature(self._class.forward).parameters
         size = config.get("sample_size") or _DEFAULT_SAMPLE_SIZE

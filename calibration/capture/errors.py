@@ -1,4 +1,4 @@
-"""The errors that a capture raises."""
+"""The errors raised when a PyTorch module cannot be traced."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ def rms_norm(
 
 
 def rnn(x: Tensor, states: Any, weights: Any, *options: Any) -> Any:
-    """Run `torch.lstm`, `gru` or `rnn_*` as an input GEMM and a scan per layer."""
+    """Trace `torch.lstm`, `gru` or `rnn_*` like cuDNN: an input GEMM and a recurrence each."""
     if isinstance(states, Tensor) and not states.is_floating_point():
         raise DataDependentError("a PackedSequence")
     has_bias, num_layers, p, training, is_bidirectional, is_batch_first = options

@@ -1,4 +1,4 @@
-"""`build` functions for Hugging Face configs. Weights are never downloaded."""
+"""Build a Hugging Face model and example inputs from its config, without its weights."""
 
 from __future__ import annotations
 

@@ -18,9 +18,9 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.capture.blocks import find_blocks
-from rehearsal.calibration.capture.cuda_rules import CudaRules
+from rehearsal.calibration.capture.cuda_emulation import CudaEmulationMode
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
-from rehearsal.calibration.capture.shape_tensors import (
+from rehearsal.calibration.capture.shape_only_tensors import (
     ShapeOnly,
     ShapeOnlyMode,
     is_data_dependent,
@@ -47,11 +47,11 @@ _RANDOM_OPS = frozenset({"rand", "uniform_"})
 def build_without_data(
     build: BuildFunction, batch_size: int, seq_len: int | None = None
 ) -> tuple[nn.Module, Any]:
-    """Call `build` so that its large tensors take no memory."""
+    """Call the user's `build` function so that its large tensors have shapes but no data."""
     try:
         with (
             torch.random.fork_rng(devices=[]),
-            CudaRules().activate(),
+            CudaEmulationMode().activate(),
             ShapeOnlyMode(is_building=True),
         ):
             torch.manual_seed(0)
@@ -91,7 +91,7 @@ def record_trace(
         stack.enter_context(_parameters_without_data(module, dtype))
         recorder.attach(module, find_blocks(module, blocks), inputs, stack)
         if device == "cuda":
-            stack.enter_context(CudaRules().activate())
+            stack.enter_context(CudaEmulationMode().activate())
         try:
             with recorder:
                 with torch.autocast("cpu", enabled=precision == "autocast"):
@@ -214,7 +214,7 @@ class _TraceRecorder(ShapeOnlyMode):
             stack.enter_context(module.register_forward_hook(leave))
 
     def backward(self, loss: torch.Tensor) -> None:
-        """Run backward; `Tensor.backward` would leave `CudaRules` for recomputation."""
+        """Run the backward pass directly on the autograd engine, keeping CUDA emulation active."""
         gradient = torch.ones_like(loss)
         self.trace.num_forward_calls = len(self.trace.calls)
         self._current_forward_call = self.trace.calls[-1]
@@ -223,7 +223,7 @@ class _TraceRecorder(ShapeOnlyMode):
         )
 
     def finish(self) -> ModuleTrace:
-        """Return the trace, and stop recording frees."""
+        """Return the recorded trace, and stop tracking when tensor storages are freed."""
         self._live_storages.clear()
         return self.trace
 
@@ -251,16 +251,16 @@ class _TraceRecorder(ShapeOnlyMode):
     ) -> TracedStorage:
         untyped_storage = tensor.untyped_storage()
         # Views have distinct tensor objects but share the storage's C++ object.
-        key = untyped_storage._cdata
-        if key not in self._live_storages:
+        storage_id = untyped_storage._cdata
+        if storage_id not in self._live_storages:
             shape, dtype = tuple(tensor.shape), _dtype_name(tensor.dtype)
             storage = TracedStorage(
                 shape, dtype, untyped_storage.nbytes(), allocated_at, origin=origin
             )
             self.trace.storages.append(storage)
-            finalizer = weakref.ref(untyped_storage, partial(self._on_storage_freed, key))
-            self._live_storages[key] = storage, finalizer
-        return self._live_storages[key][0]
+            finalizer = weakref.ref(untyped_storage, partial(self._on_storage_freed, storage_id))
+            self._live_storages[storage_id] = storage, finalizer
+        return self._live_storages[storage_id][0]
 
     def _on_storage_freed(self, key: int, _: Any) -> None:
         self._live_storages.pop(key)[0].freed_at = len(self.trace.calls)

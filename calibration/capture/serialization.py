@@ -1,4 +1,4 @@
-"""Serialize one precision's trace as the JSON of a capture file."""
+"""Convert a PyTorch module's trace, in one precision, to the JSON of a model file."""
 
 from __future__ import annotations
 
@@ -10,18 +10,26 @@ from typing import Any
 
 import torch
 
-from rehearsal.calibration.capture.layers import TracedLayer, group_into_layers
-from rehearsal.calibration.capture.liveness import MemoryLiveness
-from rehearsal.calibration.capture.patterns import PatternMatcher, get_input_and_weight
-from rehearsal.calibration.capture.scaling import TraceScaling
+from rehearsal.calibration.capture.layer_grouping import TracedLayer, group_into_layers
+from rehearsal.calibration.capture.memory_liveness import MemoryLiveness
+from rehearsal.calibration.capture.shape_scaling import TraceScaling
+from rehearsal.calibration.capture.sharding_patterns import (
+    ShardingPatternMatcher,
+    get_input_and_weight,
+)
 from rehearsal.calibration.capture.trace import (
     ModuleTrace,
     TracedCall,
     TracedOperand,
     TracedStorage,
 )
-from rehearsal.models.captured.kernels import ATTENTION_BACKWARD_OPS, ATTENTION_OPS
-from rehearsal.models.captured.symbolic_size import LENGTH, ONE, SymbolicSize, size_product
+from rehearsal.models.captured.recorded_calls import ATTENTION_BACKWARD_OPS, ATTENTION_OPS
+from rehearsal.models.captured.symbolic_size import (
+    ONE,
+    SYMBOLIC_SEQ_LEN,
+    SymbolicSize,
+    size_product,
+)
 from rehearsal.models.operators import Split
 
 Json = dict[str, Any]
@@ -48,7 +56,7 @@ class TraceSerializer:
     ) -> None:
         self._trace, self._scaling, self._seq_len = trace, scaling, seq_len
         self.layers, self._layer_by_segment = group_into_layers(trace)
-        self._dataflow = PatternMatcher(trace, scaling, batch_size)
+        self._dataflow = ShardingPatternMatcher(trace, scaling, batch_size)
         self._patterns = self._dataflow.find_patterns(self.layers)
         self._backward_calls: dict[TracedCall, list[TracedCall]] = defaultdict(list)
         for call in trace.calls[trace.num_forward_calls :]:
@@ -71,7 +79,7 @@ class TraceSerializer:
             self._saved_by_call[self._attribute_saved_storage(storage)].append(storage)
 
     def to_json(self) -> Json:
-        """Return the distinct layers and their order."""
+        """Return the JSON of the model's distinct layers, their order and parallelism limits."""
         liveness = MemoryLiveness(
             self._trace, self._sizes, self._is_new_weight_gradient, self._seq_len
         )
@@ -110,7 +118,7 @@ class TraceSerializer:
                 "no experts were recognised: they must be grouped GEMMs"
                 " (torch.nn.functional.grouped_mm) over stacked weights"
             )
-        full_lengths = LENGTH, ONE * self._seq_len
+        full_lengths = SYMBOLIC_SEQ_LEN, ONE * self._seq_len
         has_only_self_attention = all(
             self._is_self_attention(call)
             and self._scaling.operand_shapes(call)[0][2] in full_lengths
@@ -148,7 +156,7 @@ class TraceSerializer:
         return size.sharded(by_tensor=split in {Split.INNER, Split.ROW})
 
     def _attribute_saved_storage(self, storage: TracedStorage) -> TracedCall:
-        """Return the call that a saved storage is listed under.
+        """Return the forward call to which a tensor that is saved for backward is attributed.
 
         Selective checkpointing drops what attention's core saves, but keeps its inputs
         and its output. Those are listed under the last call before the core.
@@ -268,7 +276,7 @@ class TraceSerializer:
     def _remaining_backward_calls(
         self, call: TracedCall, backward_calls: list[TracedCall]
     ) -> list[TracedCall]:
-        """Return the backward calls that the parallel operator does not model."""
+        """Return the backward calls besides a layer's own gradient GEMMs or attention kernel."""
         is_attention = call.op in ATTENTION_OPS
         op_names = ATTENTION_BACKWARD_OPS if is_attention else {_BACKWARD_OPS[call.op]}
         count = 1 if is_attention else sum(self._needed_gradients(call))
@@ -284,7 +292,7 @@ class TraceSerializer:
         return is_square and (query[0] * self._scaling.call_count(call)).is_per_sample
 
     def _parallel_operator_record(self, call: TracedCall, layer: TracedLayer) -> Json | None:
-        """Return the dimensions of a linear layer, experts, embedding or attention."""
+        """Return the JSON dimensions of a linear, expert, embedding or attention call, or None."""
         patterns = self._patterns
         if self._is_self_attention(call) and (call in patterns.splits or not patterns.splits):
             query, key = self._scaling.operand_shapes(call)[:2]
@@ -340,13 +348,13 @@ class TraceSerializer:
 
 
 def _merge_generic_records(records: Iterable[Json]) -> Iterator[Json]:
-    """Merge a module's consecutive generic calls, and count the equal ones.
+    """Merge a module's consecutive non-shardable calls into one record, counting equal ones.
 
     That keeps a Python loop over time steps small.
     """
-    for key, consecutive in groupby(records, _merge_key):
+    for merge_key, consecutive in groupby(records, _merge_key):
         group = list(consecutive)
-        if key is None:
+        if merge_key is None:
             yield from group
             continue
         yield {
@@ -362,15 +370,17 @@ def _merge_key(record: Json) -> tuple[object, ...] | None:
     return (record["name"], record["split"], "is_core" in record) if is_generic else None
 
 
-def _deduplicate(entries: Iterable[Json]) -> list[Json]:
-    """Return the distinct entries, with `count` or `bytes` covering all copies."""
+def _deduplicate(json_records: Iterable[Json]) -> list[Json]:
+    """Return the distinct JSON records, with `count` or `bytes` covering all their copies."""
     distinct = []
-    for text, num_copies in Counter(map(json.dumps, entries)).items():
-        entry = json.loads(text)
+    for text, num_copies in Counter(map(json.dumps, json_records)).items():
+        json_record = json.loads(text)
         if num_copies > 1:
-            key = "bytes" if "bytes" in entry else "count"
-            entry[key] = _size_to_json(SymbolicSize.parse(entry.get(key, 1)) * num_copies)
-        distinct.append(entry)
+            scaled_field = "bytes" if "bytes" in json_record else "count"
+            json_record[scaled_field] = _size_to_json(
+                SymbolicSize.parse(json_record.get(scaled_field, 1)) * num_copies
+            )
+        distinct.append(json_record)
     return distinct
 
 

@@ -1,4 +1,4 @@
-"""The record of one forward and backward pass: calls and storage lifetimes."""
+"""The trace of one forward and backward pass: operator calls and tensor lifetimes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 @dataclass(slots=True, eq=False)
 class TracedStorage:
-    """One allocation, which views share.
+    """One tensor storage in a trace, with the calls at which it was allocated and freed.
 
     Fields:
         shape, dtype: Those of the tensor that allocated it.
@@ -39,7 +39,7 @@ class TracedOperand(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class TracedCall:
-    """One dispatched operator.
+    """One call of a PyTorch operator in a trace, with its operands and calling module.
 
     Fields:
         op: Such as `addmm`, with its namespace unless that is `aten`.
@@ -62,13 +62,13 @@ class TracedCall:
 
 
 class TraceSegment(NamedTuple):
-    """One call of the block at `path`, or code outside blocks if `path` is empty."""
+    """A stretch of a trace: one run of the block at `path`, or code between blocks if empty."""
 
     path: str
 
 
 class TracedParameter(NamedTuple):
-    """A parameter, with several `paths` if it is tied."""
+    """A traced module's parameter; it has several module `paths` if it is a tied weight."""
 
     shape: tuple[int, ...]
     requires_grad: bool
@@ -113,7 +113,7 @@ class ModuleTrace:
         return last_call.forward_call or last_call
 
     def saved_bytes(self) -> list[int]:
-        """Return the bytes that each segment saves for backward."""
+        """Return the bytes saved for backward by each block and each stretch between blocks."""
         saved = [0] * len(self.segments)
         for storage in filter(self.is_saved, self.storages):
             saved[self.saving_call(storage).segment] += storage.num_bytes

@@ -1,4 +1,4 @@
-"""Trace a module at every size and precision that a capture holds."""
+"""Trace a module at two batch sizes, two sequence lengths and each requested precision."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
-from rehearsal.calibration.capture.layers import TracedLayer
+from rehearsal.calibration.capture.layer_grouping import TracedLayer
 from rehearsal.calibration.capture.recorder import CaptureDevice, build_without_data, record_trace
-from rehearsal.calibration.capture.scaling import ScalingAxis, TraceScaling
 from rehearsal.calibration.capture.serialization import Json, TraceSerializer
+from rehearsal.calibration.capture.shape_scaling import ScalingAxis, TraceScaling
 from rehearsal.calibration.capture.trace import ModuleTrace
 from rehearsal.calibration.capture.user_module import (
     BuildFunction,
@@ -21,7 +21,7 @@ from rehearsal.calibration.capture.user_module import (
     default_sequence_length,
 )
 from rehearsal.models.captured.file_format import Precision
-from rehearsal.models.captured.symbolic_size import BATCH, LENGTH
+from rehearsal.models.captured.symbolic_size import SYMBOLIC_BATCH_SIZE, SYMBOLIC_SEQ_LEN
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 _MAX_LISTED_NAMES = 3
@@ -39,7 +39,7 @@ class CaptureRequest:
 
 
 def trace_all_precisions(request: CaptureRequest, precisions: Sequence[Precision]) -> Json:
-    """Return the contents of a capture file.
+    """Trace the module in each of `precisions`, and return the JSON of the model file.
 
     A precision in which the module raises is omitted, and the reason is stored.
 
@@ -75,7 +75,7 @@ def trace_all_precisions(request: CaptureRequest, precisions: Sequence[Precision
 
 
 class _ModuleTracer:
-    """Holds the module and its inputs at each size.
+    """Traces a module that it builds once for each batch size and sequence length needed.
 
     Fields:
         seq_len: None if the inputs have no tokens.
@@ -119,7 +119,9 @@ class _ModuleTracer:
 
         trace = record_build(*self._base_build)
         batch_sizes = request.batch_size, 2 * request.batch_size
-        batch_axis = ScalingAxis(trace, record_build(*self._double_batch_build), BATCH, batch_sizes)
+        batch_axis = ScalingAxis(
+            trace, record_build(*self._double_batch_build), SYMBOLIC_BATCH_SIZE, batch_sizes
+        )
         if all(base.shape == doubled.shape for base, doubled in batch_axis.storages.items()):
             raise CaptureError(
                 "the inputs do not grow with batch_size; make it their first dimension"
@@ -128,7 +130,7 @@ class _ModuleTracer:
         if self._other_length_build is not None:
             try:
                 other_trace = record_build(*self._other_length_build)
-                length_axis = ScalingAxis(trace, other_trace, LENGTH, self._lengths)
+                length_axis = ScalingAxis(trace, other_trace, SYMBOLIC_SEQ_LEN, self._lengths)
             except CaptureError as error:
                 self._disable_length_scaling(error)
         scaling = TraceScaling(trace, batch_axis, length_axis)

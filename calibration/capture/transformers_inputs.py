@@ -62,7 +62,7 @@ class Recipe:
             self.length = seq_len or min(max_positions, _DEFAULT_SEQ_LEN)
 
     def build(self, batch_size: int, sequence_length: int | None) -> tuple[Any, Any]:
-        """Return the model and its inputs. All sizes share one model."""
+        """Return the transformers model and synthetic inputs of this batch size and length."""
         if self._module is None:
             self._module = self._class._from_config(copy.deepcopy(self._config)).train()  # noqa: SLF001
         inputs = {**self._build_image_inputs(batch_size), **self._build_audio_inputs(batch_size)}

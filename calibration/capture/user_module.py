@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from rehearsal.calibration.capture.build_function_path import split_build_function_path
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.calibration.capture.target import split_target
 
 BuildFunction = Callable[..., tuple[nn.Module, Any]]
 _BUILD_CONTRACT = "build(batch_size) must return a module and a tuple or dict of inputs"
@@ -25,19 +25,19 @@ def load_build(target: str) -> BuildFunction:
     Raises:
         CaptureError: the file or the function is missing, or the file raises.
     """
-    file, name = split_target(target)
+    file, name = split_build_function_path(target)
     if not file.is_file():
         raise CaptureError(f"{file}: no such file; expected FILE.py:FUNCTION")
     folder = str(file.resolve().parent)
     if folder not in sys.path:  # as for a script, which imports its neighbours
         sys.path.insert(0, folder)
-    spec = spec_from_file_location(f"{file.stem}_captured", file)
-    if spec is None or spec.loader is None:
+    module_spec = spec_from_file_location(f"{file.stem}_captured", file)
+    if module_spec is None or module_spec.loader is None:
         raise CaptureError(f"{file}: is not a Python file; expected FILE.py:FUNCTION")
     # transformers looks the module of a model's class up by name.
-    script = sys.modules[spec.name] = module_from_spec(spec)
+    script = sys.modules[module_spec.name] = module_from_spec(module_spec)
     try:
-        spec.loader.exec_module(script)
+        module_spec.loader.exec_module(script)
     except Exception as error:
         raise CaptureError(f"{file}: {type(error).__name__}: {error}") from error
     build: BuildFunction | None = getattr(script, name, None)

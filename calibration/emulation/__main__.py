@@ -14,19 +14,19 @@ from typing import Literal, NamedTuple
 
 import click
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.prediction import (
+from rehearsal.calibration.emulation.flow_prediction import (
     LinkParams,
     measure_link_params,
     predict_flow_times,
 )
+from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.traffic import Flow, run_flows
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
-from rehearsal.calibration.program import run_program
-from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.topologies.graphs.families import build_topology
+from rehearsal.calibration.scoring.error_statistics import summarize
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.topology_registry import build_topology
 from rehearsal.topologies.units import (
     BytesPerSecond,
     Seconds,
@@ -64,7 +64,7 @@ class _FlowTiming(NamedTuple):
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Print the table and return the exit code."""
+    """Print predicted and measured flow times and return the exit code."""
     return run_program(_demo_command, arguments)
 
 
@@ -104,26 +104,28 @@ def _compare_random_flows(
 ) -> None:
     """Run random flows on every topology and print their times and errors."""
     click.echo(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")
-    rows = []
+    timings = []
     for family, parameters in _TOPOLOGIES:
-        graph = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
-        with EmulatedNetwork(RoutedNetwork(network=graph), shaping) as network:
+        topology = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
+        with EmulatedNetwork(RoutedNetwork(network=topology), shaping) as network:
             for _ in range(num_rounds):
-                flows = _sample_flows(rng, graph.num_hosts, bandwidth)
-                rows += _time_flows(family, network, flows, link_params)
-    for row in rows:
-        times = f"{row.uncontended:9.3f}{row.predicted:11.3f}{row.measured:10.3f}"
-        click.echo(f"{row.name:32}{times}{row.error:+9.1%}")
-    click.echo(_format_summary("all flows", rows))
-    click.echo(_format_summary("contended flows", [row for row in rows if row.is_contended]))
+                flows = _sample_flows(rng, topology.num_hosts, bandwidth)
+                timings += _time_flows(family, network, flows, link_params)
+    for timing in timings:
+        times = f"{timing.uncontended:9.3f}{timing.predicted:11.3f}{timing.measured:10.3f}"
+        click.echo(f"{timing.name:32}{times}{timing.error:+9.1%}")
+    click.echo(_format_summary("all flows", timings))
+    click.echo(
+        _format_summary("contended flows", [timing for timing in timings if timing.is_contended])
+    )
 
 
 def _demo_link_failures(bandwidth: BytesPerSecond) -> None:
     """Disconnect one link of each topology, print the error and reconnect it."""
     for family, parameters in _TOPOLOGIES:
-        graph = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
+        topology = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
         with EmulatedNetwork(
-            RoutedNetwork(network=graph), TrafficShaping(num_retries=2)
+            RoutedNetwork(network=topology), TrafficShaping(num_retries=2)
         ) as network:
             link = int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0])
             flow = Flow(0, 1, size=1_000)
@@ -164,7 +166,7 @@ def _time_flows(
 
 
 def _format_summary(heading: str, rows: list[_FlowTiming]) -> str:
-    errors = summarize([(row.name, row.error) for row in rows])
+    errors = summarize([(timing.name, timing.error) for timing in rows])
     if errors is None:
         return f"{heading}: none"
     return (

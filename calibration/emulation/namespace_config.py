@@ -74,7 +74,7 @@ def cable_name(link: int) -> str:
 
 
 class RoutingTables(NamedTuple):
-    """The links that traffic between hosts uses.
+    """The next-hop link of every node, and the host pairs routed over every link.
 
     Fields:
         next_links: For each node, the outgoing link by destination host.
@@ -114,21 +114,23 @@ def build_namespace_configs(
     routed_network: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
 ) -> list[NamespaceConfig]:
     """Return the setup of every node's namespace. Routes must be single-path."""
-    network, tables = routed_network.network, build_routing_tables(routed_network)
-    link_specs = [
+    network, routing_tables = routed_network.network, build_routing_tables(routed_network)
+    shaped_links = [
         ShapedLink(
             interface=cable_name(link),
             bandwidth=float(network.bandwidth[link]),
             delay=float(network.latency[link]) if with_delay else 0.0,
             address_pairs=[
                 (node_address(sender), node_address(receiver))
-                for sender, receiver in tables.pairs_by_link[link]
+                for sender, receiver in routing_tables.pairs_by_link[link]
             ],
         )
         for link in range(network.num_links)
     ]
     return [
-        _build_namespace_config(network, node, tables.next_links[node], shaping, link_specs)
+        _build_namespace_config(
+            network, node, routing_tables.next_links[node], shaping, shaped_links
+        )
         for node in range(network.num_nodes)
     ]
 
@@ -138,7 +140,7 @@ def _build_namespace_config(
     node: int,
     next_links: dict[int, int],
     shaping: TrafficShaping,
-    link_specs: list[ShapedLink],
+    shaped_links: list[ShapedLink],
 ) -> NamespaceConfig:
     outgoing_links = [link for link in range(network.num_links) if network.source[link] == node]
     link_up_commands = {
@@ -147,7 +149,7 @@ def _build_namespace_config(
     }
     return NamespaceConfig(
         label=network.labels[node],
-        sysctls=_sysctls(shaping),
+        sysctls=_build_sysctls(shaping),
         veths=[
             VethPair(cable_name(link), int(network.target[link]))
             for link in outgoing_links
@@ -164,7 +166,9 @@ def _build_namespace_config(
             *(line for lines in link_up_commands.values() for line in lines),
         ],
         tc_commands=[
-            line for link in outgoing_links for line in build_tc_commands(link_specs[link], shaping)
+            line
+            for link in outgoing_links
+            for line in build_tc_commands(shaped_links[link], shaping)
         ],
         link_up_commands=link_up_commands,
     )
@@ -191,7 +195,7 @@ def _mac_address(link: int) -> str:
     return f"02:00:00:{link >> 16 & 255:02x}:{link >> 8 & 255:02x}:{link & 255:02x}"
 
 
-def _sysctls(shaping: TrafficShaping) -> dict[str, str]:
+def _build_sysctls(shaping: TrafficShaping) -> dict[str, str]:
     tcp_buffer_sizes = f"4096 {shaping.tcp_window} {shaping.tcp_window}"
     return {
         "net/ipv4/ip_forward": "1",

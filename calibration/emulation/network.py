@@ -43,7 +43,7 @@ from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Seconds
 
-_ROOT = Path(rehearsal.__file__).parents[1]
+_PACKAGE_PARENT_DIR = Path(rehearsal.__file__).parents[1]
 _CLOSED_MESSAGE = "the emulated network is closed; use it inside its `with` block"
 _EXIT_TIMEOUT: Seconds = 10.0  # before a process is killed
 
@@ -172,20 +172,21 @@ class EmulatedNetwork:
 
     def links_down(self) -> tuple[int, ...]:
         """Return the disconnected links, in both directions."""
-        flags = self._request(do="flags")
-        source = self.routed_network.network.source
+        interface_flags = self._request(do="flags")
+        link_source_nodes = self.routed_network.network.source
         return tuple(
             link
-            for link, node in enumerate(source.tolist())
-            if "LOWER_UP" not in flags[node][cable_name(link)]
+            for link, node in enumerate(link_source_nodes.tolist())
+            if "LOWER_UP" not in interface_flags[node][cable_name(link)]
         )
 
     def bytes_sent(self) -> IntArray:
         """Return the bytes sent over each link, headers included."""
-        sent = self._request(do="counters")
-        source = self.routed_network.network.source.tolist()
+        bytes_by_node = self._request(do="counters")
+        link_source_nodes = self.routed_network.network.source.tolist()
         return np.array(
-            [sent[node][cable_name(link)] for link, node in enumerate(source)], np.int64
+            [bytes_by_node[node][cable_name(link)] for link, node in enumerate(link_source_nodes)],
+            np.int64,
         )
 
     def close(self) -> None:
@@ -213,7 +214,7 @@ class EmulatedNetwork:
                 stdout=subprocess.PIPE,
                 text=True,
                 pass_fds=[parent_pidfd],
-                env={**os.environ, "PYTHONPATH": str(_ROOT)},
+                env={**os.environ, "PYTHONPATH": str(_PACKAGE_PARENT_DIR)},
                 start_new_session=True,  # shield it from Ctrl-C; it exits with us
             )
         finally:
@@ -261,7 +262,7 @@ def _supervisor_argv() -> list[str]:
 
 
 def require_pipe(file: IO[str] | None) -> IO[str]:
-    """Narrow the type of a subprocess's stdin or stdout."""
+    """Return a subprocess's stdin or stdout, asserting that it is not None."""
     assert file is not None, "the process was started with a pipe"
     return file
 

@@ -36,7 +36,7 @@ class Supervisor:
     """
 
     def __init__(self, ip_path: str, tc_path: str) -> None:
-        """Start with no namespaces."""
+        """Store the paths of the `ip` and `tc` programs; `build` creates the namespaces."""
         # The PID as seen from outside. Inside the namespace it is 1.
         self.outer_pid = int(Path("/proc/self").readlink().name)
         self._ip_path, self._tc_path = ip_path, tc_path
@@ -44,7 +44,7 @@ class Supervisor:
         self._labels: list[str] = []
 
     def build(self, configs: list[list[Any]]) -> dict[str, Any]:
-        """Create a namespace for each `NamespaceConfig` and return their locations."""
+        """Create a namespace per `NamespaceConfig`; return this PID and the namespace fds."""
         for label, sysctls, *_ in configs:
             self._labels.append(label)
             self._namespace_fds.append(_create_network_namespace())
@@ -82,9 +82,9 @@ class Supervisor:
     def _read_bytes_sent(self, fd: int) -> dict[str, int]:
         enter_network(fd)
         text = Path("/proc/thread-self/net/dev").read_text(encoding="ascii")
-        rows = [line.split(":") for line in text.splitlines()[2:]]
+        interface_counters = [line.split(":") for line in text.splitlines()[2:]]
         # The first eight counters are for received traffic.
-        return {name.strip(): int(counters.split()[8]) for name, counters in rows}
+        return {name.strip(): int(counters.split()[8]) for name, counters in interface_counters}
 
     def _veth_command(self, name: str, peer: int) -> str:
         peer_namespace = f"/proc/{self.outer_pid}/fd/{self._namespace_fds[peer]}"

@@ -68,10 +68,11 @@ def run_flows(
             agent.communicate()
     lost_flows = [flow for flow_id, flow in enumerate(flows) if flow_id not in end_times]
     if lost_flows:
-        first = lost_flows[0]
+        first_lost_flow = lost_flows[0]
         raise EmulationError(
             f"{len(lost_flows)} of {len(flows)} flows did not arrive; the first is from"
-            f" host {first.sender} to host {first.receiver}{_format_down_links(network)}"
+            f" host {first_lost_flow.sender} to host"
+            f" {first_lost_flow.receiver}{_format_down_links(network)}"
         )
     return [end_times[flow_id] - flow.start_time for flow_id, flow in enumerate(flows)]
 
@@ -111,7 +112,7 @@ def _send_line(agent: subprocess.Popen[str], line: str) -> None:
 def _gather_responses(
     network: EmulatedNetwork, agents: dict[int, subprocess.Popen[str]]
 ) -> list[Any]:
-    """Return one response from every agent, in order of arrival.
+    """Return one response from each host's traffic generator, in order of arrival.
 
     Raises:
         EmulationError: An agent reports a broken flow or exits without a response.
@@ -121,13 +122,13 @@ def _gather_responses(
         for host, agent in agents.items():
             selector.register(require_pipe(agent.stdout), selectors.EVENT_READ, host)
         while selector.get_map():
-            for key, _ in selector.select():
-                selector.unregister(key.fileobj)
-                line = require_pipe(agents[key.data].stdout).readline()
+            for selector_key, _ in selector.select():
+                selector.unregister(selector_key.fileobj)
+                line = require_pipe(agents[selector_key.data].stdout).readline()
                 response = json.loads(line or '{"error": "timed out"}')
                 if isinstance(response, dict) and "error" in response:
                     raise EmulationError(
-                        f"traffic on host {key.data} stopped: {response['error']}"
+                        f"traffic on host {selector_key.data} stopped: {response['error']}"
                         f"{_format_down_links(network)}"
                     )
                 responses.append(response)

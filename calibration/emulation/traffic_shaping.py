@@ -59,7 +59,7 @@ class TrafficShaping(NamedTuple):
 
 
 class ShapedLink(NamedTuple):
-    """A link to shape.
+    """One direction of a cable, with the rate limit and delay that `tc` applies to it.
 
     Fields:
         bandwidth: Rate limit [B/s].
@@ -75,8 +75,8 @@ class ShapedLink(NamedTuple):
 
 def build_tc_commands(link: ShapedLink, shaping: TrafficShaping) -> list[str]:
     """Return the `tc -batch` commands that shape a link."""
-    generate = _fair_commands if shaping.queueing == "fair" else _first_come_commands
-    return list(generate(link, shaping))
+    generate_commands = _fair_commands if shaping.queueing == "fair" else _first_come_commands
+    return list(generate_commands(link, shaping))
 
 
 def _first_come_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:

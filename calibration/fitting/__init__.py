@@ -1,1 +1,1 @@
-"""Fit profile constants to measurements."""
+"""Fit the constants of calibration profiles to measurements."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
 
-from rehearsal.calibration.fitting.observations import (
+from rehearsal.calibration.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,
     iter_observations,
@@ -35,15 +35,15 @@ from rehearsal.calibration.scoring.calibrated_errors import (
     load_calibrated_errors,
 )
 from rehearsal.calibration.scoring.coverage import interval_without_source
-from rehearsal.calibration.scoring.folds import load_held_out_values
-from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
+from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
 from rehearsal.simulator.prediction.intervals.published import published
-from rehearsal.simulator.prediction.intervals.regimes import classify_regime
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     profile_with_parameters,
     step_time_with_profile,
 )
+from rehearsal.simulator.prediction.intervals.workload_categories import classify_workload
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -52,26 +52,26 @@ from rehearsal.simulator.process.progress import Progress
 _PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _NUM_CALIBRATION_RUNS = 3
 _MAX_TEST_RUNS = 8
-_DIGITS = 3
+_DECIMAL_PLACES = 3
 
 
 def group_by_site(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
-    """Yield the runs of each table and device, smallest first, if at least two."""
-    for file in files:
+    """Yield the runs (two or more) of each score file and GPU type, smallest first."""
+    for score_file in files:
         by_device: dict[str, list[Observation]] = defaultdict(list)
-        for observation in filter(is_fast_to_simulate, iter_observations(file)):
+        for observation in filter(is_fast_to_simulate, iter_observations(score_file)):
             by_device[observation.plan.cluster.device].append(observation)
         yield from (sorted(runs, key=_run_size) for runs in by_device.values() if runs[1:])
 
 
 def _run_size(run: Observation) -> tuple[int, float]:
     plan, model = run.plan, run.plan.built_model
-    tokens = model.tokens_per_sample * plan.batch.global_
-    return plan.world_size, model.parameters * tokens
+    tokens_per_step = model.tokens_per_sample * plan.batch.global_
+    return plan.world_size, model.parameters * tokens_per_step
 
 
 def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
-    """Calibrate on a site's smallest runs and yield the errors on larger ones."""
+    """Calibrate on a cluster's smallest runs and yield step-time errors on larger ones."""
     calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
     test_runs = runs[len(calibration_runs) :]
     initial_values = load_held_out_values().get(runs[0].file.organisation, {})
@@ -89,30 +89,35 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
         time_before = step_time_with_profile(plan, profile_with_parameters(plan, initial_values))
         time_after, sensitivities = compute_sensitivities(plan, values)
         calibrated_plan = plan.with_profile(profile_with_parameters(plan, values))
-        regime = classify_regime(partition_plan(calibrated_plan))
+        regime = classify_workload(partition_plan(calibrated_plan))
         interval = interval_without_source(published().intervals[regime], run.source)
         interval = interval.narrow_by_calibration(
             narrowing_factor(plan, sensitivities, posterior.runs)
         )
         errors = (time / measured - 1 for time in (time_before, scale * time_before, time_after))
-        rounded = (round(value, _DIGITS) for value in (*errors, interval.low, interval.high))
+        rounded = (
+            round(value, _DECIMAL_PLACES) for value in (*errors, interval.low, interval.high)
+        )
         yield CalibratedError(run.table_name, run.source, posterior.runs.device, regime, *rounded)
 
 
-def mean_by_source(
+def mean_by_organisation(
     rows: Iterable[CalibratedError], metric: Callable[[CalibratedError], float]
 ) -> list[float]:
-    """Return each source's mean of `metric`, weighting its sites equally."""
-    values_by_source: dict[str, dict[tuple[str, str], list[float]]] = defaultdict(dict)
-    for row in rows:
-        values_by_source[row.source].setdefault((row.table, row.device), []).append(metric(row))
+    """Return the mean of `metric` per organisation, weighting its clusters equally."""
+    values_by_organisation: dict[str, dict[tuple[str, str], list[float]]] = defaultdict(dict)
+    for run_error in rows:
+        values_by_organisation[run_error.source].setdefault(
+            (run_error.table, run_error.device), []
+        ).append(metric(run_error))
     return [
-        fmean(map(fmean, values_by_site.values())) for values_by_site in values_by_source.values()
+        fmean(map(fmean, values_by_site.values()))
+        for values_by_site in values_by_organisation.values()
     ]
 
 
-def format_table(rows: Sequence[CalibratedError]) -> str:
-    """Format the Markdown table for `docs/calibration.md`."""
+def format_error_table(rows: Sequence[CalibratedError]) -> str:
+    """Format the step-time errors before and after calibration as a Markdown table."""
     lines = ["| step-time error | median source | mean source |", "| --- | --- | --- |"]
     methods: dict[str, Callable[[CalibratedError], float]] = {
         "without calibration": lambda row: abs(row.before),
@@ -120,32 +125,32 @@ def format_table(rows: Sequence[CalibratedError]) -> str:
         "calibrated": lambda row: abs(row.error),
     }
     for name, metric in methods.items():
-        errors = mean_by_source(rows, metric)
+        errors = mean_by_organisation(rows, metric)
         cells = (f"{100 * average(errors):.1f} %" for average in (median, fmean))
         lines.append(f"| {name} | {' | '.join(cells)} |")
-    coverage = mean_by_source(rows, lambda row: row.is_inside)
-    width = fmean(mean_by_source(rows, lambda row: row.high - row.low))
+    coverage = mean_by_organisation(rows, lambda row: row.is_inside)
+    interval_width = fmean(mean_by_organisation(rows, lambda row: row.high - row.low))
     summary = (
         f"The test has {len(rows)} runs of {len(coverage)} sources. The calibrated 90 %"
         f" intervals hold {100 * fmean(coverage):.0f} % of them, and are"
-        f" {100 * width:.0f} points wide on average."
+        f" {100 * interval_width:.0f} points wide on average."
     )
     return "\n".join([*lines, "", summary, ""])
 
 
 def main() -> None:
-    """Write the results file and print the table."""
+    """Write the errors after calibration to JSON and print their summary table."""
     site_runs = list(group_by_site(read_score_files([_PUBLISHED_DIR])))
-    rows: list[str] = []
+    json_rows: list[str] = []
     with Progress("calibrating", len(site_runs)) as progress:
         for num_done, runs in enumerate(site_runs):
             progress.update(num_done, runs[0].table_name)
             with gc_disabled():
-                rows += map(json.dumps, evaluate_site(runs))
+                json_rows += map(json.dumps, evaluate_site(runs))
     header = f'"format": {FORMAT_VERSION}, "columns": {json.dumps(CalibratedError._fields)}'
-    body = ",\n".join(rows)
+    body = ",\n".join(json_rows)
     write_text(CALIBRATED_ERRORS_FILE, f'{{{header}, "rows": [\n{body}\n]}}\n')
-    sys.stdout.write(format_table(load_calibrated_errors()))
+    sys.stdout.write(format_error_table(load_calibrated_errors()))
 
 
 if __name__ == "__main__":

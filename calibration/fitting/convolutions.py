@@ -20,15 +20,15 @@ from scipy.optimize import least_squares
 
 from rehearsal.calibration.fitting.kernels import MeasuredKernel, load_kernel_problem
 from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
-from rehearsal.simulator.cost_models.convolutions.selection import select_conv_algorithm
-from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import FlopPerSecond
 
 CONFIG_FILE = Path(__file__).parents[1] / "fits" / "shared" / "convolutions.toml"
-_DIFF_STEP = 1e-2  # relative; large because the fastest algorithm switches
+_FINITE_DIFF_STEP = 1e-2  # relative; large because the fastest algorithm switches
 
 
 class DeviceConvolutions(NamedTuple):
@@ -45,8 +45,8 @@ class DeviceConvolutions(NamedTuple):
     kernels: tuple[MeasuredKernel, ...]
 
 
-def load_devices(config: Mapping[str, Any]) -> list[DeviceConvolutions]:
-    """Load the measurements of the devices that `config` lists."""
+def load_device_convolutions(config: Mapping[str, Any]) -> list[DeviceConvolutions]:
+    """Load the convolution timings of each device that the fit config lists."""
     devices = []
     for fit_name in config["on"]:
         problem = load_kernel_problem(fit_name)
@@ -58,10 +58,10 @@ def load_devices(config: Mapping[str, Any]) -> list[DeviceConvolutions]:
     return devices
 
 
-def current_constants(
+def get_current_constants(
     config: Mapping[str, Any], devices: Sequence[DeviceConvolutions]
 ) -> FloatArray:
-    """Return the shared constants, then each device's rate and kernel overhead."""
+    """Return the shared efficiencies, then each device's rate and kernel overhead."""
     shared = [getattr(ConvEfficiencies(), name) for name in config["shared"]]
     per_device = [
         (device_data.rates.gemm_rate / device_data.peak, device_data.rates.kernel_time)
@@ -71,15 +71,15 @@ def current_constants(
 
 
 def fit_constants(config: Mapping[str, Any], devices: Sequence[DeviceConvolutions]) -> FloatArray:
-    """Return the best-fitting constants, in the order of `current_constants`."""
+    """Fit the convolution constants, in the order of `get_current_constants`."""
     bounds = [*config["shared"].values(), *[*config["each"].values()] * len(devices)]
     solution = least_squares(
         lambda log_values: np.concatenate(residuals(config, devices, np.exp(log_values))),
-        np.log(current_constants(config, devices)),
+        np.log(get_current_constants(config, devices)),
         bounds=[np.log([bound[side] for bound in bounds]) for side in ("low", "high")],
         loss="soft_l1",
         f_scale=config["loss_scale"],
-        diff_step=_DIFF_STEP,
+        diff_step=_FINITE_DIFF_STEP,
     )
     return np.asarray(np.exp(solution.x))
 
@@ -92,7 +92,7 @@ def residuals(
     is_fit: bool = True,
 ) -> list[FloatArray]:
     """Return log(predicted / measured) per device, on fitted or held-out rows."""
-    # The order of the `next` calls must match the layout of `current_constants`.
+    # The order of the `next` calls must match that of `get_current_constants`.
     value_iter = iter(map(float, values))
     shared = ConvEfficiencies(**{name: next(value_iter) for name in config["shared"]})
     log_ratios = []
@@ -112,10 +112,10 @@ def residuals(
 
 
 def main() -> int:
-    """Print constants and errors."""
+    """Print the fitted and current convolution constants and their held-out errors."""
     config = tomllib.loads(CONFIG_FILE.read_text("utf-8"))
-    devices = load_devices(config)
-    current_values = current_constants(config, devices)
+    devices = load_device_convolutions(config)
+    current_values = get_current_constants(config, devices)
     fitted_values = fit_constants(config, devices)
     lines = [f"{'':16} {'found':>6} {'in use':>6}"]
     for name, fitted, current in zip(config["shared"], fitted_values, current_values, strict=False):

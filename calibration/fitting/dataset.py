@@ -1,4 +1,4 @@
-"""The measured rows of a profile fit, lowered once, with weights and folds."""
+"""The measured step times that a calibration profile is fitted to, and their CV folds."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RowMask = NDArray[np.bool_]  # one entry per row
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class FitDataset:
-    """Lowered plans and their measured step times [s], one entry per row."""
+    """The plans of measured training runs, ready to simulate, and their step times [s]."""
 
     ids: tuple[str, ...]
     lowered_plans: tuple[LoweredPlan, ...]
@@ -35,7 +35,7 @@ class FitDataset:
     file_indices: IntArray
 
     def weights(self, mask: RowMask) -> FloatArray:
-        """Return row weights with an equal total per file, zero outside `mask`."""
+        """Return a weight per run, with equal totals per score file and zero outside `mask`."""
         weights = np.zeros(len(self.ids))
         file_indices = np.unique(self.file_indices[mask])
         for file_index in file_indices:
@@ -44,7 +44,7 @@ class FitDataset:
         return weights
 
     def step_times(self, profile: Profile, num_profiles: int, mask: RowMask) -> FloatArray:
-        """Return the step times of the selected rows, one column per profile [s].
+        """Predict the selected runs' step times, one column per calibration profile [s].
 
         A row whose profile extends `profile` keeps its own overrides.
         """
@@ -59,25 +59,25 @@ class FitDataset:
 
 
 def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
-    """Lower the rows of `files` that have `fit = true`.
+    """Build the fit dataset from the score file rows that have `fit = true`.
 
     Raises:
         PlanError: A row is invalid, or has neither a step time nor a throughput.
     """
     ids, lowered_plans, measured_times, file_indices = [], [], [], []
     issues = []
-    for file_index, file in enumerate(files):
-        for row in file.rows:
+    for file_index, score_file in enumerate(files):
+        for row in score_file.rows:
             if not row.is_fit:
                 continue
-            row_plan = build_row_plan(file, row)
+            row_plan = build_row_plan(score_file, row)
             plan = resolve_plan(row_plan) if isinstance(row_plan, Plan) else None
             time = _measured_step_time(row, plan) if plan else None
             if plan is None or time is None:
                 message = "is marked for fitting, but has no measured step time or throughput"
                 issues.append(PlanIssue(row.id, message, override=row.location))
                 continue
-            ids.append(f"{file.path}: {row.id}")
+            ids.append(f"{score_file.path}: {row.id}")
             row_profile = rebase_profile(plan.profile.name, profile)
             lowered_plans.append(lower_for_retiming(plan.with_profile(row_profile)))
             measured_times.append(time)
@@ -85,7 +85,7 @@ def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
     if not ids and not issues:
         issues.append(PlanIssue("fit", "no row in these files is marked for fitting (fit = true)"))
     if issues:
-        raise PlanError(issues, ", ".join(file.path for file in files))
+        raise PlanError(issues, ", ".join(score_file.path for score_file in files))
     return FitDataset(
         ids=tuple(ids),
         lowered_plans=tuple(lowered_plans),
@@ -110,7 +110,7 @@ def _measured_step_time(row: ScoreRow, plan: ResolvedPlan) -> Seconds | None:
 
 
 def make_folds(rows: FitDataset, num_folds: int) -> list[RowMask]:
-    """Return the held-out mask of each fold: every n-th row of each file."""
+    """Return the held-out mask of each cross-validation fold: every n-th run per file."""
     index_in_file = np.zeros(len(rows.ids), dtype=np.int64)
     for file_index in np.unique(rows.file_indices):
         in_file = rows.file_indices == file_index

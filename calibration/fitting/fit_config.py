@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.fitting.retiming import constant_unit
-from rehearsal.calibration.score_files.context import IssueCollector
+from rehearsal.calibration.score_files.parse_context import IssueCollector
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.suggestions import format_choices
@@ -75,7 +75,7 @@ class FitConfig:
     protocols: Mapping[str, str] = field(default_factory=dict)
 
     def all_values(self, fitted: Mapping[str, Any]) -> dict[str, Any]:
-        """Return all constants given the fitted ones, which may be arrays."""
+        """Return the fitted, fixed and tied constants by name; values may be arrays."""
         constants: dict[str, Any] = {
             fixed.name: parse_quantity(fixed.text, constant_unit(fixed.name))
             for fixed in self.fixed
@@ -87,7 +87,7 @@ class FitConfig:
         """Return the names of all constants in profile file order."""
         fitted = [constant.name for constant in self.fitted]
         fixed = [constant.name for constant in self.fixed]
-        return required_constants([*fitted, *fixed, *self.tied])
+        return list_required_constants([*fitted, *fixed, *self.tied])
 
     def reasons(self) -> dict[str, str]:
         """Return the justification of each constant in profile file order."""
@@ -97,28 +97,28 @@ class FitConfig:
         return {name: reason_by_name[name] for name in self.names()}
 
     def initial_profile(self) -> Profile:
-        """Build the profile of the initial guess."""
+        """Build a calibration profile from the initial guesses of the constants."""
         initial_values = {fitted.name: fitted.initial for fitted in self.fitted}
-        texts = {
+        formatted_constants = {
             name: f"{value!r} {constant_unit(name).removeprefix('1')}".strip()
             for name, value in self.all_values(initial_values).items()
         }
-        table = {**self.to_profile_tables(texts), "basis": ""}
-        return parse_profile(self.profile_name, {**table, "algorithms": self.algorithms})
+        profile_sections = {**self.to_profile_tables(formatted_constants), "basis": ""}
+        return parse_profile(self.profile_name, {**profile_sections, "algorithms": self.algorithms})
 
-    def to_profile_tables(self, texts: Mapping[str, str]) -> dict[str, Any]:
-        """Group constants into the tables of a profile, with protocol names."""
-        tables = nest_constants(texts)
+    def to_profile_tables(self, formatted_constants: Mapping[str, str]) -> dict[str, Any]:
+        """Group constants into the sections of a profile file, adding link protocol names."""
+        sections = nest_constants(formatted_constants)
         for link, protocol in self.protocols.items():
-            tables["links"][link] = {"protocol": protocol, **tables["links"][link]}
-        return tables
+            sections["links"][link] = {"protocol": protocol, **sections["links"][link]}
+        return sections
 
 
-def nest_constants(texts: Mapping[str, str]) -> dict[str, Any]:
-    """Group constants into the `constants` and `links` tables of a profile."""
+def nest_constants(formatted_constants: Mapping[str, str]) -> dict[str, Any]:
+    """Group dotted constant names into a profile file's `constants` and `links` sections."""
     links: dict[str, dict[str, str]] = {}
     constants: dict[str, str] = {}
-    for name, text in texts.items():
+    for name, text in formatted_constants.items():
         if name.startswith("links."):
             link, _, constant = name.removeprefix("links.").rpartition(".")
             links.setdefault(link, {})[constant] = text
@@ -139,8 +139,8 @@ def read_fit_config(name: str, folder: Path = FITS_DIR) -> FitConfig:
         PlanError: The file is missing or invalid. Lists every issue.
     """
     path = folder / f"{name}.toml"
-    text, table = load_toml(path)
-    parser = _FitConfigParser(table, IssueCollector(text))
+    text, content = load_toml(path)
+    parser = _FitConfigParser(content, IssueCollector(text))
     parser.check_names()
     if not parser.collector.issues:
         parser.check_values()
@@ -163,10 +163,12 @@ class _FitConfigParser:
 
     def check_names(self) -> None:
         """Report unknown, duplicate and undeclared constants."""
-        entries = [(section, name) for section in _SECTIONS for name in self.constants(section)]
-        declared = [name for _, name in entries]
-        required = required_constants(declared)
-        for section, name in entries:
+        declarations = [
+            (section, name) for section in _SECTIONS for name in self.constants(section)
+        ]
+        declared = [name for _, name in declarations]
+        required = list_required_constants(declared)
+        for section, name in declarations:
             if name not in required:
                 hint = format_choices(name, required)
                 self.collector.add((section, name), "is not a profile constant", hint)
@@ -240,7 +242,7 @@ class _FitConfigParser:
         )
 
 
-def required_constants(declared: Iterable[str]) -> list[str]:
+def list_required_constants(declared: Iterable[str]) -> list[str]:
     """Return all constants of a profile with the links that `declared` mentions.
 
     Optional constants are included only if they are declared.

@@ -1,4 +1,4 @@
-"""Fit the software and site layers to all published step times.
+"""Fit the software and cluster parameters shared by all GPUs to published step times.
 
     python -m rehearsal.calibration.fitting.joint
 
@@ -17,8 +17,9 @@ from typing import Any
 
 import click
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting import after_calibration
-from rehearsal.calibration.fitting.observations import Observation, sample_observations
+from rehearsal.calibration.fitting.observed_step_times import Observation, sample_observations
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
@@ -26,9 +27,8 @@ from rehearsal.calibration.fitting.surrogate import (
     linearize,
     step_time,
 )
-from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring import folds, intervals
+from rehearsal.calibration.scoring import cross_validation_folds, intervals
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
@@ -37,7 +37,7 @@ from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio
 
 PUBLISHED_DIR = Path(__file__).parents[1] / "published"
-_TOLERANCE: Ratio = 0.015  # error of the linearization against a full prediction
+_LINEARIZATION_TOLERANCE: Ratio = 0.015  # error of the linearization against a full prediction
 _MAX_REFINEMENT_PASSES = 4
 _SLOW_HOST_FACTOR = 2.5  # on host times; puts most runs in the launch-bound regime
 
@@ -54,60 +54,74 @@ def linearize_observations(
     slow_host_values = {
         name: prior * _SLOW_HOST_FACTOR ** (".host_" in name) for name, prior in priors.items()
     }
-    rows = []
+    linearized_steps = []
     with Progress("linearising", len(observations)) as progress:
         for num_done, observation in enumerate(observations):
             progress.update(num_done, observation.table_name)
-            row = LinearizedStep(
+            linearized_step = LinearizedStep(
                 observation.table_name, observation.source, observation.measured_time()
             )
-            row.tangents.append(linearize(observation.plan, priors, fitted_parameter_names()))
-            _refine(row, observation, slow_host_values)
-            rows.append(row)
+            linearized_step.tangents.append(
+                linearize(observation.plan, priors, fitted_parameter_names())
+            )
+            _refine_tangents(linearized_step, observation, slow_host_values)
+            linearized_steps.append(linearized_step)
     max_error = 0.0
     for _ in range(_MAX_REFINEMENT_PASSES):
-        max_error = _refine_all(rows, observations, Surrogate(rows).fit_folds().__getitem__)
-        if max_error < 2 * _TOLERANCE:
+        max_error = _refine_all_tangents(
+            linearized_steps, observations, Surrogate(linearized_steps).fit_folds().__getitem__
+        )
+        if max_error < 2 * _LINEARIZATION_TOLERANCE:
             break
-    return rows, max_error
+    return linearized_steps, max_error
 
 
-def _refine_all(
+def _refine_all_tangents(
     rows: Sequence[LinearizedStep],
     observations: Sequence[Observation],
     values_for_source: Callable[[str], ParameterValues],
 ) -> Ratio:
-    """Refine every row at its source's values. Return the largest prior error."""
+    """Add tangents where a linearized step time is off; return the largest error found."""
     errors = []
     with Progress("checking", len(rows)) as progress:
-        for num_done, (row, observation) in enumerate(zip(rows, observations, strict=True)):
+        for num_done, (linearized_step, observation) in enumerate(
+            zip(rows, observations, strict=True)
+        ):
             progress.update(num_done, observation.table_name)
-            errors.append(_refine(row, observation, values_for_source(row.source)))
+            errors.append(
+                _refine_tangents(
+                    linearized_step, observation, values_for_source(linearized_step.source)
+                )
+            )
     return max(errors)
 
 
-def _refine(row: LinearizedStep, observation: Observation, values: ParameterValues) -> Ratio:
+def _refine_tangents(
+    linearized_step: LinearizedStep, observation: Observation, values: ParameterValues
+) -> Ratio:
     """Return the linearization error at `values`, and add a tangent if it is large."""
     time = step_time(observation.plan, values)
-    error = abs(row.approximate_time(values) / time - 1)
-    if error > _TOLERANCE:
+    error = abs(linearized_step.approximate_time(values) / time - 1)
+    if error > _LINEARIZATION_TOLERANCE:
         # Step time is not convex in the parameters, so a distant tangent can overshoot.
-        max_time = (1 + _TOLERANCE) * time
-        row.tangents[:] = [
-            tangent for tangent in row.tangents if tangent.evaluate(values) < max_time
+        max_time = (1 + _LINEARIZATION_TOLERANCE) * time
+        linearized_step.tangents[:] = [
+            tangent for tangent in linearized_step.tangents if tangent.evaluate(values) < max_time
         ]
-        row.tangents.append(linearize(observation.plan, values, fitted_parameter_names()))
+        linearized_step.tangents.append(
+            linearize(observation.plan, values, fitted_parameter_names())
+        )
     return error
 
 
 def build_cross_validation_report(surrogate: Surrogate, max_error: Ratio) -> dict[str, Any]:
-    """Return the content of the cross-validation file."""
+    """Return the mean held-out errors and each fold's parameter values, for saving as JSON."""
 
     def mean_error(*disabled: str) -> Ratio:
         return round(surrogate.mean_error(surrogate.held_out_errors(disabled)), 4)
 
     return {
-        "format": folds.FORMAT_VERSION,
+        "format": cross_validation_folds.FORMAT_VERSION,
         "rows": len(surrogate.table_names),
         "tables": len(set(surrogate.table_names)),
         "worst_linearisation_error": round(max_error, 4),
@@ -118,7 +132,7 @@ def build_cross_validation_report(surrogate: Surrogate, max_error: Ratio) -> dic
 
 
 def replace_layer_values(text: str, layer: str, values: ParameterValues) -> str:
-    """Replace the values in a layer's TOML text, preserving everything else."""
+    """Replace the fitted values in a parameter file's TOML text, preserving the rest."""
     for name, value in values.items():
         table_header = re.escape(f"[parameters.{name.removeprefix(f'{layer}.')}]")
         pattern = re.compile(rf"({table_header}.*?^value = )\S+", re.DOTALL | re.MULTILINE)
@@ -127,13 +141,13 @@ def replace_layer_values(text: str, layer: str, values: ParameterValues) -> str:
 
 
 def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
-    """Write the layers' values and the cross-validation file."""
+    """Write the fitted parameter values and the cross-validation report to their files."""
     values = surrogate.fit()
     for layer in layers.LAYERS:
         path = layers.LAYERS_DIR / f"{layer}.toml"
         write_text(path, replace_layer_values(path.read_text("utf-8"), layer, values))
     write_text(
-        folds.FOLDS_FILE,
+        cross_validation_folds.FOLDS_FILE,
         json.dumps(build_cross_validation_report(surrogate, max_error), indent=1) + "\n",
     )
 

@@ -30,11 +30,11 @@ import click
 import numpy as np
 from scipy.optimize import least_squares
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset
-from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE, read_deepbench
-from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
@@ -55,11 +55,11 @@ _ACCUMULATION_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
 """Extra traffic per output element when a GEMM accumulates, by the accumulator's dtype [B]."""
 _BACKWARD_FLOP_RATIO = 2.5  # attention backward over forward, as the tables count FLOP
 
-_DIFF_STEP = 2e-3  # relative; large because the longest path has kinks
+_FINITE_DIFF_STEP = 2e-3  # relative; large because the longest path has kinks
 
 
 class MeasuredKernel(NamedTuple):
-    """One row of a kernel benchmark.
+    """A kernel and its time as measured in a published benchmark.
 
     Fields:
         kind: `product` (GEMM), `grouped`, `attention` or `convolution`.
@@ -77,7 +77,7 @@ class MeasuredKernel(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KernelFitProblem:
-    """A kernel fit: its config, the base profile and the measurements."""
+    """The inputs for fitting one device's kernel constants to measured kernel times."""
 
     config: Mapping[str, Any]
     profile: Profile
@@ -100,7 +100,7 @@ class KernelFitProblem:
         algorithms = ALGORITHMS_BY_DEVICE.get(self.config["device"], profile.convolutions)
         # Benchmarks time kernels in a loop, so the in-step slowdown does not apply.
         profile = replace(profile, in_step=1.0, convolutions=algorithms)
-        cost_model = _single_device_cost_model(self.config, profile)
+        cost_model = _build_single_device_cost_model(self.config, profile)
         return np.array(
             [float(sum(map(cost_model.kernel_time, kernel.kernel_works))) for kernel in kernels]
         )
@@ -108,8 +108,8 @@ class KernelFitProblem:
     def fit(self, kind: str) -> dict[str, float]:
         """Fit the constants of one kind of kernel."""
         names = self.constant_names(kind)
-        rows = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
-        measured = np.array([kernel.time for kernel in rows])
+        fit_kernels = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
+        measured = np.array([kernel.time for kernel in fit_kernels])
         initial, low, high = (
             np.log([float(self.config["fitted"][name][key]) for name in names])
             for key in ("start", "low", "high")
@@ -117,7 +117,7 @@ class KernelFitProblem:
 
         solution = least_squares(
             lambda log_values: np.log(
-                self.predict_times(rows, dict(zip(names, np.exp(log_values), strict=True)))
+                self.predict_times(fit_kernels, dict(zip(names, np.exp(log_values), strict=True)))
                 / measured
             ),
             initial,
@@ -128,7 +128,7 @@ class KernelFitProblem:
         return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
 
     def errors(self, values: Mapping[str, float]) -> dict[tuple[str, bool], ErrorStats]:
-        """Return error statistics by `(kind, is_fit)`."""
+        """Return the kernel-time error statistics by kernel kind and fitted/held-out split."""
         times = self.predict_times(self.kernels, values)
         groups: dict[tuple[str, bool], list[tuple[str, float]]] = {}
         for kernel, time in zip(self.kernels, times, strict=True):
@@ -147,8 +147,8 @@ def load_kernel_problem(name: str) -> KernelFitProblem:
     return KernelFitProblem(config, load_profile(config["profile"]), kernels)
 
 
-def fit_all(problem: KernelFitProblem) -> dict[str, float]:
-    """Fit the constants of each kind of kernel in turn, then those of whole steps."""
+def fit_all_constants(problem: KernelFitProblem) -> dict[str, float]:
+    """Fit constants to each kind of kernel in turn, then the rest to measured step times."""
     kinds = dict.fromkeys(bounds["on"] for bounds in problem.config.get("fitted", {}).values())
     values: dict[str, float] = {}
     for kind in kinds:
@@ -161,7 +161,7 @@ def fit_all(problem: KernelFitProblem) -> dict[str, float]:
 
 
 def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
-    """Yield the kernels of the config's table, skipping very short ones."""
+    """Yield the kernels in the fit config's benchmark CSV, skipping very short ones."""
     min_time = parse_quantity(config["shortest"], "s")
     min_fit_time = parse_quantity(config.get("fit_from", config["shortest"]), "s")
     lines = (PUBLISHED_DIR / config["table"]).read_text("utf-8").splitlines()
@@ -207,7 +207,7 @@ def _read_convolutions(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
 
 
 def measured_time(row: Mapping[str, str], flop: Flop) -> Seconds:
-    """Return a row's time, given directly or derived from its TFLOP/s."""
+    """Return a benchmark row's kernel time, given directly or derived from TFLOP/s [s]."""
     if "ms" in row:
         return parse_quantity(f"{row['ms']} ms", "s")
     return flop / parse_quantity(f"{row['tflops']} TFLOP/s", "FLOP/s")
@@ -245,7 +245,7 @@ def parse_attention_row(row: Mapping[str, str]) -> tuple[tuple[KernelWork, ...],
     return backward, _BACKWARD_FLOP_RATIO * forward_flop
 
 
-def _single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> CostModel:
+def _build_single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> CostModel:
     datasheet = get_device(config["device"])
     fabric = get_link(datasheet.fabric)
     cluster = Cluster(
@@ -261,7 +261,7 @@ def _single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> Co
 
 
 def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset:
-    """Lower the fitted rows of the score files that a `[steps]` config lists."""
+    """Build the dataset of measured step times that a fit config's `[steps]` lists."""
     paths = [PUBLISHED_DIR / f"{name}.toml" for name in config["on"]]
     return build_dataset(read_score_files(paths), profile)
 
@@ -269,7 +269,7 @@ def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset
 def fit_steps(
     config: Mapping[str, Any], profile: Profile, rows: FitDataset, mask: RowMask | None = None
 ) -> dict[str, float]:
-    """Fit the constants that `config` lists with initial guesses, on all rows or on `mask`."""
+    """Fit the constants that `config` lists to measured step times; others stay fixed."""
     selected = np.ones(len(rows.ids), dtype=bool) if mask is None else mask
     names = list(config["constants"])
 
@@ -280,7 +280,7 @@ def fit_steps(
 
     initial = np.log([float(config["constants"][name]) for name in names])
     solution = least_squares(
-        residuals, initial, loss="soft_l1", f_scale=_DEFAULT_LOSS_SCALE, diff_step=_DIFF_STEP
+        residuals, initial, loss="soft_l1", f_scale=_DEFAULT_LOSS_SCALE, diff_step=_FINITE_DIFF_STEP
     )
     return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
 
@@ -288,12 +288,12 @@ def fit_steps(
 def leave_one_out_ranges(
     config: Mapping[str, Any], profile: Profile, rows: FitDataset
 ) -> dict[str, tuple[float, float]]:
-    """Return each constant's range over leave-one-out fits; empty for one row."""
+    """Return each constant's min and max over leave-one-out fits; empty for a single run."""
     if len(rows.ids) == 1:
         return {}
     fits = [
-        fit_steps(config, profile, rows, np.arange(len(rows.ids)) != row)
-        for row in range(len(rows.ids))
+        fit_steps(config, profile, rows, np.arange(len(rows.ids)) != held_out_index)
+        for held_out_index in range(len(rows.ids))
     ]
     return {
         name: (min(fit[name] for fit in fits), max(fit[name] for fit in fits))
@@ -328,7 +328,7 @@ _FIT_NAMES = sorted(path.stem for path in KERNEL_FITS_DIR.glob("*.toml"))
 def _fit_command(name: str) -> None:
     """Fit the kernel model NAME, and print its constants and errors."""
     problem = load_kernel_problem(name)
-    values = fit_all(problem)
+    values = fit_all_constants(problem)
     ranges = _format_leave_one_out_ranges(problem, values)
     lines = [
         f'{constant} = "{value:.4g}"{ranges.get(constant, "")}'

@@ -22,7 +22,7 @@ import click
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.program import run_program
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.score_files.parser import read_score_file
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -38,14 +38,14 @@ from rehearsal.topologies.units import format_quantity, parse_quantity
 LINK_FITS_DIR = Path(__file__).parents[1] / "fits" / "links"
 _SCORE_DIRS = ("published", "measured")
 _LOSS_SCALE = 0.02  # default; larger residuals count linearly
-_DIGITS = 4  # in the written profile
+_SIGNIFICANT_DIGITS = 4  # in the written profile
 _FULL_DIGITS = 15  # during the fit
-_UNITS = {**LINK_UNITS, **OPTIONAL_LINK_UNITS}
+_LINK_CONSTANT_UNITS = {**LINK_UNITS, **OPTIONAL_LINK_UNITS}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LinkFitProblem:
-    """A link fit: its config, and the collectives with their measured times [s]."""
+    """The inputs for fitting link constants: a config and measured collective times [s]."""
 
     profile_name: str
     config: Mapping[str, Any]
@@ -67,19 +67,19 @@ class LinkFitProblem:
 
     def fill_template(self, values: Sequence[float], digits: int = _FULL_DIGITS) -> dict[str, Any]:
         """Return a copy of the config with `values` for the free constants."""
-        table = deepcopy(dict(self.config))
+        filled_config = deepcopy(dict(self.config))
         value_by_name = dict(zip(self.bounds, values, strict=True))
         for name, bound in self.config["bounds"].items():
             value = value_by_name[bound if isinstance(bound, str) else name]
             *path, constant = name.split(".")
-            subtable = table
+            section = filled_config
             for key in path:
-                subtable = subtable[key]
-            subtable[constant] = format_quantity(value, _UNITS[constant], digits)
-        return table
+                section = section[key]
+            section[constant] = format_quantity(value, _LINK_CONSTANT_UNITS[constant], digits)
+        return filled_config
 
     def build_profile(self, values: Sequence[float]) -> Profile:
-        """Build the profile with these values."""
+        """Build a calibration profile with `values` for the free link constants."""
         return parse_profile(self.profile_name, self.fill_template(values))
 
     def predict_times(self, values: Sequence[float]) -> FloatArray:
@@ -96,10 +96,10 @@ def load_link_problem(name: str) -> LinkFitProblem:
     """Load the fit described by `calibration/fits/links/NAME.toml`."""
     config = tomllib.loads((LINK_FITS_DIR / f"{name}.toml").read_text("utf-8"))
     plans, measured = [], []
-    for source in config["on"].split(", "):
-        file = read_score_file(_find_score_file(source))
-        for row in file.rows:
-            plan = build_row_plan(file, row)
+    for score_file_name in config["on"].split(", "):
+        score_file = read_score_file(_find_score_file(score_file_name))
+        for row in score_file.rows:
+            plan = build_row_plan(score_file, row)
             if row.is_fit and isinstance(plan, CollectivePlan) and _uses_profile(plan, name):
                 plans.append(plan)
                 measured.append(row.measured["collective_time_s"])
@@ -128,21 +128,23 @@ def fit_links(problem: LinkFitProblem) -> list[float]:
 
 def format_profile(problem: LinkFitProblem, values: Sequence[float]) -> str:
     """Format the fitted profile as TOML."""
-    table = problem.fill_template(values, _DIGITS)
+    filled_config = problem.fill_template(values, _SIGNIFICANT_DIGITS)
     errors = np.abs(problem.predict_times(values) / problem.measured_times - 1)
     heading = (
         f"Written by `python -m rehearsal.calibration.fitting.links {problem.profile_name}`;",
         f"parameter bounds are in calibration/fits/links/{problem.profile_name}.toml.",
     )
-    profile_tables = {k: v for k, v in table.items() if k not in {"on", "loss_scale", "bounds"}}
+    profile_sections = {
+        k: v for k, v in filled_config.items() if k not in {"on", "loss_scale", "bounds"}
+    }
     fit_info = {
         "rows": len(problem.plans),
-        "on": table["on"],
+        "on": filled_config["on"],
         "fitted": list(problem.bounds),
-        "loss_scale": table.get("loss_scale", _LOSS_SCALE),
-        "median_error": round(float(np.median(errors)), _DIGITS),
+        "loss_scale": filled_config.get("loss_scale", _LOSS_SCALE),
+        "median_error": round(float(np.median(errors)), _SIGNIFICANT_DIGITS),
     }
-    return to_toml({**profile_tables, "fit": fit_info}, heading)
+    return to_toml({**profile_sections, "fit": fit_info}, heading)
 
 
 def _initial_text(config: Mapping[str, Any], name: str) -> str:
@@ -153,7 +155,7 @@ def _initial_text(config: Mapping[str, Any], name: str) -> str:
 
 
 def _parse_value(name: str, text: str) -> float:
-    return parse_quantity(text, _UNITS[name.rsplit(".", maxsplit=1)[-1]])
+    return parse_quantity(text, _LINK_CONSTANT_UNITS[name.rsplit(".", maxsplit=1)[-1]])
 
 
 def _uses_profile(plan: CollectivePlan, profile_name: str) -> bool:

@@ -1,4 +1,4 @@
-"""Fit the constants of a profile to published step times, and write the profile.
+"""Fit a calibration profile's constants to published step times and write it as TOML.
 
     python -m rehearsal.calibration.fitting.profile a100
 
@@ -30,10 +30,10 @@ import click
 import numpy as np
 from scipy.optimize import OptimizeResult, least_squares
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset, make_folds
 from rehearsal.calibration.fitting.fit_config import FitConfig, list_fit_configs, read_fit_config
 from rehearsal.calibration.fitting.retiming import constant_unit, with_constants
-from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.conformal import central_interval
 from rehearsal.simulator.cli.options import OUTPUT_FILE
@@ -45,11 +45,11 @@ from rehearsal.topologies.units import Ratio, format_quantity
 
 PROGRAM = "python -m rehearsal.calibration.fitting.profile"
 _DIGITS = 4
-_TOO_MANY_TO_NAME = 3  # from this many tables on, `basis` gives only their count
+_MIN_FILES_TO_ABBREVIATE = 3  # from this many tables on, `basis` gives only their count
 
 _AT_BOUND_TOLERANCE = 0.002  # in log space
 
-_DIFF_STEP = 1e-4  # in log space, like the four constants below
+_FINITE_DIFF_STEP = 1e-4  # in log space, like the four constants below
 _BOUND_MARGIN = 0.0002  # the solver must start strictly inside the bounds
 _CONVERGENCE_TOLERANCE = 0.0005  # between rounds
 _SOLVER_TOLERANCE = 1e-8  # within a round
@@ -95,7 +95,7 @@ class LeastSquaresSolution:
 
 
 class LeastSquaresProblem:
-    """The weighted residuals as a function of the log constants."""
+    """The weighted step-time residuals as a function of the constants' logarithms."""
 
     def __init__(
         self,
@@ -124,10 +124,10 @@ class LeastSquaresProblem:
 
     def linearize(self, log_values: FloatArray) -> LogLinearModel:
         """Linearize the log step times at `log_values` by finite differences."""
-        points = np.vstack([log_values, log_values + _DIFF_STEP * np.eye(len(log_values))])
+        points = np.vstack([log_values, log_values + _FINITE_DIFF_STEP * np.eye(len(log_values))])
         log_times = np.log(self.step_times(points))
         return LogLinearModel(
-            log_values, log_times[:, 0], (log_times[:, 1:] - log_times[:, :1]) / _DIFF_STEP
+            log_values, log_times[:, 0], (log_times[:, 1:] - log_times[:, :1]) / _FINITE_DIFF_STEP
         )
 
     def weighted_residuals(self, log_values: FloatArray) -> FloatArray:
@@ -152,12 +152,14 @@ class LeastSquaresProblem:
     def jacobian(self, log_values: FloatArray) -> FloatArray:
         """Return the Jacobian of the weighted residuals, one column per constant."""
         base = self.residuals(log_values)
-        perturbed = log_values + _DIFF_STEP * np.eye(len(log_values))
-        return (self.weighted_residuals(perturbed) - base[:, np.newaxis]) / _DIFF_STEP
+        perturbed = log_values + _FINITE_DIFF_STEP * np.eye(len(log_values))
+        return (self.weighted_residuals(perturbed) - base[:, np.newaxis]) / _FINITE_DIFF_STEP
 
 
-def solve(config: FitConfig, rows: FitDataset, initial: FloatArray) -> LeastSquaresSolution:
-    """Fit the constants to all rows, starting from `initial`.
+def solve_least_squares(
+    config: FitConfig, rows: FitDataset, initial: FloatArray
+) -> LeastSquaresSolution:
+    """Fit the constants to all measured step times, starting from the logs `initial`.
 
     Log step times are almost linear in the log constants. Each round therefore solves a linearized
     problem within a trust region, until the constants converge.
@@ -184,7 +186,7 @@ def solve(config: FitConfig, rows: FitDataset, initial: FloatArray) -> LeastSqua
 def solve_linearized(
     config: FitConfig, rows: FitDataset, mask: RowMask, linear_model: LogLinearModel
 ) -> OptimizeResult:
-    """Fit the constants to the selected rows under `linear_model`."""
+    """Fit the constants to the runs in `mask`, predicting step times with `linear_model`."""
     low, high = log_bounds(config)
     problem = LeastSquaresProblem(config, rows, mask, linear_model)
     return least_squares(
@@ -240,10 +242,10 @@ class ProfileFit:
 
 
 def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
-    """Fit the constants to `rows` and cross-validate them."""
+    """Fit the constants to the measured step times and cross-validate them."""
     all_rows = np.ones(len(rows.ids), dtype=bool)
     initial = np.log([fitted.initial for fitted in config.fitted])
-    solution = solve(config, rows, initial)
+    solution = solve_least_squares(config, rows, initial)
     linear_model = solution.linear_model
     held_out_errors = np.empty(len(rows.ids))
     for fold in make_folds(rows, config.num_folds):
@@ -288,12 +290,12 @@ def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
     return np.asarray(variance * inverse, dtype=np.float64)
 
 
-def fit_named(name: str) -> ProfileFit:
+def fit_named_profile(name: str) -> ProfileFit:
     """Run the fit described by `calibration/fits/NAME.toml`."""
     config = read_fit_config(name)
-    files = read_score_files(config.score_files)
-    rows = build_dataset(files, config.initial_profile())
-    return fit(config, rows)
+    score_files = read_score_files(config.score_files)
+    dataset = build_dataset(score_files, config.initial_profile())
+    return fit(config, dataset)
 
 
 def format_summary(profile_fit: ProfileFit) -> str:
@@ -334,9 +336,11 @@ def format_constant(name: str, value: float) -> str:
 def format_profile(profile_fit: ProfileFit, date: str) -> str:
     """Format the fitted profile as TOML. `date` is the ISO date of the fit."""
     config = profile_fit.config
-    texts = _format_constants(profile_fit)
+    formatted_constants = _format_constants(profile_fit)
     num_rows, num_constants = len(profile_fit.rows.ids), len(profile_fit.values)
-    basis = f"{num_constants} constants fitted on {num_rows} rows of {_describe_sources(config)}"
+    basis = (
+        f"{num_constants} constants fitted on {num_rows} rows of {_describe_score_files(config)}"
+    )
     free_names = [name for name in profile_fit.values if name not in profile_fit.at_bound]
     fit_info = {
         "date": date,
@@ -354,11 +358,11 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
         "engine": "analytical",
         "versions": _format_versions(),
     }
-    tables = {
+    sections = {
         "title": config.title,
         "basis": basis,
         "algorithms": config.algorithms,
-        **config.to_profile_tables(texts),
+        **config.to_profile_tables(formatted_constants),
         "reasons": config.reasons(),
         "standard_errors_of_logs": _standard_errors(profile_fit),
         "covariance_of_logs": {
@@ -371,18 +375,22 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
         f"Written by `{PROGRAM} {config.profile_name}`;",
         f"parameter bounds are in calibration/fits/{config.profile_name}.toml.",
     )
-    text = to_toml(tables, heading)
+    text = to_toml(sections, heading)
     parse_profile(config.profile_name, tomllib.loads(text))  # validates the output
     return text
 
 
 def _format_constants(profile_fit: ProfileFit) -> dict[str, str]:
     """Format every constant, in profile file order."""
-    texts = {fixed.name: fixed.text for fixed in profile_fit.config.fixed}
-    texts |= {name: format_constant(name, value) for name, value in profile_fit.values.items()}
-    texts |= {name: texts[source] for name, source in profile_fit.config.tied.items()}
+    formatted_constants = {fixed.name: fixed.text for fixed in profile_fit.config.fixed}
+    formatted_constants |= {
+        name: format_constant(name, value) for name, value in profile_fit.values.items()
+    }
+    formatted_constants |= {
+        name: formatted_constants[source] for name, source in profile_fit.config.tied.items()
+    }
     order = profile_fit.config.names()
-    return {name: texts[name] for name in order}
+    return {name: formatted_constants[name] for name in order}
 
 
 def _standard_errors(profile_fit: ProfileFit) -> dict[str, str | float]:
@@ -392,9 +400,9 @@ def _standard_errors(profile_fit: ProfileFit) -> dict[str, str | float]:
     }
 
 
-def _describe_sources(config: FitConfig) -> str:
+def _describe_score_files(config: FitConfig) -> str:
     names = [path.stem for path in config.score_files]
-    return " and ".join(names) if len(names) < _TOO_MANY_TO_NAME else f"{len(names)} tables"
+    return " and ".join(names) if len(names) < _MIN_FILES_TO_ABBREVIATE else f"{len(names)} tables"
 
 
 def _format_versions() -> str:
@@ -416,7 +424,7 @@ def _format_versions() -> str:
 @click.option("--dry-run", is_flag=True, help="Print the profile instead of writing it.")
 def _fit_command(name: str, output: Path | None, dry_run: bool) -> None:
     """Fit a stand-alone profile's constants to published step times."""
-    profile_fit = fit_named(name)
+    profile_fit = fit_named_profile(name)
     text = format_profile(profile_fit, datetime.now(tz=UTC).date().isoformat())
     sys.stderr.write(format_summary(profile_fit))
     if dry_run:

@@ -1,4 +1,4 @@
-"""Evaluate one lowered plan under many profiles, as a fit does.
+"""Recompute a plan's step time under many calibration profiles without rebuilding it.
 
 Lowering and the dependency graph depend only on the plan, so they are built once. A constant may be
 an array with one entry per profile: kernel sequences are timed for all profiles in one pass, and
@@ -15,9 +15,9 @@ import numpy as np
 from typing_extensions import override
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.engines.dependencies import get_workload_order
-from rehearsal.simulator.engines.graph import OpGraph, build_graph, build_overlap_model
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
+from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph, build_overlap_model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import (
     Job,
@@ -71,7 +71,7 @@ class StepGraph:
     sequence_indices: tuple[int, ...]
 
     def makespan(self, timings: Sequence[OpTiming], slowdown: Ratio) -> Seconds:
-        """Return the length of the longest path, given each sequence's timing."""
+        """Return the step's critical-path length, given each kernel sequence's timing [s]."""
         workload = self.job.workload
         sequence_timings = [timings[index] for index in self.sequence_indices]
         op_timings = [
@@ -84,12 +84,12 @@ class StepGraph:
             host_time=[timing.host_time for timing in op_timings],
             overlap=build_overlap_model(workload, sequence_timings, slowdown),
         )
-        return max(longest_path(graph).end)
+        return max(compute_longest_path(graph).end)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LoweredPlan:
-    """A lowered plan that can be timed under any profile.
+    """A plan's op graph, built once so that it can be timed under any calibration profile.
 
     A step with many equal rounds of micro-batches is extrapolated from two short steps.
 
@@ -105,7 +105,7 @@ class LoweredPlan:
 
     @property
     def job(self) -> Job:
-        """The job of the first graph."""
+        """The job of the first entry in `step_graphs`."""
         return self.step_graphs[0].job
 
     def step_times(
@@ -147,9 +147,9 @@ class LoweredPlan:
         return np.array(
             [
                 self._step_time(
-                    [OpTiming(*values) for values in zip(*columns, strict=True)], slowdown
+                    [OpTiming(*values) for values in zip(*timing_fields, strict=True)], slowdown
                 )
-                for *columns, slowdown in zip(*field_values, slowdowns, strict=True)
+                for *timing_fields, slowdown in zip(*field_values, slowdowns, strict=True)
             ]
         )
 
@@ -163,30 +163,30 @@ class LoweredPlan:
 
 
 def lower_for_retiming(plan: ResolvedPlan) -> LoweredPlan:
-    """Build the parts of a plan's job that do not depend on the profile.
+    """Build a plan's ops and dependencies, which no calibration constant affects.
 
     Equal kernel sequences, such as those of equal pipeline stages, are merged.
     """
     scheduled = schedule_plan(plan)
-    steady = find_steady_state(scheduled, _simulate_job)
+    steady_state = find_steady_state(scheduled, _simulate_job)
     jobs = (
         [lower_and_time(scheduled)]
-        if steady is None
-        else [lower_and_time(steady.shorter), steady.short_step.job]
+        if steady_state is None
+        else [lower_and_time(steady_state.shorter), steady_state.short_step.job]
     )
     index_by_content: dict[tuple[Any, ...], int] = {}
     sequences: list[KernelSequence] = []
     index_by_sequence: dict[KernelSequence, int] = {}
     for sequence in dict.fromkeys(op.sequence for job in jobs for op in job.workload.ops):
-        key = (sequence.phase, sequence.items)
-        if key not in index_by_content:
-            index_by_content[key] = len(sequences)
+        content_key = (sequence.phase, sequence.items)
+        if content_key not in index_by_content:
+            index_by_content[content_key] = len(sequences)
             sequences.append(sequence)
-        index_by_sequence[sequence] = index_by_content[key]
+        index_by_sequence[sequence] = index_by_content[content_key]
     step_graphs = tuple(
         StepGraph(
             job,
-            build_graph(job.workload, job.timings),
+            build_op_graph(job.workload, job.timings),
             tuple(
                 index_by_sequence[sequence]
                 for sequence in get_workload_order(job.workload).sequences
@@ -194,14 +194,14 @@ def lower_for_retiming(plan: ResolvedPlan) -> LoweredPlan:
         )
         for job in jobs
     )
-    # `steady.extra_rounds` counts from the second graph, which is one round longer.
-    extra_rounds = steady.extra_rounds + 1 if steady else 0
+    # `steady_state.extra_rounds` counts from the second graph, which is one round longer.
+    extra_rounds = steady_state.extra_rounds + 1 if steady_state else 0
     return LoweredPlan(step_graphs, extra_rounds, tuple(sequences))
 
 
 def _simulate_job(job: Job) -> SimulatedStep:
     graph = build_job_graph(job)
-    return SimulatedStep(job, graph, longest_path(graph))
+    return SimulatedStep(job, graph, compute_longest_path(graph))
 
 
 def constant_unit(name: str) -> str:

@@ -17,7 +17,7 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -28,7 +28,7 @@ _NOISE_STD: Ratio = 0.05  # of the log error of a source with one table
 _CAUCHY_SCALE: Ratio = 0.08  # log error from which the Cauchy loss discounts a row
 _MIN_TIME_RATIO: Ratio = 0.1  # floor: a distant tangent can be negative
 
-_DIFF_STEP: Ratio = 0.01  # small, so that a difference rarely spans a kink
+_FINITE_DIFF_STEP: Ratio = 0.01  # small, so that a difference rarely spans a kink
 
 
 class Tangent(NamedTuple):
@@ -71,20 +71,20 @@ def linearize(
     time = step_time_with_profile(plan, profile)
     point, elasticities = profile.parameters, {}
     for name in (names or layer_parameters()) if profile.is_layered else ():
-        if not point[name] or not _can_affect(layer_parameters()[name], plan):
+        if not point[name] or not _can_affect_step_time(layer_parameters()[name], plan):
             continue
-        perturbed = {**point, name: point[name] * (1 + _DIFF_STEP)}
+        perturbed = {**point, name: point[name] * (1 + _FINITE_DIFF_STEP)}
         perturbed_profile = build_plan_profile(plan, perturbed)
         # Simulate only if the parameter changes a constant of this plan's profile.
         if replace(perturbed_profile, parameters=point) != profile:
             perturbed_time = step_time_with_profile(plan, perturbed_profile)
-            elasticities[name] = (perturbed_time / time - 1) / _DIFF_STEP
+            elasticities[name] = (perturbed_time / time - 1) / _FINITE_DIFF_STEP
     return Tangent(
         time, point, {name: elasticity for name, elasticity in elasticities.items() if elasticity}
     )
 
 
-def _can_affect(parameter: LayerParameter, plan: ResolvedPlan) -> bool:
+def _can_affect_step_time(parameter: LayerParameter, plan: ResolvedPlan) -> bool:
     match parameter.needs:
         case "gpus":
             return plan.world_size > 1
@@ -115,20 +115,20 @@ class LinearizedStep:
 
 
 class Surrogate:
-    """The tangents of all rows as arrays: predicted / measured = max(b + A v)."""
+    """A piecewise-linear model of predicted / measured step time: max(b + A · values)."""
 
     def __init__(self, rows: Sequence[LinearizedStep]) -> None:
-        """Copy the rows' current tangents into arrays."""
+        """Stack the tangents of all measured runs into slope and offset arrays."""
         self.names = fitted_parameter_names()
-        self.table_names = np.array([row.table_name for row in rows])
-        self.sources = np.array([row.source for row in rows])
-        max_tangents = max(len(row.tangents) for row in rows)
+        self.table_names = np.array([step.table_name for step in rows])
+        self.sources = np.array([step.source for step in rows])
+        max_tangents = max(len(step.tangents) for step in rows)
         self._slopes = np.zeros((len(rows), max_tangents, len(self.names)))
         # Rows with fewer tangents are padded with planes at -inf, which never win the maximum.
         self._offsets = np.full((len(rows), max_tangents), -np.inf)
-        for i, row in enumerate(rows):
-            for j, (time, values, elasticities) in enumerate(row.tangents):
-                ratio = time / row.measured_time
+        for i, step in enumerate(rows):
+            for j, (time, values, elasticities) in enumerate(step.tangents):
+                ratio = time / step.measured_time
                 fitted_elasticities = {
                     name: elasticities[name] for name in self.names if name in elasticities
                 }
@@ -139,7 +139,7 @@ class Surrogate:
                     else 0.0
                     for name in self.names
                 ]
-        self._weights = _row_weights(rows)
+        self._weights = _compute_run_weights(rows)
 
     def fit(self, held_out_source: str = "", disabled: Sequence[str] = ()) -> dict[str, float]:
         """Return the MAP parameter values under a Cauchy loss on log errors.
@@ -178,12 +178,12 @@ class Surrogate:
         return {name: float(f"{value:.4g}") for name, value in zip(self.names, values, strict=True)}
 
     def fit_folds(self, disabled: Sequence[str] = ()) -> dict[str, dict[str, float]]:
-        """Return the values fitted with each source held out, by source."""
+        """Return, for each organisation, the parameter values fitted without its runs."""
         sources = sorted(set(self.sources.tolist()))
         return {source: self.fit(source, disabled) for source in sources}
 
     def held_out_errors(self, disabled: Sequence[str] = ()) -> FloatArray:
-        """Return predicted / measured - 1 of each row, with its source held out."""
+        """Return each run's step-time error when its organisation is held out of the fit."""
         errors = np.zeros(len(self.sources))
         for source, values in self.fit_folds(disabled).items():
             ratios, _ = self._ratios(np.array([*values.values()]))
@@ -195,18 +195,21 @@ class Surrogate:
         return float(np.average(np.abs(errors), weights=self._weights))
 
     def _ratios(self, values: FloatArray) -> tuple[FloatArray, FloatArray]:
-        """Return predicted / measured of each row, and its gradient."""
+        """Return each run's predicted / measured step time and the gradient of that ratio."""
         planes = self._offsets + self._slopes @ values
         active_planes = np.arange(len(planes)), planes.argmax(axis=1)
         return np.maximum(planes[active_planes], _MIN_TIME_RATIO), self._slopes[active_planes]
 
 
-def _row_weights(rows: Sequence[LinearizedStep]) -> FloatArray:
-    """Weight each source by the square root of its table count, split evenly."""
-    rows_per_table = Counter(row.table_name for row in rows)
-    tables_per_source = Counter({row.table_name: row.source for row in rows}.values())
+def _compute_run_weights(rows: Sequence[LinearizedStep]) -> FloatArray:
+    """Return run weights that sum to √(number of score files) for each organisation."""
+    rows_per_table = Counter(step.table_name for step in rows)
+    tables_per_source = Counter({step.table_name: step.source for step in rows}.values())
     return np.array(
-        [1 / rows_per_table[row.table_name] / tables_per_source[row.source] ** 0.5 for row in rows]
+        [
+            1 / rows_per_table[step.table_name] / tables_per_source[step.source] ** 0.5
+            for step in rows
+        ]
     )
 
 

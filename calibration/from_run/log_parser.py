@@ -63,7 +63,7 @@ _MIB, _GIB = (parse_quantity(f"1 {unit}", "B") for unit in ("MiB", "GiB"))
 
 
 class _LogInterval(NamedTuple):
-    """The steps that one log line covers.
+    """The training steps between two consecutive log lines, with their mean step time.
 
     Fields:
         has_pause: Whether they include an evaluation or a checkpoint.
@@ -85,7 +85,7 @@ class _TqdmUpdate(NamedTuple):
 
 @dataclass(slots=True)
 class _LogParser:
-    """Parser state. If several ranks log a step, only the first line counts."""
+    """Collects step times and job settings from a training log, line by line."""
 
     tokens_per_gpu: float
     library: str = ""
@@ -126,9 +126,9 @@ class _LogParser:
             step = int(bar[1])
             self.bars[int(bar[2])].setdefault(step, _TqdmUpdate(step, elapsed, step_time))
         if metrics := _HF_TRAINER_METRIC.findall(line):
-            entry = {name: float(value) for name, value in metrics}
+            line_metrics = {name: float(value) for name, value in metrics}
             # Skip repeats, which every rank may print.
-            self.trainer_metrics += [entry] * (entry not in self.trainer_metrics[-1:])
+            self.trainer_metrics += [line_metrics] * (line_metrics not in self.trainer_metrics[-1:])
         self.has_pause |= bool(_EVAL_OR_CHECKPOINT.search(line))
         self.uses_tcp_sockets |= bool(_NCCL_SOCKETS.search(line))
         for key, pattern in _SETTING_REGEXES.items() if _ANY_SETTING.search(line) else ():
@@ -158,9 +158,9 @@ def parse_log(lines: Iterable[str], plan: ResolvedPlan) -> RunMeasurement:
     tokens_per_step = plan.batch.global_ * plan.built_model.tokens_per_sample
     parser = _LogParser(tokens_per_step / plan.world_size)
     for line_number, line in enumerate(lines, start=1):
-        # Truncating each segment bounds the time that the regular expressions can take.
-        for segment in line.split("\r"):  # tqdm redraws its bar
-            parser.parse_line(_ANSI_ESCAPE.sub("", segment[:_MAX_LINE_LENGTH]), line_number)
+        # Truncating bounds the time that the regular expressions can take.
+        for line_part in line.split("\r"):  # tqdm redraws its bar
+            parser.parse_line(_ANSI_ESCAPE.sub("", line_part[:_MAX_LINE_LENGTH]), line_number)
     if parser.intervals:
         measurement = _measure_from_intervals(list(parser.intervals.values()), parser.library, plan)
     elif updates := _find_training_bar(parser.bars.values()):
@@ -226,7 +226,7 @@ def parse_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
 def _measure_from_intervals(
     intervals: Sequence[_LogInterval], library: str, plan: ResolvedPlan
 ) -> RunMeasurement:
-    """Measure at the plan's batch size, or else at the last size of a ramp-up."""
+    """Measure the step time at the plan's batch size, or else at the last logged one."""
     batches = {
         interval.global_batch.value: interval.global_batch
         for interval in intervals
@@ -246,7 +246,7 @@ def _measure_from_intervals(
 def _measure_steady_state(
     intervals: Sequence[_LogInterval], num_logged: int, library: str
 ) -> RunMeasurement:
-    """Take the median after the warm-up, excluding evaluations and checkpoints."""
+    """Return the median step time after warm-up, excluding evaluations and checkpoints."""
     # The first interval includes start-up and compilation.
     after_first = intervals[1:]
     if not after_first:
@@ -267,14 +267,14 @@ def _measure_steady_state(
 
 
 def _find_training_bar(bars: Iterable[Mapping[int, _TqdmUpdate]]) -> list[_TqdmUpdate]:
-    """Return the longest-running bar, since evaluation bars nest inside training."""
+    """Return the updates of the longest-running tqdm bar, which is the training loop's."""
     sorted_bars = ([bar[step] for step in sorted(bar)] for bar in bars)
     usable = (updates for updates in sorted_bars if len(updates) > 1)
     return max(usable, key=lambda updates: updates[-1].elapsed, default=[])
 
 
 def _measure_from_tqdm(updates: Sequence[_TqdmUpdate]) -> RunMeasurement:
-    """Take tqdm's displayed rate, clamped to the range that its clock allows.
+    """Estimate the step time from tqdm's displayed rate, clamped by its elapsed time.
 
     The rate is a moving average, so it is biased by the warm-up and by evaluations. The clock is
     unbiased, but shows only whole seconds.
@@ -293,22 +293,25 @@ def _measure_from_tqdm(updates: Sequence[_TqdmUpdate]) -> RunMeasurement:
     num_segments = sum(b and not a for a, b in pairwise([False, *is_clean]))
     if not num_steps:
         raise UnusableMeasurementError("has a progress bar without steady steps", "log more steps")
-    slack = num_segments**0.5
+    max_clock_error = num_segments**0.5
     return RunMeasurement(
         step_time=min(
-            max(displayed_time, (elapsed - slack) / num_steps), (elapsed + slack) / num_steps
+            max(displayed_time, (elapsed - max_clock_error) / num_steps),
+            (elapsed + max_clock_error) / num_steps,
         ),
         origin=f"tqdm bar, {num_steps} of {updates[-1].step} steps",
     )
 
 
-def _measure_from_summary(entries: Sequence[Mapping[str, Any]]) -> RunMeasurement:
-    """Take the Trainer's mean over the whole run, excluding evaluations."""
-    summary_index = max(k for k, entry in enumerate(entries) if "train_steps_per_second" in entry)
-    summary = entries[summary_index]
+def _measure_from_summary(log_history: Sequence[Mapping[str, Any]]) -> RunMeasurement:
+    """Return the Hugging Face Trainer's mean step time over the run, minus evaluations."""
+    summary_index = max(
+        k for k, entry in enumerate(log_history) if "train_steps_per_second" in entry
+    )
+    summary = log_history[summary_index]
     runtime = summary["train_runtime"]
     num_steps = summary.get("step") or runtime * summary["train_steps_per_second"]
-    eval_time = sum(entry.get("eval_runtime", 0.0) for entry in entries[:summary_index])
+    eval_time = sum(entry.get("eval_runtime", 0.0) for entry in log_history[:summary_index])
     if not num_steps or runtime <= eval_time:
         raise UnusableMeasurementError("has a train_runtime without training steps", "")
     note = (

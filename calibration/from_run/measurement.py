@@ -1,4 +1,4 @@
-"""The measurement of a run, and the job settings that its log states."""
+"""A training run's measured step time and memory, and the settings found in its log."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class LoggedSetting(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunMeasurement:
-    """The step time and memory of one run.
+    """The measured step time and peak memory of one training run.
 
     Fields:
         step_time: One optimizer step in the steady state [s].
         origin: Describes how the step time was obtained.
         reserved_bytes: The peak of PyTorch's allocator over all GPUs.
         used_bytes: The peak that `nvidia-smi` shows.
-        settings: Keyed as in `planned_settings`.
+        settings: Job settings found in the log, by plan key.
         notes: Caveats for the user.
     """
 
@@ -43,7 +43,7 @@ class RunMeasurement:
     notes: tuple[str, ...] = ()
 
 
-def planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
+def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
     """Return the label and value of each setting that a log may state, by plan key."""
     parallelism, seq_len = plan.parallelism, plan.built_model.tokens_per_sample
     return {
@@ -60,10 +60,10 @@ def planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
 def find_contradictions(plan: ResolvedPlan, measurement: RunMeasurement) -> list[PlanIssue]:
     """Return an issue for each setting in which the run differs from its plan."""
     issues = []
-    for key, (label, planned) in planned_settings(plan).items():
-        logged = measurement.settings.get(key)
+    for plan_key, (setting_name, planned) in get_planned_settings(plan).items():
+        logged = measurement.settings.get(plan_key)
         if logged and logged.value != planned:
-            message = f"the run has {label} {logged.value}, but the plan has {planned}"
+            message = f"the run has {setting_name} {logged.value}, but the plan has {planned}"
             hint = "the plan must describe the measured run; edit it or use --set"
-            issues.append(PlanIssue(key, message, hint, logged.line_number, 1))
+            issues.append(PlanIssue(plan_key, message, hint, logged.line_number, 1))
     return issues

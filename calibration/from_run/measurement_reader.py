@@ -49,7 +49,7 @@ def read_measurement(time_or_path: MeasurementSource, plan: ResolvedPlan) -> Run
     try:
         is_file = not isinstance(time_or_path, Real) and os.path.exists(source)  # noqa: PTH110 - Path raises on long names
         measurement = _read_file(Path(source), plan) if is_file else _parse_text(source)
-        _check_range(measurement.step_time)
+        _check_step_time_range(measurement.step_time)
     except UnusableMeasurementError as error:
         raise PlanError([PlanIssue("measurement", *error.args)], source) from None
     if issues := find_contradictions(plan, measurement):
@@ -57,7 +57,7 @@ def read_measurement(time_or_path: MeasurementSource, plan: ResolvedPlan) -> Run
     return measurement
 
 
-def _check_range(time: Seconds) -> None:
+def _check_step_time_range(time: Seconds) -> None:
     if not _STEP_TIME_RANGE[0] <= time <= _STEP_TIME_RANGE[1]:
         message = f"has a step time of {time:g} s"
         raise UnusableMeasurementError(message, "allowed: {:g} to {:g} s".format(*_STEP_TIME_RANGE))

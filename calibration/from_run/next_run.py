@@ -1,4 +1,4 @@
-"""Suggest the small run that would most narrow a larger job's interval."""
+"""Suggest the small run that would most narrow a larger job's prediction interval."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rehearsal.calibration.from_run.posterior import add_run_to_covariance, make
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     profile_with_parameters,
@@ -32,7 +32,7 @@ PlanOverrides = dict[str, int]
 
 
 class NextRun(NamedTuple):
-    """The most informative small run.
+    """The small run whose measurement would most narrow the target's prediction interval.
 
     Fields:
         changes: The plan keys to set for this run.
@@ -58,14 +58,16 @@ def suggest_next_run(
     target: ResolvedPlan, values: ParameterValues, runs: CalibratedRuns
 ) -> NextRun | None:
     """Return the best small version of `target` to measure, or None if none helps."""
-    _, target_effects = compute_sensitivities(target, values)
-    current_width, best = narrowing_factor(target, target_effects, runs), None
+    _, target_sensitivities = compute_sensitivities(target, values)
+    current_width, best = narrowing_factor(target, target_sensitivities, runs), None
     for overrides, plan in _iter_small_runs(target, values):
-        time, run_effects = compute_sensitivities(plan, values)
-        updated_runs = add_run_to_covariance(runs, make_measured_run(plan, time), run_effects)
-        width = narrowing_factor(target, target_effects, updated_runs) / current_width
-        if width < _MIN_IMPROVEMENT * (best.width if best else 1.0):
-            best = NextRun(overrides, width)
+        time, run_sensitivities = compute_sensitivities(plan, values)
+        updated_runs = add_run_to_covariance(runs, make_measured_run(plan, time), run_sensitivities)
+        relative_width = (
+            narrowing_factor(target, target_sensitivities, updated_runs) / current_width
+        )
+        if relative_width < _MIN_IMPROVEMENT * (best.width if best else 1.0):
+            best = NextRun(overrides, relative_width)
     return best
 
 

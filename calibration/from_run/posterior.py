@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibrated import job_settings, job_sizes
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     StepTimer,
     compute_sensitivities,
@@ -39,11 +39,11 @@ _MAX_STEP_LENGTH = 1.5  # in prior standard deviations, like the next two
 _RELINEARIZE_DISTANCE = 0.7
 _CONVERGENCE_TOLERANCE = 0.02
 _NUM_UNDAMPED_STEPS = 5  # later steps shrink, as kinks can cause oscillation
-_DIGITS = 4
+_DECIMAL_PLACES = 4
 
 
 class MeasuredRun(NamedTuple):
-    """A plan and its measurement."""
+    """A plan and the measured step time and memory of running it."""
 
     plan: ResolvedPlan
     record: CalibratedRun
@@ -51,7 +51,7 @@ class MeasuredRun(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Posterior:
-    """The result of a Bayesian update.
+    """The calibration parameters after a Bayesian update on measured step times.
 
     Fields:
         values: The parameters that the runs depend on.
@@ -73,7 +73,7 @@ def make_measured_run(
     reserved: float | None = None,
     used: float | None = None,
 ) -> MeasuredRun:
-    """Pair a plan with the record of its measurement that a profile stores."""
+    """Bundle a plan with its measured step time and peak memory as a `MeasuredRun`."""
     record = CalibratedRun(
         origin=origin,
         step_time_s=step_time,
@@ -123,9 +123,9 @@ def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> 
     relevant = np.flatnonzero(jacobian.any(axis=0) | (position != 0))
     record = CalibratedRuns(
         device=plans[0].built_cluster.device.name,
-        misfit=round(float(np.mean(np.log(measured / times) ** 2)) ** 0.5, _DIGITS),
+        misfit=round(float(np.mean(np.log(measured / times) ** 2)) ** 0.5, _DECIMAL_PLACES),
         names=[names[k] for k in relevant],
-        covariance=covariance[np.ix_(relevant, relevant)].round(_DIGITS).tolist(),
+        covariance=covariance[np.ix_(relevant, relevant)].round(_DECIMAL_PLACES).tolist(),
         start=dict(prior_means),
         runs=[run.record for run in runs],
     )
@@ -139,16 +139,16 @@ def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> 
 
 
 def add_run_to_covariance(
-    runs: CalibratedRuns, run: MeasuredRun, run_effects: Mapping[str, Ratio]
+    runs: CalibratedRuns, run: MeasuredRun, run_sensitivities: Mapping[str, Ratio]
 ) -> CalibratedRuns:
-    """Return `runs` with the covariance after one more run.
+    """Return `runs` with the posterior covariance updated for one more run.
 
-    The update needs only the parameters' effects on that run, not its step time.
+    The update needs only that run's sensitivity to each parameter, not its step time.
     """
-    names = [*dict.fromkeys([*runs.names, *run_effects])]
+    names = [*dict.fromkeys([*runs.names, *run_sensitivities])]
     covariance, num_existing = np.eye(len(names)), len(runs.names)
     covariance[:num_existing, :num_existing] = runs.covariance
-    jacobian = np.array([run_effects.get(name, 0.0) for name in names])
+    jacobian = np.array([run_sensitivities.get(name, 0.0) for name in names])
     gain = covariance @ jacobian
     covariance -= np.outer(gain, gain) / (jacobian @ gain + NOISE_SCALE**2)
     changes = {"names": names, "covariance": covariance.tolist()}
@@ -158,10 +158,15 @@ def add_run_to_covariance(
 def _linearize(
     plans: Sequence[ResolvedPlan], values: ParameterValues, names: Sequence[str]
 ) -> tuple[FloatArray, FloatArray]:
-    """Return the step times and the matrix of parameter effects on them."""
-    probes = [compute_sensitivities(plan, values, _select_timer(plan)) for plan in plans]
-    jacobian = [[run_effects.get(name, 0.0) for name in names] for _, run_effects in probes]
-    return np.array([time for time, _ in probes]), np.array(jacobian)
+    """Return the plans' step times and their Jacobian with respect to the parameters."""
+    times_and_sensitivities = [
+        compute_sensitivities(plan, values, _select_timer(plan)) for plan in plans
+    ]
+    jacobian = [
+        [run_sensitivities.get(name, 0.0) for name in names]
+        for _, run_sensitivities in times_and_sensitivities
+    ]
+    return np.array([time for time, _ in times_and_sensitivities]), np.array(jacobian)
 
 
 def _predict_time(plan: ResolvedPlan, values: ParameterValues) -> Seconds:
@@ -169,7 +174,7 @@ def _predict_time(plan: ResolvedPlan, values: ParameterValues) -> Seconds:
 
 
 def _select_timer(plan: ResolvedPlan) -> StepTimer:
-    """Use the analytical engine unless flows share links, which it would ignore."""
+    """Return the step-time function: event-driven on a network topology, else analytical."""
     return _event_engine_time if plan.cluster.has_graph else step_time_with_profile
 
 

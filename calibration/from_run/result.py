@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.calibration.from_run.next_run import NextRun
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
@@ -68,14 +68,14 @@ class Calibration:
         return "\n\n".join(text for section in sections if (text := "\n".join(section)))
 
     def _format_runs(self) -> list[str]:
-        rows = [("run", "GPUs", "measured", "predicted", "calibrated")]
+        table_rows = [("run", "GPUs", "measured", "predicted", "calibrated")]
         for run_number, run in enumerate(self.runs, start=1):
             measured, before, after = (
                 format_quantity(time, "s") for time in (run.measured_s, run.before_s, run.after_s)
             )
-            rows.append((str(run_number), str(run.gpus), measured, before, after))
+            table_rows.append((str(run_number), str(run.gpus), measured, before, after))
         origins = ("source", *(run.origin for run in self.runs))
-        lines = zip(align_columns(rows, num_left=1), origins, strict=True)
+        lines = zip(align_columns(table_rows, num_left=1), origins, strict=True)
         return [f"{line}  {origin}" for line, origin in lines]
 
     def _format_warnings(self) -> Iterator[str]:
@@ -94,7 +94,7 @@ class Calibration:
                 )
 
     def _format_parameters(self) -> list[str]:
-        rows = [
+        parameter_rows = [
             (
                 name,
                 format_quantity(self.usual[name], layer_parameters()[name].unit),
@@ -103,7 +103,7 @@ class Calibration:
             for name, value in self.parameters.items()
         ]
         heading = ("parameter", "before", "after")
-        return align_columns([heading, *rows], num_left=1) if rows else []
+        return align_columns([heading, *parameter_rows], num_left=1) if parameter_rows else []
 
     def _format_next_steps(self) -> Iterator[str]:
         job_size = f"{self.target_gpus:,} GPU{'s' * (self.target_gpus > 1)}"

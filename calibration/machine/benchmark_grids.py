@@ -153,7 +153,7 @@ GRIDS = {
 
 
 def iter_gemms(grid: BenchmarkGrid) -> Iterator[tuple[Linear, int]]:
-    """Yield each linear operator with its number of input rows."""
+    """Yield a linear layer and its number of input rows (M) for each GEMM in the grid."""
     for m, k, n in itertools.product(grid.gemm_rows, grid.gemm_widths, grid.gemm_widths):
         yield Linear("product", 1, k, n), m
 

@@ -1,4 +1,4 @@
-"""`simulate calibrate`: benchmark this machine and write a profile.
+"""`simulate calibrate`: benchmark this machine and write its calibration profile.
 
 Cores share caches, memory bandwidth and a thermal budget, so a kernel is slower, even in thread
 time, while other cores compute. Jobs with a rank on every core are therefore predicted from kernels
@@ -20,6 +20,7 @@ from pathlib import Path
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
 from rehearsal.calibration.machine.benchmark_grids import GRIDS
+from rehearsal.calibration.machine.host_overheads import ProfileConstants, measure_overheads
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
 from rehearsal.calibration.machine.link_benchmark import (
     TIMEOUT,
@@ -33,12 +34,11 @@ from rehearsal.calibration.machine.link_fitting import (
     device_links,
     fit_link_tables,
 )
-from rehearsal.calibration.machine.overheads import ProfileConstants, measure_overheads
 from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.load import busy_warning
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
@@ -68,7 +68,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     changes: Sequence[str] = (),
     log: LogFn = log_to_stderr,
 ) -> None:
-    """Benchmark links, then kernels, and write a profile.
+    """Benchmark this machine's links, then its kernels, and write a calibration profile.
 
     When the budget ends, the finished measurements are written. After an interrupt or an error they
     are written too, but next to an existing `out`. That partial file is updated throughout, in case
@@ -141,10 +141,11 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
 def _format_link_summary(link_results: LinkBenchmarkResults) -> str:
     if not link_results.timings:
         return "links: not measured, as there is one rank; use more GPUs or torchrun"
-    last = link_results.timings[-1]
+    last_timing = link_results.timings[-1]
     return (
-        f"links: {len(link_results.timings)} {last.backend} timings of up to {last.ranks}"
-        f" ranks on {last.nodes} node{'s' * (last.nodes > 1)}"
+        f"links: {len(link_results.timings)} {last_timing.backend}"
+        f" timings of up to {last_timing.ranks}"
+        f" ranks on {last_timing.nodes} node{'s' * (last_timing.nodes > 1)}"
     )
 
 
@@ -183,9 +184,9 @@ class _MachineCalibration:
                 overhead = get_device(device).memory_overhead()
                 self._machine = self._machine._replace(memory_overhead=overhead)
             # Intra-node timings come first, and their fit is part of the inter-node fit's profile.
-            for _, rows in groupby(self._machine.link_timings, lambda row: row.nodes):
+            for _, group_timings in groupby(self._machine.link_timings, lambda row: row.nodes):
                 self._link_tables |= fit_link_tables(
-                    list(rows), cluster, self._format_profile(), self._log
+                    list(group_timings), cluster, self._format_profile(), self._log
                 )
             has_time_left = time.monotonic() < deadline
             if has_time_left and num_processes == 1 and grid != "toy":
@@ -206,7 +207,7 @@ class _MachineCalibration:
         has_prerequisites = bool(self._link_tables) and "fp32" in self._nonempty_sweeps()
         if self._machine.device != "cpu" or detect_launch() or not has_prerequisites:
             return
-        if warning := busy_warning():  # unlike kernels, these need the wall clock
+        if warning := check_cpu_load():  # unlike kernels, these need the wall clock
             self._log(f"warning: {warning}, so host times are not measured")
             return
         constants = measure_overheads(

@@ -21,14 +21,14 @@ from rehearsal.calibration.machine.benchmark_grids import (
     iter_convolutions,
     iter_gemms,
 )
-from rehearsal.calibration.machine.copies import copy_bandwidth
+from rehearsal.calibration.machine.copy_benchmarks import copy_bandwidth
+from rehearsal.calibration.machine.operator_replay import OperatorReplay, record_operators
 from rehearsal.calibration.machine.operator_timing import (
     OperatorCall,
     TimedKernel,
     iter_operator_calls,
     time_operator_calls,
 )
-from rehearsal.calibration.machine.replay import OperatorReplay, record_operators
 from rehearsal.calibration.machine.step_benchmark import TORCH_DTYPES, build_optimizer
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.modules import build_module
@@ -84,7 +84,7 @@ def log_to_stderr(line: str) -> None:
 
 @dataclass(slots=True, kw_only=True)
 class KernelSweep:
-    """The kernel benchmarks of one dtype.
+    """Runs the kernel benchmarks for one dtype and collects their timings.
 
     Fields:
         deadline: The `time.monotonic` value after which no benchmark starts.
@@ -116,18 +116,20 @@ class KernelSweep:
                     self.benchmark_model(model, batch_size)
 
     def benchmark_model(self, model_config: Mapping[str, Any], batch_size: int) -> None:
-        """Benchmark each operator of a `[model]` table, and its optimizer step."""
+        """Benchmark each operator and the optimizer step of the model in `model_config`."""
         model, options = model_from_config(model_config), self.tensor_options
-        label = f"operators of {model.name}, {batch_size} samples"
+        progress_label = f"operators of {model.name}, {batch_size} samples"
         lstm_gemms = self._lstm_gemm_replays(model, batch_size)
         if lstm_gemms:
-            self._benchmark_operators(f"GEMMs in {label}", iter(lstm_gemms))
+            self._benchmark_operators(f"GEMMs in {progress_label}", iter(lstm_gemms))
         operator_replays = record_operators(
             model, batch_size, dtype=options.dtype, device=self.timer.device
         )
         device = self.timer.device
         optimizer_calls = iter_optimizer_calls(model, self.dtype_name, options.dtype, device)
-        self._benchmark_operators(label, operator_replays, optimizer_calls, _CALLS_PER_MODEL_ROUND)
+        self._benchmark_operators(
+            progress_label, operator_replays, optimizer_calls, _CALLS_PER_MODEL_ROUND
+        )
 
     def _benchmark_operators(
         self,
@@ -194,7 +196,7 @@ class KernelSweep:
         return gemm_replays
 
     def build_kernel_table(self) -> KernelTable:
-        """Return the measured curves, with the peak GEMM and copy rates."""
+        """Return the measured kernel times by kernel name, with peak GEMM and copy rates."""
         points: dict[str, list[KernelMeasurement]] = {}
         for measurement in self.measurements:
             points.setdefault(measurement.function, []).append(measurement.point)
@@ -207,18 +209,18 @@ class KernelSweep:
         )
 
     def median_spread(self) -> Ratio:
-        """Return the median relative spread of the repetitions."""
+        """Return the median over kernels of the relative spread between repeated timings."""
         return statistics.median(measurement.spread for measurement in self.measurements)
 
 
 def model_from_config(model_config: Mapping[str, Any]) -> Model:
-    """Build the model of a plan's `[model]` table."""
+    """Build a model from the keys of a plan's `[model]` section."""
     overrides = {key: value for key, value in model_config.items() if key != "name"}
     return create_model(str(model_config.get("name") or model_config.get("family")), overrides)
 
 
 def merge_duplicate_points(points: list[KernelMeasurement]) -> tuple[KernelMeasurement, ...]:
-    """Merge points with equal dimensions, taking the median time."""
+    """Merge kernel measurements with equal dimensions, taking the median time."""
     points_by_dims: dict[tuple[float, ...], list[KernelMeasurement]] = {}
     for point in points:
         points_by_dims.setdefault(point.dims, []).append(point)

@@ -17,15 +17,15 @@ import torch.distributed as dist
 from rehearsal.calibration.devices import Device, get_device
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
-from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
-from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MIN_MESSAGE_BYTES = int(parse_quantity("1 KiB", "B"))
-CPU_SIZES = tuple(_MIN_MESSAGE_BYTES * 2**power for power in (0, 6, 10, 14))
-GPU_SIZES = tuple(_MIN_MESSAGE_BYTES * 4**power for power in range(11))  # up to 1 GiB
+CPU_MESSAGE_SIZES = tuple(_MIN_MESSAGE_BYTES * 2**power for power in (0, 6, 10, 14))
+GPU_MESSAGE_SIZES = tuple(_MIN_MESSAGE_BYTES * 4**power for power in range(11))  # up to 1 GiB
 PATTERNS = ("send", "all-reduce", "all-gather", "reduce-scatter")
 TIMEOUT: Seconds = 120.0
 _WARMUP_REPETITIONS, _REPETITIONS = 2, 9
@@ -92,7 +92,7 @@ def build_rank_groups(device: str, world: LaunchedWorld | None) -> list[RankGrou
 def benchmark_links(
     device: str, sizes: Sequence[int] = (), world: LaunchedWorld | None = None
 ) -> LinkBenchmarkResults:
-    """Time every pattern and size. Empty with one rank, or on ranks other than 0.
+    """Time each collective and message size; empty with one rank, or on ranks other than 0.
 
     Raises:
         UnrunnableError: Launched ranks share a GPU.
@@ -101,7 +101,7 @@ def benchmark_links(
     groups = build_rank_groups(device, world)
     if not groups:
         return LinkBenchmarkResults()
-    sizes = sizes or (CPU_SIZES if device == "cpu" else GPU_SIZES)
+    sizes = sizes or (CPU_MESSAGE_SIZES if device == "cpu" else GPU_MESSAGE_SIZES)
     task, ranks = partial(benchmark_on_rank, device, groups, sizes), groups[-1].ranks
     backend = "gloo" if device == "cpu" else select_gpu_backend(assign_gpus(ranks, world))
     if world is not None:
@@ -112,13 +112,13 @@ def benchmark_links(
             rank_results = local_world.run(task, backend=backend)
     if not rank_results:
         return LinkBenchmarkResults()
-    slowest: dict[CollectiveTiming, CollectiveTiming] = {}
-    for row in (row for rank_result in rank_results for row in rank_result.timings):
+    slowest_timings: dict[CollectiveTiming, CollectiveTiming] = {}
+    for timing in (timing for rank_result in rank_results for timing in rank_result.timings):
         # With the time zeroed, all ranks' rows of one case are equal.
-        key = row._replace(time=0.0)
-        slowest[key] = max(slowest.get(key, row), row)
+        benchmark_case = timing._replace(time=0.0)
+        slowest_timings[benchmark_case] = max(slowest_timings.get(benchmark_case, timing), timing)
     # The first GPU also holds the context of the process that started the ranks.
-    return LinkBenchmarkResults(list(slowest.values()), rank_results[-1].memory_overhead)
+    return LinkBenchmarkResults(list(slowest_timings.values()), rank_results[-1].memory_overhead)
 
 
 def benchmark_on_rank(
@@ -161,19 +161,19 @@ def _make_collective_fn(
     pattern: str, shard: torch.Tensor, group: dist.ProcessGroup
 ) -> Callable[[], object]:
     """Return a function that runs `pattern` on a message of one `shard` per rank."""
-    full, last_rank = shard.repeat(group.size()), group.size() - 1
+    full_tensor, last_rank = shard.repeat(group.size()), group.size() - 1
     # Torch is renaming these two.
     gather = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
     scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
     match pattern:
         case "all-reduce":
-            return partial(dist.all_reduce, full, group=group)
+            return partial(dist.all_reduce, full_tensor, group=group)
         case "all-gather":
-            return partial(gather, full, shard, group=group)
+            return partial(gather, full_tensor, shard, group=group)
         case "reduce-scatter":
-            return partial(scatter, shard, full, group=group)
+            return partial(scatter, shard, full_tensor, group=group)
     if group.rank() == 0:
-        return partial(dist.send, full, group=group, group_dst=last_rank)
+        return partial(dist.send, full_tensor, group=group, group_dst=last_rank)
     if group.rank() == last_rank:
-        return partial(dist.recv, full, group=group, group_src=0)
+        return partial(dist.recv, full_tensor, group=group, group_src=0)
     return lambda: None

@@ -1,4 +1,4 @@
-"""Fit the link constants of a machine profile to its timed collectives."""
+"""Fit link latency and efficiency to the collective times measured on this machine."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import numpy as np
 from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
-from rehearsal.calibration.nccl_tests.cluster import infer_cluster, match_catalogue_device
+from rehearsal.calibration.nccl_tests.cluster_inference import infer_cluster, match_catalogue_device
 from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables, with_links
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog
-from rehearsal.calibration.nccl_tests.protocols import (
+from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     bottleneck_link,
     relative_errors,
@@ -34,7 +34,7 @@ _CPU_LINK_OVERRIDES = (
     "cluster.network.link=ethernet-100",
     "cluster.network.adapters_per_node=1",
 )
-_DIGITS = 4
+_SIGNIFICANT_DIGITS = 4
 _POOR_FIT_ERROR: Ratio = 0.25
 _LOOPBACK_BOUNDS = {
     "efficiency": ["0.001", "1"],
@@ -46,7 +46,7 @@ _LOOPBACK_BOUNDS = {
 def assumed_cluster(
     gpu_name: str | None, groups: Sequence[RankGroup], overrides: Sequence[str] = ()
 ) -> TomlTable:
-    """Return the `[cluster]` table that the benchmarked ranks are assumed to have.
+    """Return the plan's `[cluster]` section that describes the benchmarked ranks.
 
     Args:
         gpu_name: As the driver reports it; None for CPUs.
@@ -67,17 +67,19 @@ def assumed_cluster(
 
 
 def device_links(cluster: TomlTable) -> TomlTable:
-    """Return the `[device]` keys that make these links a plan's defaults."""
+    """Return the profile's `[device]` entries that make the cluster's links the defaults."""
     hardware = _collective_plan("all-reduce", 1, cluster).build_cluster()
-    device, keys = hardware.device, {}
+    device, device_fields = hardware.device, {}
     if hardware.fabric.name != LOOPBACK:
-        names = ("host", "pcie", "network", "adapters_per_device", "nvlink_domain")
-        keys = {name: value for name in names if (value := getattr(device, name))}
-        keys["peer_to_peer"] = cluster.get("peer_to_peer", device.peer_to_peer)
+        link_field_names = ("host", "pcie", "network", "adapters_per_device", "nvlink_domain")
+        device_fields = {
+            name: value for name in link_field_names if (value := getattr(device, name))
+        }
+        device_fields["peer_to_peer"] = cluster.get("peer_to_peer", device.peer_to_peer)
     if hardware.num_nodes > 1:
         nics_per_gpu = hardware.adapters_per_node / hardware.devices_per_node
-        keys |= {"network": hardware.network.name, "adapters_per_device": nics_per_gpu}
-    return {"fabric": cluster.get("fabric", device.fabric), **keys}
+        device_fields |= {"network": hardware.network.name, "adapters_per_device": nics_per_gpu}
+    return {"fabric": cluster.get("fabric", device.fabric), **device_fields}
 
 
 def fit_link_tables(
@@ -101,9 +103,11 @@ def fit_link_tables(
         group_cluster = {k: v for k, v in cluster.items() if num_nodes > 1 or k != "network"}
         group_cluster |= {"device": str(path), "nodes": num_nodes}
         samples = [
-            CollectiveSample(_collective_plan(row.pattern, row.size, group_cluster), row.time)
-            for row in rows
-            if row.pattern != "send"
+            CollectiveSample(
+                _collective_plan(timing.pattern, timing.size, group_cluster), timing.time
+            )
+            for timing in rows
+            if timing.pattern != "send"
         ]
         profile = load_profile(str(path))
         fits = {
@@ -114,19 +118,19 @@ def fit_link_tables(
         link_name = bottleneck_link(samples[0].plan).name
     log(f"{link_name} fit: median error {np.median(abs_errors):.1%}, worst {abs_errors.max():.1%}")
     if np.median(abs_errors) > _POOR_FIT_ERROR:
-        key = "network.link" if num_nodes > 1 else "fabric"
-        log(f"warning: if the link is not {link_name}, name it with --set cluster.{key}=NAME")
+        link_key = "network.link" if num_nodes > 1 else "fabric"
+        log(f"warning: if the link is not {link_name}, name it with --set cluster.{link_key}=NAME")
     return format_link_tables(fits)
 
 
 def fit_loopback(rows: Sequence[CollectiveTiming]) -> dict[str, str]:
-    """Fit the loopback link: collectives to all-reduces, latency to sends."""
-    all_reduces = [row for row in rows if row.pattern == "all-reduce"]
+    """Fit the loopback link's constants to all-reduce times, and its latency to sends."""
+    all_reduces = [timing for timing in rows if timing.pattern == "all-reduce"]
     initial = {
         "efficiency": "0.3",
         "start": "50 us",
         "hop": "50 us",
-        "transfer": format_quantity(_send_latency(rows), "s", _DIGITS),
+        "transfer": format_quantity(_send_latency(rows), "s", _SIGNIFICANT_DIGITS),
     }
     config = {
         "base": "generic",
@@ -135,16 +139,20 @@ def fit_loopback(rows: Sequence[CollectiveTiming]) -> dict[str, str]:
         "bounds": {f"links.loopback.{name}": bounds for name, bounds in _LOOPBACK_BOUNDS.items()},
     }
     cluster = {"device": _PLACEHOLDER_DEVICE, "devices_per_node": rows[0].ranks, "fabric": LOOPBACK}
-    plans = tuple(_collective_plan(row.pattern, row.size, cluster) for row in all_reduces)
-    problem = LinkFitProblem(LOOPBACK, config, plans, np.array([row.time for row in all_reduces]))
-    fitted_config = problem.fill_template(fit_links(problem), _DIGITS)
+    plans = tuple(_collective_plan(timing.pattern, timing.size, cluster) for timing in all_reduces)
+    problem = LinkFitProblem(
+        LOOPBACK, config, plans, np.array([timing.time for timing in all_reduces])
+    )
+    fitted_config = problem.fill_template(fit_links(problem), _SIGNIFICANT_DIGITS)
     constants: dict[str, str] = fitted_config["links"][LOOPBACK]
     return constants
 
 
 def _send_latency(rows: Sequence[CollectiveTiming]) -> Seconds:
     """Return the time of the smallest send."""
-    return min((row for row in rows if row.pattern == "send"), key=lambda row: row.size).time
+    return min(
+        (timing for timing in rows if timing.pattern == "send"), key=lambda timing: timing.size
+    ).time
 
 
 def _collective_plan(pattern: str, size: int, cluster: Mapping[str, Any]) -> CollectivePlan:

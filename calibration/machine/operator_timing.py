@@ -1,4 +1,4 @@
-"""Time the forward and backward passes of a replayed operator, per kernel."""
+"""Time the forward and backward kernels of one operator run in isolation."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.machine.replay import OperatorReplay, flatten_tensors
+from rehearsal.calibration.machine.operator_replay import OperatorReplay, flatten_tensors
 from rehearsal.calibration.machine.timer import BenchmarkFn, BenchmarkTimer, CallTiming
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution, Linear
-from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time, kernel_dims
+from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time, kernel_dims
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -39,7 +39,7 @@ class TimedKernel(NamedTuple):
 
 
 class OperatorCall(NamedTuple):
-    """A call to time, and the kernels that the model says it runs."""
+    """A forward or backward call to benchmark, and the kernels it is expected to launch."""
 
     kernels: tuple[KernelWork, ...]
     fn: BenchmarkFn

@@ -1,4 +1,4 @@
-"""Run plans on this machine and compare them with its profile's predictions.
+"""Run plans on this machine and compare measured with predicted step times.
 
 The built-in plans cover every kind of parallelism on a small model. If a plan has more ranks than
 there are GPUs, the ranks share GPUs and use Gloo. That still checks training and communication
@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.calibration.torch_engine.validation import predict_and_run
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import format_quantity
 
 TomlTable = dict[str, Any]
 
-_DIGITS = 4
+_REPORT_DIGITS = 4
 _MODEL_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
 _TOY_MODEL_SIZES, _GPU_MODEL_SIZES = (4, 64, 4, 16, 128), (8, 1024, 16, 2048, 32_000)
 _ALL_GPUS = 0  # one rank per GPU; skipped with four GPUs or fewer
@@ -50,14 +50,14 @@ PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
 
 
 class ValidationOutcome(NamedTuple):
-    """A plan's row of the results file and, if its time counts, of the score file."""
+    """A validated plan's results entry, and its score file row if its step time is usable."""
 
     result: TomlTable
     score: TomlTable | None = None
 
 
 def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
-    """Yield a plan for each parallel layout, on a placeholder cluster."""
+    """Yield a small named GPT plan for each kind of parallelism, on a placeholder cluster."""
     hardware = get_device(device)
     model_sizes = _TOY_MODEL_SIZES if is_toy or device == "cpu" else _GPU_MODEL_SIZES
     sizes = dict(zip(_MODEL_KEYS, model_sizes, strict=True))
@@ -65,14 +65,14 @@ def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
         num_ranks = fixed_ranks or hardware.device_count()
         if not fixed_ranks and num_ranks <= _MAX_FIXED_RANKS:
             continue
-        tables = {
+        plan_sections = {
             "model": {"family": "gpt", "attention": "flash", **sizes},
             "batch": {"global": 4 * num_ranks, "micro": 1},
             "parallelism": parallelism,
             "training": {"precision": hardware.supported_dtypes()[0], "optimizer": "adam"},
             "cluster": {"device": "h200", "devices_per_node": num_ranks},
         }
-        yield name, Plan.from_mapping(tables)
+        yield name, Plan.from_mapping(plan_sections)
 
 
 def shares_gpus(plan: Plan, device: str) -> bool:
@@ -90,7 +90,7 @@ def validate_plan(
     num_ranks = plan.world_size
     if profile is not None:
         cluster = {"device": str(profile.absolute()), "devices_per_node": num_ranks}
-        plan = Plan.from_mapping(_plan_tables(plan) | {"cluster": cluster})
+        plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})
     is_shared = shares_gpus(plan, device)
     options = RunOptions(device=device, backend="gloo" if is_shared else None)
     comparison = predict_and_run(name, plan, options)
@@ -99,25 +99,25 @@ def validate_plan(
         "split": name,
         "ranks": num_ranks,
         "backend": measured.environment["backend"],
-        "step": format_quantity(measured.step_time_s, "s", _DIGITS),
+        "step": format_quantity(measured.step_time_s, "s", _REPORT_DIGITS),
         "bytes": sum(row.bytes for row in measured.comm_table),
         "is_ledger_predicted": comparison.is_comm_as_predicted,
         "is_loss_finite": all(map(math.isfinite, measured.losses)),
     }
     if is_shared or profile is None:
         return ValidationOutcome(result)
-    result["predicted"] = format_quantity(step_comparison.predicted, "s", _DIGITS)
-    result["error"] = round(step_comparison.error or 0.0, _DIGITS)
+    result["predicted"] = format_quantity(step_comparison.predicted, "s", _REPORT_DIGITS)
+    result["error"] = round(step_comparison.error or 0.0, _REPORT_DIGITS)
     measurements = {"step_time_s": measured.step_time_s}
     if measured.memory_reserved_bytes and measured.memory_peak_bytes:
         measurements["memory_allocated_bytes"] = measured.memory_peak_bytes
         measurements["memory_reserved_bytes"] = measured.memory_reserved_bytes
-    plan_tables = _plan_tables(comparison.predicted.plan)
-    plan_tables["cluster"] = {"devices_per_node": num_ranks}
-    return ValidationOutcome(result, {"id": name, "set": plan_tables, "measured": measurements})
+    plan_sections = _get_plan_sections(comparison.predicted.plan)
+    plan_sections["cluster"] = {"devices_per_node": num_ranks}
+    return ValidationOutcome(result, {"id": name, "set": plan_sections, "measured": measurements})
 
 
-def _plan_tables(plan: Plan) -> TomlTable:
-    """Return the plan's tables, without its title."""
-    tables = tomllib.loads(plan.dump())
-    return {name: table for name, table in tables.items() if isinstance(table, dict)}
+def _get_plan_sections(plan: Plan) -> TomlTable:
+    """Return the plan's TOML sections as dicts, without its title."""
+    document = tomllib.loads(plan.dump())
+    return {name: section for name, section in document.items() if isinstance(section, dict)}

@@ -1,4 +1,4 @@
-"""Format the measurements of a machine as a profile."""
+"""Format a machine's benchmark results as a calibration profile in TOML."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS, PROFILE_FORMAT_VERSION
 from rehearsal.topologies.units import Bytes, format_quantity
 
-_DIGITS = 4
+_SIGNIFICANT_DIGITS = 4
 
 
 class MachineMeasurements(NamedTuple):
-    """Everything that a machine profile records.
+    """The benchmark results and hardware details that go into a calibration profile.
 
     Fields:
         name: The product name of the CPU or GPU.
@@ -47,9 +47,9 @@ class MachineMeasurements(NamedTuple):
 
 def format_machine_profile(machine: MachineMeasurements) -> str:
     """Format the profile as TOML."""
-    tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
-    primary_table = next(iter(tables.values()))
-    link_timings = [_link_timing_table(row) for row in machine.link_timings]
+    kernel_tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
+    primary_table = next(iter(kernel_tables.values()))
+    link_timings = [_format_collective_timing(timing) for timing in machine.link_timings]
     content = {
         "format": PROFILE_FORMAT_VERSION,
         "title": f"{machine.name}, measured {machine.environment['date']}",
@@ -57,25 +57,29 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
         "is_complete": machine.is_complete,
         # A CPU thread cannot launch kernels while it computes.
         **({"blocking": True} if machine.overhead_constants is not None else {}),
-        "constants": _constants_table(machine, primary_table),
-        **({"error": _CPU_ERROR} if machine.device == "cpu" else {}),
+        "constants": _build_constants_section(machine, primary_table),
+        **({"error": _CPU_ERROR_INTERVAL} if machine.device == "cpu" else {}),
         "device": {
-            **_device_table(machine, primary_table),
-            "peak": {name: _format_flop_rate(table.rate) for name, table in tables.items()},
-            "source": _source_table(machine),
+            **_build_device_section(machine, primary_table),
+            "peak": {
+                name: _format_flop_rate(kernel_table.rate)
+                for name, kernel_table in kernel_tables.items()
+            },
+            "source": _build_citation_section(machine),
         },
         "conditions": machine.environment,
         **({"links": machine.links} if machine.links else {}),
         **({"exchanges": link_timings} if link_timings else {}),
         "kernels": {
-            name: _kernels_table(table, machine.sweeps[name]) for name, table in tables.items()
+            name: _build_kernels_section(kernel_table, machine.sweeps[name])
+            for name, kernel_table in kernel_tables.items()
         },
     }
     heading = "Written by `simulate calibrate`. Set cluster.device to this file to use it."
     return to_toml(content, [heading])
 
 
-_CPU_ERROR = {
+_CPU_ERROR_INTERVAL = {
     "families": [],
     "low": -0.20,
     "high": 0.40,
@@ -98,8 +102,10 @@ def _describe_basis(machine: MachineMeasurements) -> str:
     )
 
 
-def _constants_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, str]:
-    """Return the constants for kernels that have no measured curve."""
+def _build_constants_section(
+    machine: MachineMeasurements, kernel_table: KernelTable
+) -> dict[str, str]:
+    """Return the profile's `[constants]`: launch times and defaults for unmeasured kernels."""
     forward_time, backward_time = _host_times(machine)
     return {
         "matrix_efficiency": "1",
@@ -107,17 +113,17 @@ def _constants_table(machine: MachineMeasurements, table: KernelTable) -> dict[s
         "memory_efficiency": "1",
         "scores_efficiency": "1",
         "loss_efficiency": "1",
-        "kernel_time": format_quantity(table.start, "s", _DIGITS),
-        "host_forward": format_quantity(forward_time, "s", _DIGITS),
-        "host_backward": format_quantity(backward_time, "s", _DIGITS),
-        "host_message": format_quantity(forward_time, "s", _DIGITS),
+        "kernel_time": format_quantity(kernel_table.start, "s", _SIGNIFICANT_DIGITS),
+        "host_forward": format_quantity(forward_time, "s", _SIGNIFICANT_DIGITS),
+        "host_backward": format_quantity(backward_time, "s", _SIGNIFICANT_DIGITS),
+        "host_message": format_quantity(forward_time, "s", _SIGNIFICANT_DIGITS),
         "host_pass": "0 s",
         "host_step": "0 s",
-        "device_overhead": format_quantity(machine.memory_overhead, "B", _DIGITS),
+        "device_overhead": format_quantity(machine.memory_overhead, "B", _SIGNIFICANT_DIGITS),
         **{
-            name: format_quantity(value, "s", _DIGITS)
+            name: format_quantity(value, "s", _SIGNIFICANT_DIGITS)
             if CONSTANT_UNITS[name] == "s"
-            else f"{value:.{_DIGITS}g}"
+            else f"{value:.{_SIGNIFICANT_DIGITS}g}"
             for name, value in (machine.overhead_constants or {}).items()
         },
     }
@@ -138,46 +144,48 @@ def _host_times(machine: MachineMeasurements) -> tuple[float, float]:
     return statistics.median(forward_times), statistics.median(backward_times)
 
 
-def _device_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, Any]:
+def _build_device_section(
+    machine: MachineMeasurements, kernel_table: KernelTable
+) -> dict[str, Any]:
     architecture = "arm" if platform.machine().startswith(("arm", "aarch")) else "x86"
     return {
         "name": machine.name,
         "title": machine.name,
-        "memory": format_quantity(machine.memory_bytes, "B", _DIGITS),
-        "memory_bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
+        "memory": format_quantity(machine.memory_bytes, "B", _SIGNIFICANT_DIGITS),
+        "memory_bandwidth": format_quantity(kernel_table.bandwidth, "B/s", _SIGNIFICANT_DIGITS),
         "num_units": 1,
         **({"architecture": architecture} if machine.device == "cpu" else {}),
         **machine.device_links,
     }
 
 
-def _link_timing_table(row: CollectiveTiming) -> dict[str, Any]:
-    time = format_quantity(row.time, "s", _DIGITS)
-    return row._asdict() | {"size": f"{row.size} B", "time": time}
+def _format_collective_timing(timing: CollectiveTiming) -> dict[str, Any]:
+    time = format_quantity(timing.time, "s", _SIGNIFICANT_DIGITS)
+    return timing._asdict() | {"size": f"{timing.size} B", "time": time}
 
 
-def _source_table(machine: MachineMeasurements) -> dict[str, str]:
+def _build_citation_section(machine: MachineMeasurements) -> dict[str, str]:
     date = machine.environment["date"]
     locator = f"fastest GEMM and memory copy measured by `simulate calibrate`, {date}"
     return {"name": "measured", "locator": locator, "how": "measured"}
 
 
 def _format_flop_rate(rate: float) -> str:
-    return format_quantity(rate, "FLOP/s", _DIGITS)
+    return format_quantity(rate, "FLOP/s", _SIGNIFICANT_DIGITS)
 
 
-def _kernels_table(table: KernelTable, sweep: KernelSweep) -> dict[str, Any]:
+def _build_kernels_section(kernel_table: KernelTable, sweep: KernelSweep) -> dict[str, Any]:
     return {
-        "start": format_quantity(table.start, "s", _DIGITS),
-        "rate": _format_flop_rate(table.rate),
-        "bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
-        "spread": round(sweep.median_spread(), _DIGITS),
+        "start": format_quantity(kernel_table.start, "s", _SIGNIFICANT_DIGITS),
+        "rate": _format_flop_rate(kernel_table.rate),
+        "bandwidth": format_quantity(kernel_table.bandwidth, "B/s", _SIGNIFICANT_DIGITS),
+        "spread": round(sweep.median_spread(), _SIGNIFICANT_DIGITS),
         "columns": "kernel dimensions, FLOPs, bytes moved, median time [s]",
         "points": {
             function: TomlMatrix(
                 [(*point.dims, point.flop, point.bytes_accessed, point.time) for point in points],
                 ".6g",
             )
-            for function, points in sorted(table.points.items())
+            for function, points in sorted(kernel_table.points.items())
         },
     }

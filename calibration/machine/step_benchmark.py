@@ -15,7 +15,7 @@ from torch import nn
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
-from rehearsal.calibration.torch_engine.task import DROPOUT
+from rehearsal.calibration.torch_engine.training_task import DROPOUT
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -31,7 +31,7 @@ _WARMUP_STEPS = 3
 
 
 class StepMeasurement(NamedTuple):
-    """The measured step of one plan.
+    """The measured step time and peak memory of a single-device plan.
 
     Fields:
         time: Median step time; thread time on a CPU [s].

@@ -1,4 +1,4 @@
-"""Compare the steps of many models with predictions from measured kernels."""
+"""Compare measured single-device step times of many models with their predictions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import torch
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
 from rehearsal.calibration.machine.study import build_single_device_plan, format_model_name
-from rehearsal.calibration.machine.study_models import STUDIES
+from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -26,13 +26,13 @@ MODES_BY_DEVICE: Mapping[str, tuple[ExecutionMode, ...]] = {
     "cuda": ("eager", "graph", "compiled"),
     "cpu": ("eager",),
 }
-_DIGITS = 4
+_REPORT_DIGITS = 4
 
 
 def iter_step_comparisons(
     profile: Path, device: str, study: str, deadline: Seconds, skipped: list[str]
 ) -> Iterator[dict[str, Any]]:
-    """Yield a result row for each model, batch size and execution mode.
+    """Yield measured and predicted step times per model, batch size and execution mode.
 
     Eager steps come first, then CUDA graphs. Compiled steps are last, because they take minutes and
     have no prediction.
@@ -47,16 +47,16 @@ def iter_step_comparisons(
     precision = get_device(device).supported_dtypes()[0]
     for mode in MODES_BY_DEVICE[device]:
         for model, batch_size in _iter_cases_round_robin(study):
-            label = f"steps: {mode} {format_model_name(model)} x {batch_size}"
+            case_label = f"steps: {mode} {format_model_name(model)} x {batch_size}"
             if time.monotonic() > deadline:
-                skipped.append(f"{label}: skipped, time budget used up")
+                skipped.append(f"{case_label}: skipped, time budget used up")
                 continue
             plan = build_single_device_plan(model, batch_size, profile, precision=precision)
             try:
                 yield _compare_step(resolve_plan(plan), format_model_name(model), device, mode)
             except (RuntimeError, torch.OutOfMemoryError) as error:
                 reason = str(error).partition("\n")[0]
-                skipped.append(f"{label}: {reason}")
+                skipped.append(f"{case_label}: {reason}")
             get_device(device).empty_cache()
 
 
@@ -72,26 +72,30 @@ def _iter_cases_round_robin(study: str) -> Iterator[tuple[Mapping[str, Any], int
 def _compare_step(
     plan: ResolvedPlan, name: str, device: str, mode: ExecutionMode
 ) -> dict[str, Any]:
-    """Predict and measure one step."""
+    """Return the predicted and measured time and peak memory of one training step."""
     profile = _without_launch_overhead(plan.profile) if mode == "graph" else plan.profile
     predicted = predict(plan, profile=profile)
     step = measure_step(plan, device, mode=mode)
-    row = {
+    comparison = {
         "model": name,
         "samples": plan.batch.global_,
         "format": plan.training.precision,
         "mode": mode,
-        "measured": format_quantity(step.time, "s", _DIGITS),
-        "spread": round(step.spread, _DIGITS),
+        "measured": format_quantity(step.time, "s", _REPORT_DIGITS),
+        "spread": round(step.spread, _REPORT_DIGITS),
     }
     if mode != "compiled":
-        row["predicted"] = format_quantity(predicted.step_time_s, "s", _DIGITS)
-        row["error"] = round(predicted.step_time_s / step.time - 1, _DIGITS)
+        comparison["predicted"] = format_quantity(predicted.step_time_s, "s", _REPORT_DIGITS)
+        comparison["error"] = round(predicted.step_time_s / step.time - 1, _REPORT_DIGITS)
     if not math.isnan(step.peak_memory):
-        row["peak"] = format_quantity(step.peak_memory, "B", _DIGITS)
-        row["predicted_peak"] = format_quantity(predicted.memory_peak_bytes, "B", _DIGITS)
-        row["peak_error"] = round(predicted.memory_peak_bytes / step.peak_memory - 1, _DIGITS)
-    return row
+        comparison["peak"] = format_quantity(step.peak_memory, "B", _REPORT_DIGITS)
+        comparison["predicted_peak"] = format_quantity(
+            predicted.memory_peak_bytes, "B", _REPORT_DIGITS
+        )
+        comparison["peak_error"] = round(
+            predicted.memory_peak_bytes / step.peak_memory - 1, _REPORT_DIGITS
+        )
+    return comparison
 
 
 def _without_launch_overhead(profile: Profile) -> Profile:
@@ -102,17 +106,23 @@ def _without_launch_overhead(profile: Profile) -> Profile:
 def summarize_comparisons(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the median and worst errors of step time and eager peak memory."""
     summary = []
-    for mode, key in (("eager", "error"), ("graph", "error"), ("eager", "peak_error")):
-        compared = [row for row in rows if row["mode"] == mode and key in row]
+    for mode, error_key in (("eager", "error"), ("graph", "error"), ("eager", "peak_error")):
+        compared = [
+            comparison
+            for comparison in rows
+            if comparison["mode"] == mode and error_key in comparison
+        ]
         if not compared:
             continue
-        worst = max(compared, key=lambda row: abs(row[key]))
+        worst = max(compared, key=lambda row: abs(row[error_key]))
         summary.append(
             {
-                "of": f"{mode} {'peak memory' if key == 'peak_error' else 'steps'}",
+                "of": f"{mode} {'peak memory' if error_key == 'peak_error' else 'steps'}",
                 "rows": len(compared),
-                "median_error": round(statistics.median(abs(row[key]) for row in compared), 4),
-                "worst_error": worst[key],
+                "median_error": round(
+                    statistics.median(abs(comparison[error_key]) for comparison in compared), 4
+                ),
+                "worst_error": worst[error_key],
                 "worst": f"{worst['model']} x {worst['samples']}",
             }
         )

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import click
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
 from rehearsal.calibration.machine.step_benchmark import StepMeasurement, measure_step
-from rehearsal.calibration.machine.study_models import STUDIES
 from rehearsal.calibration.machine.timer import BenchmarkTimer
-from rehearsal.calibration.program import run_program
+from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -50,7 +50,7 @@ class StepComparison(NamedTuple):
 
     @property
     def errors(self) -> tuple[Ratio, Ratio]:
-        """Predicted / measured - 1 of the general and of the specific prediction."""
+        """Relative errors of the predictions from other models' kernels and from this model's."""
         return self.general_time / self.step.time - 1, self.specific_time / self.step.time - 1
 
 
@@ -58,24 +58,24 @@ def build_single_device_plan(
     model: Mapping[str, Any], batch_size: int, profile: Path, **training: Any
 ) -> Plan:
     """Build a plan that trains `model` on the device of `profile`."""
-    tables = {
+    plan_sections = {
         "model": dict(model),
         "batch": {"global": batch_size, "micro": batch_size},
         "training": {"precision": "fp32", "optimizer": "adam", **training},
         "cluster": {"device": str(profile.absolute())},
     }
-    return Plan.from_mapping(tables)
+    return Plan.from_mapping(plan_sections)
 
 
 class StepStudy:
-    """Benchmarks operators and steps alternately, so both see the same load."""
+    """Measures step times and predicts them from kernels benchmarked just before."""
 
     def __init__(self, profile: Path, *, device: str = "cpu", log: LogFn = log_to_stderr) -> None:
         self.profile, self.device = profile, device
         self.sweep = KernelSweep(timer=BenchmarkTimer(device), log=log)
 
     def compare_step(self, model: Mapping[str, Any], batch_size: int) -> StepComparison:
-        """Measure one plan's step and predict it from both profiles."""
+        """Measure a step; predict it from the saved profile and from freshly timed kernels."""
         plan = resolve_plan(build_single_device_plan(model, batch_size, self.profile))
         general_time = predict(plan).step_time_s
         self.sweep.measurements = []
@@ -92,7 +92,7 @@ class StepStudy:
 def build_results(
     rows: Sequence[StepComparison], profile: Path, elapsed: Seconds
 ) -> dict[str, Any]:
-    """Return the tables of the results file."""
+    """Return the step-time comparisons and their error summaries, ready to write as TOML."""
     return {
         "profile": profile.name,
         "conditions": describe_environment("cpu"),
@@ -101,24 +101,24 @@ def build_results(
         "own": summarize_errors(rows, 1),
         "rows": [
             {
-                "model": row.model_name,
-                "samples": row.batch_size,
-                "general": format_quantity(row.general_time, "s", 4),
-                "own": format_quantity(row.specific_time, "s", 4),
-                "measured": format_quantity(row.step.time, "s", 4),
-                "on_the_wall": format_quantity(row.step.wall_time, "s", 4),
-                "spread": round(row.step.spread, 4),
-                "general_error": round(row.errors[0], 4),
-                "own_error": round(row.errors[1], 4),
+                "model": comparison.model_name,
+                "samples": comparison.batch_size,
+                "general": format_quantity(comparison.general_time, "s", 4),
+                "own": format_quantity(comparison.specific_time, "s", 4),
+                "measured": format_quantity(comparison.step.time, "s", 4),
+                "on_the_wall": format_quantity(comparison.step.wall_time, "s", 4),
+                "spread": round(comparison.step.spread, 4),
+                "general_error": round(comparison.errors[0], 4),
+                "own_error": round(comparison.errors[1], 4),
             }
-            for row in rows
+            for comparison in rows
         ],
     }
 
 
 def summarize_errors(rows: Sequence[StepComparison], prediction_index: int) -> dict[str, Any]:
-    """Summarize the errors of the general (0) or specific (1) prediction."""
-    errors = [row.errors[prediction_index] for row in rows]
+    """Summarize step-time errors of `general_time` (index 0) or `specific_time` (index 1)."""
+    errors = [comparison.errors[prediction_index] for comparison in rows]
     worst = max(rows, key=lambda row: abs(row.errors[prediction_index]))
     return {
         "rows": len(rows),
@@ -130,7 +130,7 @@ def summarize_errors(rows: Sequence[StepComparison], prediction_index: int) -> d
 
 
 def format_model_name(model: Mapping[str, Any]) -> str:
-    """Return a short label for a `[model]` table."""
+    """Return a short model name from the keys of a plan's `[model]` section."""
     if "name" in model:
         return f"{model['name']} of {model['image']} pixels"
     sizes = (value for key, value in model.items() if key != "family")
@@ -161,17 +161,17 @@ def _study_command(profile: Path, out: Path, name: str) -> None:
     if out.exists() and profile.exists() and out.samefile(profile):
         raise click.UsageError(f"cannot write {out}: it is the input profile")
     reduce_timing_noise()
-    start, rows = time.monotonic(), []
+    start, comparisons = time.monotonic(), []
     study, partial_file = StepStudy(profile, log=lambda _: None), AutosavedFile(out)
     cases = [
         (model, batch_size) for model, batch_sizes in STUDIES[name] for batch_size in batch_sizes
     ]
     summary = {}
     for model, batch_size in cases:
-        rows.append(study.compare_step(model, batch_size))
-        summary = build_results(rows, profile, time.monotonic() - start)
+        comparisons.append(study.compare_step(model, batch_size))
+        summary = build_results(comparisons, profile, time.monotonic() - start)
         partial_file.save_partial(to_toml(summary))
-        click.echo(format_comparison(rows[-1]))
+        click.echo(format_comparison(comparisons[-1]))
     partial_file.finish(to_toml(summary), is_complete=True)
     click.echo(f"general: {summary['general']}\nown: {summary['own']}")
 

@@ -1,6 +1,5 @@
 """Torch modules built from a `Model`, so that real runs execute what is predicted."""
 
-from rehearsal.calibration.modules.batch import get_loss_function, make_random_batch
 from rehearsal.calibration.modules.layer import LayerModule
 from rehearsal.calibration.modules.model_module import (
     ModelModule,
@@ -11,6 +10,7 @@ from rehearsal.calibration.modules.model_module import (
     tie_weights,
 )
 from rehearsal.calibration.modules.registry import UnsupportedOperatorError
+from rehearsal.calibration.modules.synthetic_batch import get_loss_function, make_random_batch
 
 __all__ = [
     "LayerModule",

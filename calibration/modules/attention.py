@@ -12,9 +12,9 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules.matmul import get_position_ids
 from rehearsal.calibration.modules.tensor_options import TensorOptions
+from rehearsal.models.attention_softmax import MaskedSoftmax
+from rehearsal.models.elementwise_functions import HeadGains, HeadNorm, Heads, LatentHeads
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.functions import HeadGains, HeadNorm, Heads, LatentHeads
-from rehearsal.models.softmax import MaskedSoftmax
 
 ROTARY_BASE = 10_000.0
 """RoPE's theta, from Su et al., arXiv:2104.09864 (from memory)."""
@@ -46,7 +46,7 @@ class QkvLayout(nn.Module):
 
     @override
     def forward(self, qkv: Tensor) -> QkvTensors:
-        """Return q, k and v of the local heads."""
+        """Split the fused QKV projection into this rank's query, key and value heads."""
         function = self.function
         heads_per_group = function.heads_per_group
         groups = torch.unflatten(qkv, -1, (-1, heads_per_group + 2, function.head_dim))
@@ -71,7 +71,7 @@ class MlaLayout(nn.Module):
 
     @override
     def forward(self, queries: Tensor, keys_values: Tensor, down_projection: Tensor) -> QkvTensors:
-        """Return q, k and v of the local heads."""
+        """Assemble this rank's query, key and value heads from the MLA projections."""
         nope_dim = self.function.qk_nope_head_dim
         rope_dim = self.function.qk_rope_head_dim
         v_dim = self.function.v_head_dim
@@ -92,7 +92,7 @@ class MergeHeads(nn.Module):
 
     @override
     def forward(self, context: Tensor) -> Tensor:
-        """Return a tensor of shape (batch, tokens, heads · head_dim)."""
+        """Merge (batch, heads, tokens, head_dim) into (batch, tokens, heads · head_dim)."""
         return context.transpose(1, 2).flatten(2)
 
 
@@ -161,7 +161,7 @@ class FlashAttentionModule(nn.Module):
 
     @override
     def forward(self, qkv: QkvTensors) -> Tensor:
-        """Return the output, of shape (batch, heads, tokens, head_dim)."""
+        """Return the attention output, of shape (batch, heads, tokens, head_dim)."""
         queries, keys, values = qkv
         return functional.scaled_dot_product_attention(
             queries, keys, values, is_causal=self.operator.is_causal

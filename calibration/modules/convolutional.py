@@ -8,7 +8,7 @@ from torch.nn import functional
 from typing_extensions import override
 
 from rehearsal.calibration.modules.tensor_options import TensorOptions
-from rehearsal.models.functions import Contrast, Normalisation, Pool
+from rehearsal.models.elementwise_functions import Contrast, Normalisation, Pool
 from rehearsal.models.operators import Convolution, LocallyConnected, Lstm
 
 _EPSILON = 1e-5  # keeps square roots and divisions finite at zero
@@ -36,7 +36,6 @@ class ConvolutionModule(nn.Conv2d):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Apply the convolution."""
         if inputs.shape[1] < self.in_channels:
             group_starts = torch.arange(self.groups, device=inputs.device)
             offsets = torch.arange(self.in_channels // self.groups, device=inputs.device)
@@ -61,7 +60,7 @@ class LocallyConnectedModule(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Apply each position's filters to its window."""
+        """Multiply each output position's input window by that position's own weights."""
         window = self.operator.window
         patches = functional.unfold(inputs, window.size, stride=window.stride)
         weight, num_positions = self.weight, patches.shape[2]
@@ -83,7 +82,6 @@ class InstanceNormModule(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Normalise each channel of each sample."""
         return functional.instance_norm(inputs)
 
 
@@ -96,7 +94,6 @@ class PoolModule(nn.Module):
 
     @override
     def forward(self, *inputs: Tensor) -> Tensor:
-        """Apply the pooling."""
         feature_maps = torch.cat(inputs, dim=1) if len(inputs) > 1 else inputs[0]
         function = self.function
         window = (function.kernel_size, function.stride, function.padding)
@@ -123,7 +120,6 @@ class ScaledPoolModule(PoolModule):
 
     @override
     def forward(self, *inputs: Tensor) -> Tensor:
-        """Apply the pooling, weight and bias."""
         sums = super().forward(*inputs)
         return sums * self.weight[:, None, None] + self.bias[:, None, None]
 
@@ -173,7 +169,6 @@ class ConcatenateModule(nn.Module):
 
     @override
     def forward(self, *inputs: Tensor) -> Tensor:
-        """Concatenate the inputs."""
         return torch.cat(inputs, dim=1)
 
 
@@ -187,11 +182,10 @@ class UpsampleModule(nn.Module):
 
 
 class ShiftModule(nn.Module):
-    """A shift by one pixel up and left."""
+    """Shifts feature maps by one pixel up and left, padding them with zeros."""
 
     @override
     def forward(self, feature_maps: Tensor) -> Tensor:
-        """Shift the feature maps and pad them with zeros."""
         return functional.pad(feature_maps[:, :, 1:, 1:], (0, 1, 0, 1))
 
 
@@ -200,7 +194,7 @@ class StackModule(nn.Module):
 
     @override
     def forward(self, *vectors: Tensor) -> Tensor:
-        """Return a tensor of shape (batch, vectors, embedding_dim)."""
+        """Stack the vectors into a tensor of shape (batch, vectors, embedding_dim)."""
         return torch.stack(vectors, dim=1)
 
 
@@ -209,7 +203,7 @@ class LowerTriangleModule(nn.Module):
 
     @override
     def forward(self, dot_products: Tensor, dense: Tensor) -> Tensor:
-        """Return a tensor of shape (batch, embedding_dim + pairs)."""
+        """Return the dense vector followed by the dot product of each distinct pair of vectors."""
         num_vectors = dot_products.shape[1]
         rows, columns = torch.tril_indices(num_vectors, num_vectors, -1, device=dot_products.device)
         return torch.cat((dense, dot_products[:, rows, columns]), dim=1)
@@ -227,7 +221,7 @@ class RbfOutputModule(nn.Module):
 
     @override
     def forward(self, features: Tensor) -> Tensor:
-        """Return the distance to each class's code."""
+        """Return the squared distance from the features to each class's fixed code vector."""
         num_features = features.shape[1]
         feature_indices = torch.arange(num_features, device=features.device)
         class_indices = torch.arange(1, self.num_classes + 1, device=features.device)

@@ -34,7 +34,7 @@ _EMBEDDING_STD = 0.02  # as in GPT-2 (from memory)
 
 
 class ShardWindow(NamedTuple):
-    """The position of a shard in the full tensor.
+    """Where a rank's shard of a parameter lies within the full, unsharded tensor.
 
     Fields:
         shape: The shape of the full tensor.
@@ -48,7 +48,7 @@ class ShardWindow(NamedTuple):
     rows: tuple[int, ...] | None = None
 
     def chunk(self, length: int, dim: int, num_chunks: int, index: int) -> ShardWindow:
-        """Return the window of one `torch.chunk` of a shard of `length`."""
+        """Return the position of chunk `index` when the shard is split as by `torch.chunk`."""
         offset, chunk_size = list(self.offset), math.ceil(length / num_chunks)
         if self.rows is not None and dim == 0:
             return self._replace(rows=self.rows[index * chunk_size : (index + 1) * chunk_size])
@@ -57,8 +57,8 @@ class ShardWindow(NamedTuple):
 
 
 def keep_chunk(parameter: nn.Parameter, dim: int, num_chunks: int, index: int) -> None:
-    """Shrink a parameter to one chunk, and record its window for allocation."""
-    window = get_window(parameter).chunk(parameter.shape[dim], dim, num_chunks, index)
+    """Shrink a parameter to one chunk, and record where that lies in the full tensor."""
+    window = get_shard_window(parameter).chunk(parameter.shape[dim], dim, num_chunks, index)
     chunk = parameter.data.chunk(num_chunks, dim)[index]
     # In place, so that modules which share the parameter still do.
     parameter.data = chunk.clone(memory_format=torch.contiguous_format)
@@ -66,14 +66,14 @@ def keep_chunk(parameter: nn.Parameter, dim: int, num_chunks: int, index: int) -
 
 
 def keep_rows(parameter: nn.Parameter, rows: Sequence[int], length: int) -> None:
-    """Shrink a parameter to `rows`, padded to `length`, and record its window."""
-    parameter.window = get_window(parameter)._replace(rows=tuple(rows))
+    """Shrink a parameter to the given rows, padded to `length`, and record their indices."""
+    parameter.window = get_shard_window(parameter)._replace(rows=tuple(rows))
     parameter.data = parameter.data.new_empty((length, *parameter.shape[1:]))
 
 
 def get_local_shard(parameter: Tensor) -> tuple[Tensor, ShardWindow]:
-    """Return this rank's shard of an allocated parameter, and its window."""
-    return _to_local_shard(parameter, get_window(parameter))
+    """Return this rank's shard of a parameter, and its position in the full tensor."""
+    return _to_local_shard(parameter, get_shard_window(parameter))
 
 
 def flat_indices(parameter: Tensor) -> Tensor:
@@ -88,14 +88,14 @@ def flat_indices(parameter: Tensor) -> Tensor:
     return indices.flatten()
 
 
-def get_window(parameter: Tensor) -> ShardWindow:
+def get_shard_window(parameter: Tensor) -> ShardWindow:
     """Return a parameter's position in the full tensor, before FSDP shards it."""
     full_window = ShardWindow(tuple(parameter.shape), (0,) * parameter.dim())
     return getattr(parameter, "window", full_window)
 
 
 class ParameterInitSpec(NamedTuple):
-    """What is needed to initialize one parameter.
+    """A parameter's owner, shard position and seed indices, for drawing its initial values.
 
     Fields:
         module, name: The parameter's owner and attribute name.
@@ -110,7 +110,7 @@ class ParameterInitSpec(NamedTuple):
 
 
 def iter_init_specs(model_module: nn.Module) -> Iterator[ParameterInitSpec]:
-    """Yield the spec of each parameter. Call this before applying FSDP."""
+    """Yield how to initialize each parameter of the model; call this before applying FSDP."""
     for layer_name, layer in model_module.get_submodule("layers").named_children():
         tensor_index = 0
         for module in layer.children():
@@ -118,7 +118,7 @@ def iter_init_specs(model_module: nn.Module) -> Iterator[ParameterInitSpec]:
                 # A tied weight is drawn as the table, which another rank may have.
                 is_table = _is_tied(module) and name == "weight"
                 seed_indices = (0, 0) if is_table else (int(layer_name), tensor_index)
-                yield ParameterInitSpec(module, name, get_window(tensor), *seed_indices)
+                yield ParameterInitSpec(module, name, get_shard_window(tensor), *seed_indices)
                 tensor_index += 1
 
 
@@ -144,7 +144,7 @@ def fill_parameters(
     seed: int,
     progress: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Write the initial values, calling `progress` before each tensor."""
+    """Write seeded initial values into this rank's parameters, calling `progress` for each."""
     filled_ids: set[int] = set()
     for init_spec in init_specs:
         parameter = getattr(init_spec.module, init_spec.name)
@@ -191,7 +191,7 @@ def _fill_shard(
 
 
 def _fill_rows(init_spec: ParameterInitSpec, shard: Tensor, window: ShardWindow, seed: int) -> None:
-    """Fill each run of consecutive rows, and zero the padding."""
+    """Initialize a shard that holds scattered rows of a parameter, and zero its padding."""
     shard.zero_()
     # Row minus position is constant within a run of consecutive rows.
     for _, pairs in groupby(enumerate(window.rows or ()), lambda pair: pair[1] - pair[0]):
@@ -212,7 +212,7 @@ def _tile_shape(shape: Sequence[int]) -> list[int]:
 def _iter_tile_overlaps(
     window: ShardWindow, shard_shape: Sequence[int], tile: Sequence[int]
 ) -> Iterator[tuple[int, tuple[slice, ...], tuple[slice, ...]]]:
-    """Yield each overlapping tile's index, and the overlap in tile and shard."""
+    """Yield each random-number tile that overlaps the shard, with the overlap's slices."""
     if not math.prod(shard_shape):
         return
     dims = list(zip(window.shape, window.offset, shard_shape, tile, strict=True))

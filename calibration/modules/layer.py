@@ -17,9 +17,9 @@ from rehearsal.models.dataflow import (
     LAST_TOKEN,
     LAYER_INPUT,
     PREVIOUS_OUTPUT,
-    skip_input,
+    skip_input_name,
 )
-from rehearsal.models.functions import Loss
+from rehearsal.models.elementwise_functions import Loss
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Operator
 
@@ -37,7 +37,7 @@ class OperatorStep(NamedTuple):
 
 
 class LayerModule(nn.Module):
-    """The operators of a layer.
+    """A torch module that runs the operators of one model layer.
 
     Inputs and outputs are one tensor, or a tuple of that tensor and the stack of skip connections.
 
@@ -88,7 +88,7 @@ class LayerModule(nn.Module):
         values: NamedOutputs = {LAYER_INPUT: hidden, PREVIOUS_OUTPUT: hidden}
         num_untouched = len(skip_stack) - self.layer.num_skip_inputs
         for position, value in enumerate(skip_stack[num_untouched:], start=1):
-            values[skip_input(position)] = value
+            values[skip_input_name(position)] = value
         for is_core_attention, group in groupby(self.steps, _is_core_attention):
             steps = list(group)
             if is_core_attention and self.recomputes_attention:
@@ -106,7 +106,7 @@ class LayerModule(nn.Module):
             return checkpoint(forward, *inputs, use_reentrant=False)
 
     def _run_steps(self, steps: list[OperatorStep], values: NamedOutputs) -> NamedOutputs:
-        """Run `steps` and return the outputs that later steps read."""
+        """Run the given operators' submodules, and return the outputs that later ones read."""
         outputs = NamedOutputs()
         for step in steps:
             module = self.get_submodule(step.module_name)
@@ -138,7 +138,7 @@ def _is_core_attention(step: OperatorStep) -> bool:
 
 
 def _is_frozen(layer: Layer) -> bool:
-    """Return whether only a layer's adapters train; a tied head owns no weight."""
+    """Return whether a layer's base weights are frozen, so that only LoRA adapters train."""
     has_frozen_operator = any(getattr(op, "is_frozen", False) for op in layer.operators)
     return bool(layer.frozen_operators) or has_frozen_operator
 
@@ -148,7 +148,7 @@ def _is_loss(operator: Operator) -> bool:
 
 
 def _resolve_input(values: NamedOutputs, name: str) -> Any:
-    """Return the value for an input name of `Layer.operator_inputs`."""
+    """Return the tensor that an operator's input name refers to, such as the first token."""
     if name == FIRST_TOKEN:
         return values[LAYER_INPUT][:, 0]
     if name == LAST_TOKEN:

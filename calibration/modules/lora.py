@@ -12,21 +12,21 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from rehearsal.models.functions import Gate, Heads
+from rehearsal.models.elementwise_functions import Gate, Heads
+from rehearsal.models.linear_module_names import get_linear_modules
 from rehearsal.models.model import Model
-from rehearsal.models.module_names import get_linear_modules
 from rehearsal.models.operators import Linear, Operator
 
 _LORA_SCALE = 2.0  # alpha / rank; the plan has no key for it, as it costs nothing
 
 
 def adapter_role(operator: Operator) -> str:
-    """Return `down` (A), `up` (B), `sum` or `gradient`; empty for other operators."""
+    """Return an operator's part in a LoRA adapter (`down`, `up`, `sum`, `gradient`) or ""."""
     return operator.name.partition(" adapter ")[2]
 
 
 class ColumnSlice(NamedTuple):
-    """The output columns of a fused GEMM that belong to one of its modules.
+    """The output columns of a fused QKV or gate-up GEMM that belong to one projection.
 
     Q, K and V alternate by KV head, and gate and up in blocks, so that a TP shard has some of each.
     The module has `start:end` of every `period` columns.
@@ -77,7 +77,7 @@ def find_adapter_columns(
 
 
 def _column_period(base: Linear, later_operators: Sequence[Operator]) -> int:
-    """Return the period of a fused GEMM's column layout, which its reader sets."""
+    """Return after how many columns a fused GEMM's Q/K/V or gate/up interleaving repeats."""
     for operator in (op for op in later_operators if not adapter_role(op)):
         function = getattr(operator, "function", None)
         if isinstance(function, Heads):

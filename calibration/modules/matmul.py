@@ -33,12 +33,11 @@ class LinearModule(nn.Linear):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Return X A + b."""
-        rows = inputs.flatten(1) if self.operator.rows_per_sample == 1 else inputs
+        flat_inputs = inputs.flatten(1) if self.operator.rows_per_sample == 1 else inputs
         # Cast in this order, the bias gets its gradient first, as without autocast.
         weight = _cast_for_autocast(self.weight)
         bias = _cast_for_autocast(self.bias) if self.operator.bias else None
-        return functional.linear(rows, weight, bias)
+        return functional.linear(flat_inputs, weight, bias)
 
 
 class EmbeddingModule(nn.Embedding):
@@ -56,7 +55,6 @@ class EmbeddingModule(nn.Embedding):
 
     @override
     def forward(self, tokens: Tensor) -> Tensor:
-        """Look up the embeddings."""
         if self.operator.name == "token types":
             tokens = torch.zeros_like(tokens)
         elif self.operator.name == "position embedding":
@@ -114,7 +112,7 @@ class AttentionContextModule(nn.Module):
 
     @override
     def forward(self, probabilities: Tensor, qkv: tuple[Tensor, Tensor, Tensor]) -> Tensor:
-        """Return the output, of shape (batch, heads, queries, head_dim)."""
+        """Return the attention output, of shape (batch, heads, queries, head_dim)."""
         return torch.matmul(probabilities, qkv[2])
 
 
@@ -127,7 +125,7 @@ class PairwiseDotModule(nn.Module):
 
     @override
     def forward(self, vectors: Tensor) -> Tensor:
-        """Return V Vᵀ."""
+        """Return each sample's matrix of pairwise dot products, (batch, vectors, vectors)."""
         return torch.bmm(vectors, vectors.transpose(1, 2))
 
 
@@ -145,7 +143,7 @@ class TokenRoutes(NamedTuple):
 
 
 class ExpertLinearModule(nn.Module):
-    """One weight matrix per expert, each applied to an equal slice of the rows."""
+    """The experts' linear layers, each applied to an equal share of the routed tokens."""
 
     def __init__(self, operator: ExpertLinear, tensor_options: TensorOptions) -> None:
         super().__init__()
@@ -155,6 +153,6 @@ class ExpertLinearModule(nn.Module):
 
     @override
     def forward(self, rows: Tensor) -> Tensor:
-        """Multiply rows that are sorted by expert with their experts' weights."""
+        """Multiply tokens that are sorted by expert with their experts' weights."""
         num_experts, in_features, _ = self.weight.shape
         return torch.bmm(rows.view(num_experts, -1, in_features), self.weight).flatten(0, 1)

@@ -64,19 +64,17 @@ class StageModule(nn.Module):
 
 
 class _ContiguousGradient(torch.autograd.Function):
-    """The identity, with a contiguous gradient."""
+    """An autograd function that passes its input on and makes the gradient contiguous."""
 
     @staticmethod
     @override
     def forward(ctx: Any, tensor: Tensor) -> Tensor:
-        """Return a view of the input."""
         del ctx
         return tensor.view_as(tensor)
 
     @staticmethod
     @override
     def backward(ctx: Any, *gradients: Tensor) -> Tensor:
-        """Make the gradient contiguous."""
         del ctx
         return gradients[0].contiguous()
 

@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules.matmul import TokenRoutes, get_position_ids
 from rehearsal.calibration.modules.tensor_options import TensorOptions
-from rehearsal.models.functions import Activation, Normalisation, Routing
+from rehearsal.models.elementwise_functions import Activation, Normalisation, Routing
 from rehearsal.models.moe import TokenExchange
 
 _LEAKY_RELU_SLOPE = 0.01  # torch's default
@@ -24,7 +24,6 @@ class ActivationModule(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Apply the activation function."""
         match self.kind:
             case "relu":
                 return inputs.relu()
@@ -82,7 +81,6 @@ class AdditionModule(nn.Module):
 
     @override
     def forward(self, total: Tensor, *addends: Tensor) -> Tensor:
-        """Add the inputs."""
         if self.dropout:
             total = torch.native_dropout(total, self.dropout, self.training)[0]
         for addend in addends:
@@ -100,7 +98,6 @@ class DropoutModule(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Apply dropout."""
         if not self.probability:
             return inputs
         if self.is_channelwise:
@@ -144,7 +141,7 @@ class DispatchModule(nn.Module):
 
     @override
     def forward(self, tokens: Tensor, routes: TokenRoutes) -> Tensor:
-        """Return the routed rows, sorted by expert."""
+        """Return `top_k` copies of each token, sorted by the expert that they are routed to."""
         return tokens.flatten(0, 1)[routes.order // self.operator.top_k]
 
 
@@ -157,7 +154,7 @@ class CombineModule(nn.Module):
 
     @override
     def forward(self, rows: Tensor, routes: TokenRoutes) -> Tensor:
-        """Return a tensor of shape (batch, tokens, features)."""
-        unsorted_rows = torch.empty_like(rows).index_copy(0, routes.order, rows)
-        summed = torch.unflatten(unsorted_rows, 0, (-1, self.operator.top_k)).sum(1)
+        """Sum each token's expert outputs into a tensor of shape (batch, tokens, features)."""
+        outputs_in_token_order = torch.empty_like(rows).index_copy(0, routes.order, rows)
+        summed = torch.unflatten(outputs_in_token_order, 0, (-1, self.operator.top_k)).sum(1)
         return torch.unflatten(summed, 0, (routes.batch_size, -1))

@@ -20,7 +20,7 @@ _EVAL_BATCH_SIZE = 1000  # bounds the memory for a large data set
 
 
 class ModuleProblem:
-    """The mean loss of a torch module over a data set, as a `Problem`.
+    """A torch module and a data set, whose mean loss `rehearsal.learn` minimizes.
 
     Training overwrites the module's parameters. `start` holds their initial values.
     """

@@ -9,9 +9,9 @@ from torch import nn
 
 from rehearsal.calibration.modules import attention, convolutional, matmul, pointwise
 from rehearsal.calibration.modules.tensor_options import TensorOptions
-from rehearsal.models import functions, moe, operators
+from rehearsal.models import elementwise_functions, moe, operators
+from rehearsal.models.attention_softmax import MaskedSoftmax
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.softmax import MaskedSoftmax
 
 
 class UnsupportedOperatorError(ValueError):
@@ -25,7 +25,7 @@ class ModuleOptions(NamedTuple):
     dropout: float
 
 
-def _build_pool(function: functions.Pool, options: ModuleOptions) -> nn.Module:
+def _build_pool(function: elementwise_functions.Pool, options: ModuleOptions) -> nn.Module:
     if function.kind == "scaled":
         return convolutional.ScaledPoolModule(function, options.tensor_options)
     return convolutional.PoolModule(function)
@@ -64,32 +64,34 @@ _EXCHANGE_MODULES: Mapping[str, Callable[..., nn.Module]] = {
 }
 
 _FUNCTION_FACTORIES: Mapping[type, ModuleFactory] = {
-    functions.Activation: lambda spec, _: pointwise.ActivationModule(spec),
-    functions.Gate: lambda spec, _: pointwise.SwiGluModule(spec.block_size),
-    functions.Normalisation: lambda spec, options: _NORM_MODULES[spec.kind](
+    elementwise_functions.Activation: lambda spec, _: pointwise.ActivationModule(spec),
+    elementwise_functions.Gate: lambda spec, _: pointwise.SwiGluModule(spec.block_size),
+    elementwise_functions.Normalisation: lambda spec, options: _NORM_MODULES[spec.kind](
         spec, options.tensor_options
     ),
-    functions.Addition: lambda spec, options: pointwise.AdditionModule(
+    elementwise_functions.Addition: lambda spec, options: pointwise.AdditionModule(
         options.dropout * spec.has_dropout
     ),
-    functions.Dropout: lambda spec, options: pointwise.DropoutModule(
+    elementwise_functions.Dropout: lambda spec, options: pointwise.DropoutModule(
         options.dropout, is_channelwise=spec.is_channelwise
     ),
-    functions.Routing: lambda spec, _: pointwise.BalancedRouter(spec),
-    functions.Identity: lambda _, __: nn.Identity(),
-    functions.Heads: lambda spec, _: attention.QkvLayout(spec),
-    functions.HeadNorm: lambda spec, _: attention.QkNorm(spec),
-    functions.HeadGains: _with_parameters(attention.QkNormWeights),
-    functions.LatentHeads: lambda spec, _: attention.MlaLayout(spec),
-    functions.JoinedHeads: lambda _, __: attention.MergeHeads(),
-    functions.Pool: _build_pool,
-    functions.Contrast: lambda spec, _: convolutional.ContrastNormModule(spec),
-    functions.Concatenation: lambda _, __: convolutional.ConcatenateModule(),
-    functions.Doubling: lambda _, __: convolutional.UpsampleModule(),
-    functions.Shift: lambda _, __: convolutional.ShiftModule(),
-    functions.Stack: lambda _, __: convolutional.StackModule(),
-    functions.Pairs: lambda _, __: convolutional.LowerTriangleModule(),
-    functions.Distances: lambda spec, _: convolutional.RbfOutputModule(spec.num_classes),
+    elementwise_functions.Routing: lambda spec, _: pointwise.BalancedRouter(spec),
+    elementwise_functions.Identity: lambda _, __: nn.Identity(),
+    elementwise_functions.Heads: lambda spec, _: attention.QkvLayout(spec),
+    elementwise_functions.HeadNorm: lambda spec, _: attention.QkNorm(spec),
+    elementwise_functions.HeadGains: _with_parameters(attention.QkNormWeights),
+    elementwise_functions.LatentHeads: lambda spec, _: attention.MlaLayout(spec),
+    elementwise_functions.JoinedHeads: lambda _, __: attention.MergeHeads(),
+    elementwise_functions.Pool: _build_pool,
+    elementwise_functions.Contrast: lambda spec, _: convolutional.ContrastNormModule(spec),
+    elementwise_functions.Concatenation: lambda _, __: convolutional.ConcatenateModule(),
+    elementwise_functions.Doubling: lambda _, __: convolutional.UpsampleModule(),
+    elementwise_functions.Shift: lambda _, __: convolutional.ShiftModule(),
+    elementwise_functions.Stack: lambda _, __: convolutional.StackModule(),
+    elementwise_functions.Pairs: lambda _, __: convolutional.LowerTriangleModule(),
+    elementwise_functions.Distances: lambda spec, _: convolutional.RbfOutputModule(
+        spec.num_classes
+    ),
 }
 _NORM_MODULES: Mapping[str, Callable[..., nn.Module]] = {
     "layer": pointwise.LayerNormModule,
@@ -102,29 +104,29 @@ _NORM_MODULES: Mapping[str, Callable[..., nn.Module]] = {
 def build_operator_module(operator: operators.Operator, options: ModuleOptions) -> nn.Module:
     """Build the torch module that executes `operator`."""
     if isinstance(operator, operators.Elementwise):
-        spec: object = operator.function
+        operator_or_function: object = operator.function
         factories = _FUNCTION_FACTORIES
     else:
-        spec, factories = operator, _OPERATOR_FACTORIES
-    if type(spec) not in factories:
+        operator_or_function, factories = operator, _OPERATOR_FACTORIES
+    if type(operator_or_function) not in factories:
         raise UnsupportedOperatorError(
             f"operator {operator.name!r} has no PyTorch implementation yet"
         )
-    _check_balanced_experts(spec)
-    return factories[type(spec)](spec, options)
+    _check_balanced_experts(operator_or_function)
+    return factories[type(operator_or_function)](operator_or_function, options)
 
 
-def _check_balanced_experts(spec: object) -> None:
+def _check_balanced_experts(operator: object) -> None:
     """Raise unless a sample's routed tokens split evenly across the experts."""
-    if not isinstance(spec, moe.ExpertLinear):
+    if not isinstance(operator, moe.ExpertLinear):
         return
-    if spec.capacity_factor != 1:
+    if operator.capacity_factor != 1:
         raise UnsupportedOperatorError(
-            f"operator {spec.name!r}: capacity_factor {spec.capacity_factor} pads or"
+            f"operator {operator.name!r}: capacity_factor {operator.capacity_factor} pads or"
             " drops tokens; real runs only support 1"
         )
-    if spec.rows_per_sample % spec.num_experts:
+    if operator.rows_per_sample % operator.num_experts:
         raise UnsupportedOperatorError(
-            f"operator {spec.name!r}: the {spec.rows_per_sample} routed tokens of a sample"
-            f" do not split evenly across {spec.num_experts} experts"
+            f"operator {operator.name!r}: the {operator.rows_per_sample} routed tokens of a sample"
+            f" do not split evenly across {operator.num_experts} experts"
         )

@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.calibration.nccl_tests.cluster import describe_cluster, infer_cluster
+from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog, parse_nccl_log
-from rehearsal.calibration.nccl_tests.protocols import (
+from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     bottleneck_link,
     fit_link,
@@ -25,7 +25,7 @@ from rehearsal.calibration.nccl_tests.protocols import (
     required_line_rate_fraction,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.host_memory import HOST_MEMORY
+from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.text.file_reader import read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -38,7 +38,7 @@ from rehearsal.topologies.units import Ratio, format_quantity
 LogFn = Callable[[str], None]
 
 _MIN_SAMPLES = 4  # message sizes; every second one is held out
-_DIGITS = 4
+_REPORT_DIGITS = 4
 _MAX_LINE_RATE_FRACTION: Ratio = 1.03  # above this, the assumed link must be wrong
 _POOR_FIT_ERROR: Ratio = 0.25
 
@@ -74,30 +74,30 @@ def fit_log(
         for candidate in (half_fit_profile, profile)
     )
     links = fit_all_links(samples, profile)
-    source = ", ".join(path.name for path in paths)
-    tables = {
+    log_names = ", ".join(path.name for path in paths)
+    profile_sections = {
         "format": PROFILE_FORMAT_VERSION,
-        "basis": f"links fitted to {len(samples)} sizes of {source}",
+        "basis": f"links fitted to {len(samples)} sizes of {log_names}",
         "base": base_profile_name,
         "links": format_link_tables(links),
     }
     # Report the errors of the rounded values that are written.
-    fit_errors = relative_errors(samples, parse_profile(out.stem, tables))
+    fit_errors = relative_errors(samples, parse_profile(out.stem, profile_sections))
     fit_info = {
         "rows": len(samples),
-        "on": source,
+        "on": log_names,
         "fitted": [f"links.{name}" for name in links],
-        "median_error": round(float(np.median(np.abs(fit_errors))), _DIGITS),
-        "largest_error": round(float(np.abs(fit_errors).max()), _DIGITS),
-        "held_out_median_error": round(float(np.median(held_out_errors)), _DIGITS),
-        "held_out_largest_error": round(float(held_out_errors.max()), _DIGITS),
+        "median_error": round(float(np.median(np.abs(fit_errors))), _REPORT_DIGITS),
+        "largest_error": round(float(np.abs(fit_errors).max()), _REPORT_DIGITS),
+        "held_out_median_error": round(float(np.median(held_out_errors)), _REPORT_DIGITS),
+        "held_out_largest_error": round(float(held_out_errors.max()), _REPORT_DIGITS),
     }
     heading = (
         "Written by `simulate calibrate --from-nccl-tests`.",
         "Set cluster.profile to this file to use it.",
     )
     with atomic_write(out) as file:
-        file.write_text(to_toml(tables | {"fit": fit_info}, heading), encoding="utf-8")
+        file.write_text(to_toml(profile_sections | {"fit": fit_info}, heading), encoding="utf-8")
     for name, fit in links.items():
         if fit.nics < math.inf:
             report(f"{name}: {fit.nics:g} effective NIC{'s' * (fit.nics > 1)} per node")
@@ -136,7 +136,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
     )
     if line_rate_fraction <= _MAX_LINE_RATE_FRACTION:
         return samples
-    if link.name == HOST_MEMORY and "peer_to_peer" not in cluster:
+    if link.name == HOST_MEMORY_LINK_NAME and "peer_to_peer" not in cluster:
         report(
             "the log is too fast for GPUs without peer-to-peer access; use this"
             " profile in plans with cluster.peer_to_peer = true"
@@ -161,8 +161,8 @@ def _build_samples(log: NcclTestLog, cluster: Mapping[str, Any]) -> list[Collect
     samples = []
     for row in log.rows:
         collective = {"pattern": row.pattern, "size": f"{row.size:.0f} B", **ranks_key}
-        tables = {"collective": collective, "cluster": cluster}
-        samples.append(CollectiveSample(CollectivePlan.from_mapping(tables), row.time))
+        plan_sections = {"collective": collective, "cluster": cluster}
+        samples.append(CollectiveSample(CollectivePlan.from_mapping(plan_sections), row.time))
     return samples
 
 
@@ -183,26 +183,26 @@ def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
 
 
 def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
-    """Format link fits as the `links` table of a profile."""
-    tables: dict[str, Any] = {}
+    """Format fitted link constants as the `[links]` section of a calibration profile."""
+    link_sections: dict[str, Any] = {}
     for name, fit in links.items():
         link, _, protocol = name.partition(".")
-        table: dict[str, Any] = {
-            key: format_quantity(getattr(fit, key), unit, _DIGITS)
+        link_constants: dict[str, Any] = {
+            key: format_quantity(getattr(fit, key), unit, _REPORT_DIGITS)
             for key, unit in LINK_UNITS.items()
         }
-        table["algorithms"] = list(fit.algorithms)
+        link_constants["algorithms"] = list(fit.algorithms)
         if fit.nics < math.inf:
-            table["nics"] = f"{fit.nics:g}"
+            link_constants["nics"] = f"{fit.nics:g}"
         if protocol:
-            tables[link][protocol] = table
+            link_sections[link][protocol] = link_constants
         else:
-            tables[link] = table | {"protocol": fit.protocol}
-    return tables
+            link_sections[link] = link_constants | {"protocol": fit.protocol}
+    return link_sections
 
 
 def command(paths: Sequence[Path], out: Path, overrides: Sequence[str]) -> None:
-    """Fit links for the command line and print the errors to stderr."""
+    """Fit links to nccl-tests logs, write the profile and print the errors to stderr."""
 
     def report(line: str) -> None:
         sys.stderr.write(f"{line}\n")

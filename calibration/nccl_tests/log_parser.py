@@ -28,7 +28,7 @@ _TEST_NAME = re.compile(r"\b(\w+?)_perf(?:_mpi)?\b")
 _RANK_LINE = re.compile(
     r"Rank\s+(\d+)\s+.*?Pid\s+\d+\s+on\s+(\S+)\s+device\s+(\d+)\s+\[[^]]*\]\s*(.*?)\s*$"
 )
-_PATTERNS: Mapping[str, CollectivePattern] = {
+_COLLECTIVE_BY_TEST_NAME: Mapping[str, CollectivePattern] = {
     "all_reduce": "all-reduce",
     "all_gather": "all-gather",
     "reduce_scatter": "reduce-scatter",
@@ -38,7 +38,7 @@ _PATTERNS: Mapping[str, CollectivePattern] = {
     "gather": "gather",
     "scatter": "scatter",
 }
-_TOLERANCE: Ratio = 0.02
+_ALGBW_TOLERANCE: Ratio = 0.02
 _MICROSECOND: Seconds = parse_quantity("1 us", "s")
 _GIGABYTE: Bytes = parse_quantity("1 GB", "B")
 _MAX_ROUNDING_ERROR = 0.006  # bandwidths have two decimals
@@ -51,7 +51,7 @@ DEFAULT_GPUS_PER_NODE = 8  # assumed if a log does not state it
 
 @dataclass(frozen=True, slots=True)
 class NcclTestRow:
-    """The result for one message size.
+    """One nccl-tests result line: the time of a collective at one message size.
 
     Fields:
         size: As nccl-tests prints it [B].
@@ -69,7 +69,7 @@ class NcclTestRow:
 
 @dataclass(frozen=True, slots=True)
 class NcclTestLog:
-    """A parsed log, with one row per pattern and size. Unknowns are 0 or empty."""
+    """A parsed nccl-tests log: timings and cluster size. Unknown values are 0 or empty."""
 
     rows: tuple[NcclTestRow, ...]
     num_ranks: int
@@ -106,11 +106,11 @@ def parse_nccl_log(text: str) -> NcclTestLog:
 
 
 def _iter_result_rows(lines: Iterable[str]) -> Iterator[tuple[str, NcclTestRow]]:
-    """Yield each row with its test name, or with its reduction op if unnamed."""
+    """Yield each result line with its test name, or with its reduction op if unnamed."""
     test_name = ""
     for line in lines:
         for name in _TEST_NAME.findall(line):
-            if name in _PATTERNS or name == "sendrecv":
+            if name in _COLLECTIVE_BY_TEST_NAME or name == "sendrecv":
                 test_name = name
         match = _RESULT_LINE.search(_MERGED_COLUMNS.sub(" ", line))
         if match is None or test_name == "sendrecv":
@@ -122,44 +122,48 @@ def _iter_result_rows(lines: Iterable[str]) -> Iterator[tuple[str, NcclTestRow]]
             except ValueError:
                 break
             if _is_consistent(size, time * _MICROSECOND, algbw * _GIGABYTE):
-                factor = busbw / algbw if algbw > _MIN_PRECISE_ALGBW else 0.0
+                busbw_ratio = busbw / algbw if algbw > _MIN_PRECISE_ALGBW else 0.0
                 factor_error = (
-                    _HALF_LAST_DIGIT * (1 + factor) / (algbw - _HALF_LAST_DIGIT) if factor else 0
+                    _HALF_LAST_DIGIT * (1 + busbw_ratio) / (algbw - _HALF_LAST_DIGIT)
+                    if busbw_ratio
+                    else 0
                 )
                 # The pattern is a placeholder until `_assign_patterns` has seen all rows.
-                row = NcclTestRow("all-reduce", size, time * _MICROSECOND, factor, factor_error)
+                row = NcclTestRow(
+                    "all-reduce", size, time * _MICROSECOND, busbw_ratio, factor_error
+                )
                 yield test_name or match[3] or "none", row
                 break
 
 
 def _assign_patterns(rows: Sequence[tuple[str, NcclTestRow]]) -> Iterator[NcclTestRow]:
-    """Set each row's pattern, inferred from the largest message if unnamed."""
+    """Set each result's collective from its test name, or else from busbw / algbw."""
     largest_by_test: dict[str, NcclTestRow] = {}
     for test, row in rows:
         if row.size >= largest_by_test.get(test, row).size:
             largest_by_test[test] = row
     for test, row in rows:
         inferred = _infer_pattern(test, largest_by_test[test].bus_factor)
-        yield replace(row, pattern=_PATTERNS.get(test, inferred))
+        yield replace(row, pattern=_COLLECTIVE_BY_TEST_NAME.get(test, inferred))
 
 
 def _is_consistent(size: Bytes, time: Seconds, algbw: float) -> bool:
     """Return whether `algbw` equals size / time to the printed precision."""
     if size <= 0 or time <= 0:
         return False
-    tolerance = _MAX_ROUNDING_ERROR * _GIGABYTE + _TOLERANCE * algbw
+    tolerance = _MAX_ROUNDING_ERROR * _GIGABYTE + _ALGBW_TOLERANCE * algbw
     return abs(size / time - algbw) <= tolerance
 
 
-def _infer_pattern(reduction_op: str, factor: Ratio) -> CollectivePattern:
+def _infer_pattern(reduction_op: str, busbw_ratio: Ratio) -> CollectivePattern:
     """Infer an unnamed test's collective from its reduction op and bus factor."""
     if reduction_op == "none":
-        return "broadcast" if factor == 1 else "all-gather"
-    return "reduce-scatter" if 0 < factor < 1 else "all-reduce"
+        return "broadcast" if busbw_ratio == 1 else "all-gather"
+    return "reduce-scatter" if 0 < busbw_ratio < 1 else "all-reduce"
 
 
 def _merge_duplicates(rows: Iterable[NcclTestRow]) -> Iterator[NcclTestRow]:
-    """Yield one row per pattern and size, with the median time."""
+    """Yield one result per collective and message size, with the median time."""
     groups: dict[tuple[CollectivePattern, Bytes], list[NcclTestRow]] = {}
     for row in rows:
         groups.setdefault((row.pattern, row.size), []).append(row)
@@ -169,7 +173,7 @@ def _merge_duplicates(rows: Iterable[NcclTestRow]) -> Iterator[NcclTestRow]:
 
 
 def _rank_range(rows: Iterable[NcclTestRow]) -> tuple[float, float]:
-    """Return the range of rank counts that the most precise bus factor allows."""
+    """Return the min and max rank count consistent with the logged busbw / algbw."""
     informative_rows = [row for row in rows if row.bus_factor and bus_factor(row.pattern, 4) != 1]
     if not informative_rows:
         return 0.0, math.inf
@@ -184,7 +188,7 @@ def _rank_range(rows: Iterable[NcclTestRow]) -> tuple[float, float]:
 
 
 def _infer_num_ranks(min_ranks: float, max_ranks: float) -> int:
-    """Return the range's only integer or only multiple of 8, or 0 if ambiguous."""
+    """Return the only rank count, or only multiple of 8, in the range; 0 if ambiguous."""
     if max_ranks == math.inf:
         return 0
     counts = range(math.ceil(min_ranks), math.floor(max_ranks) + 1)

@@ -39,37 +39,37 @@ def read_csv_table(path: Path) -> CsvTable:
     Raises:
         PlanError: The file is unreadable, or its rows differ in length.
     """
-    source = str(path)
+    file_name = str(path)
     try:
         text = decode_text(read_bytes(path, _MAX_FILE_SIZE))
     except OSError as error:
         reason = error.strerror or str(error)
-        raise _table_error(source, 1, f"cannot be read: {reason}") from None
+        raise _table_error(file_name, 1, f"cannot be read: {reason}") from None
     # Must precede ValueError, of which it is a subclass.
     except UnicodeDecodeError as error:
-        raise _table_error(source, 1, f"is not UTF-8 text: {error.reason}") from None
+        raise _table_error(file_name, 1, f"is not UTF-8 text: {error.reason}") from None
     except ValueError:
-        raise _table_error(source, 1, f"is larger than {_MAX_FILE_SIZE}") from None
+        raise _table_error(file_name, 1, f"is larger than {_MAX_FILE_SIZE}") from None
     text = re.sub(r"\Asep=.\r?\n", "", text)  # a hint for Excel
     if text.count("\n") > _MAX_LINES:
-        raise _table_error(source, 1, f"has more than {_MAX_LINES:,} lines")
+        raise _table_error(file_name, 1, f"has more than {_MAX_LINES:,} lines")
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=_detect_delimiter(text), strict=True
     )
-    rows: list[tuple[int, list[str]]] = []
+    numbered_rows: list[tuple[int, list[str]]] = []
     try:
         for cells in reader:
             stripped = [cell.strip() for cell in cells]
             if any(stripped):
-                rows.append((reader.line_num, stripped))
+                numbered_rows.append((reader.line_num, stripped))
     except csv.Error as error:
-        raise _table_error(source, reader.line_num, f"is not valid CSV: {error}") from None
-    if not rows:
-        raise _table_error(source, 1, "is empty", "start with a header line of column names")
-    rows = rows[_find_header_row(rows) :]
+        raise _table_error(file_name, reader.line_num, f"is not valid CSV: {error}") from None
+    if not numbered_rows:
+        raise _table_error(file_name, 1, "is empty", "start with a header line of column names")
+    numbered_rows = numbered_rows[_find_header_row(numbered_rows) :]
     if reader.dialect.delimiter != ",":
-        rows = _convert_decimal_commas(source, rows)
-    return _build_table(source, rows)
+        numbered_rows = _convert_decimal_commas(file_name, numbered_rows)
+    return _build_table(file_name, numbered_rows)
 
 
 def _find_header_row(rows: list[tuple[int, list[str]]]) -> int:
@@ -117,8 +117,8 @@ def _ambiguity_error(source: str, line: int, cell: str, *meanings: str) -> PlanE
 
 
 def _build_table(source: str, rows: list[tuple[int, list[str]]]) -> CsvTable:
-    line, columns = rows[0]
-    duplicates = sorted({name for name in columns if columns.count(name) > 1})
+    line, column_names = rows[0]
+    duplicates = sorted({name for name in column_names if column_names.count(name) > 1})
     if duplicates:
         message = f"duplicate column {duplicates[0]!r}"
         if not duplicates[0]:
@@ -127,11 +127,11 @@ def _build_table(source: str, rows: list[tuple[int, list[str]]]) -> CsvTable:
     issues = [
         PlanIssue(
             "table",
-            f"has {len(cells)} cells, but the header has {len(columns)}",
+            f"has {len(cells)} cells, but the header has {len(column_names)}",
             override=f"{source}:{line}:1",
         )
         for line, cells in rows[1:]
-        if len(cells) != len(columns)
+        if len(cells) != len(column_names)
     ]
     if len(rows) == 1:
         issues.append(PlanIssue("table", "has no rows", override=f"{source}:{line}:1"))
@@ -139,8 +139,8 @@ def _build_table(source: str, rows: list[tuple[int, list[str]]]) -> CsvTable:
         raise PlanError(issues, source)
     return CsvTable(
         source,
-        tuple(columns),
-        tuple(dict(zip(columns, cells, strict=True)) for _, cells in rows[1:]),
+        tuple(column_names),
+        tuple(dict(zip(column_names, cells, strict=True)) for _, cells in rows[1:]),
         tuple(line for line, _ in rows[1:]),
     )
 

@@ -7,27 +7,27 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.score_files.context import ParseContext
 from rehearsal.calibration.score_files.csv_reader import CsvTable
-from rehearsal.calibration.score_files.records import OUTCOMES, QUANTITIES, ScoreRow
-from rehearsal.calibration.score_files.values import (
+from rehearsal.calibration.score_files.number_parsing import (
     is_integer,
     is_nearly_integer,
     is_number,
     parse_scaled,
 )
+from rehearsal.calibration.score_files.parse_context import ParseContext
+from rehearsal.calibration.score_files.records import OUTCOMES, QUANTITIES, ScoreRow
 from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.overrides import parse_value
-from rehearsal.simulator.planning.text.positions import KeyPath
 from rehearsal.simulator.planning.text.suggestions import format_choices
-from rehearsal.topologies.names import match_name
+from rehearsal.simulator.planning.text.toml_positions import KeyPath
+from rehearsal.topologies.name_matching import match_name
 
 _ROW_KEYS = ("id", "fit", "relative_to", "outcome")
 
 
 class _ColumnMap(NamedTuple):
-    """Maps a CSV column to a plan key, to `measured.…` or to one of `_ROW_KEYS`."""
+    """Maps a CSV column to a plan key, a measured quantity or a row field such as `id`."""
 
     column: str
     key: str
@@ -35,7 +35,7 @@ class _ColumnMap(NamedTuple):
 
 
 def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
-    """Convert a CSV table to rows. Return none if the column mapping is invalid."""
+    """Convert CSV lines to `ScoreRow`s; return [] if the column mapping is invalid."""
     column_maps = _parse_column_maps(context, table)
     derived_maps = _parse_derived_keys(context, table)
     fit_mask = _parse_fit_mask(context, len(table.cells))
@@ -47,7 +47,7 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
     if context.collector.issues:
         return []
     baseline_id = str(context.mapping.get("relative_to", ""))
-    rows = []
+    score_rows = []
     for cells, line_number, is_row_fit in zip(
         table.cells, table.line_numbers, fit_mask, strict=True
     ):
@@ -56,7 +56,7 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
             builder.add_cell(column_map, cells[column_map.column])
         for column_map in derived_maps:
             builder.add_scaled_cell(column_map, cells[column_map.column])
-        rows.append(
+        score_rows.append(
             ScoreRow(
                 id=builder.text_fields.get("id", f"line {line_number}"),
                 location=builder.location,
@@ -67,27 +67,29 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
                 is_oom=builder.is_oom,
             )
         )
-    return rows
+    return score_rows
 
 
-def _parse_column_maps(context: ParseContext, table: CsvTable) -> list[_ColumnMap]:
-    """Parse the `[columns]` table."""
+def _parse_column_maps(context: ParseContext, csv_table: CsvTable) -> list[_ColumnMap]:
+    """Parse the score file's `[columns]` section, which maps CSV columns to keys."""
     column_maps: list[_ColumnMap] = []
-    for column, entry in context.get_table(("columns",)).items():
+    for column, raw_mapping in context.get_table(("columns",)).items():
         path = ("columns", column)
-        spec = {"to": entry} if isinstance(entry, str) else entry
-        if not isinstance(spec, dict) or not isinstance(spec.get("to"), str):
+        column_options = {"to": raw_mapping} if isinstance(raw_mapping, str) else raw_mapping
+        if not isinstance(column_options, dict) or not isinstance(column_options.get("to"), str):
             hint = 'write "model.hidden", or { to = "...", scale = 0.001 }'
-            message = f"must be a plan key, got {format_value(entry)}"
+            message = f"must be a plan key, got {format_value(raw_mapping)}"
             context.add_issue(path, message, hint)
             continue
-        context.check_keys(spec, ("to", "scale"), path)
-        key, scale = spec["to"], spec.get("scale", 1)
+        context.check_keys(column_options, ("to", "scale"), path)
+        key, scale = column_options["to"], column_options.get("scale", 1)
         if not is_number(scale) or scale <= 0:
             context.add_issue((*path, "scale"), f"must be a number, got {format_value(scale)}")
             scale = 1
-        matched_column = column if column in table.columns else match_name(column, table.columns)
-        _check_column(context, matched_column or column, path, table)
+        matched_column = (
+            column if column in csv_table.columns else match_name(column, csv_table.columns)
+        )
+        _check_column(context, matched_column or column, path, csv_table)
         _check_mapped_key(context, key, path)
         if key in (existing.key for existing in column_maps):
             context.add_issue(path, f"another column is already mapped to {key}")
@@ -95,10 +97,12 @@ def _parse_column_maps(context: ParseContext, table: CsvTable) -> list[_ColumnMa
     return column_maps
 
 
-def _check_column(context: ParseContext, column: object, path: KeyPath, table: CsvTable) -> None:
-    if column not in table.columns:
-        hint = format_choices(str(column), table.columns)
-        message = f"{Path(table.path).name} has no column {format_value(column)}"
+def _check_column(
+    context: ParseContext, column: object, path: KeyPath, csv_table: CsvTable
+) -> None:
+    if column not in csv_table.columns:
+        hint = format_choices(str(column), csv_table.columns)
+        message = f"{Path(csv_table.path).name} has no column {format_value(column)}"
         context.add_issue(path, message, hint)
 
 
@@ -112,25 +116,25 @@ def _check_mapped_key(context: ParseContext, key: str, path: KeyPath) -> None:
         context.check_plan_key(key, path)
 
 
-def _parse_derived_keys(context: ParseContext, table: CsvTable) -> list[_ColumnMap]:
-    """Parse the `[derived]` table: plan keys that are a multiple of a column."""
+def _parse_derived_keys(context: ParseContext, csv_table: CsvTable) -> list[_ColumnMap]:
+    """Parse the score file's `[derived]` section: plan keys that are a column times a factor."""
     column_maps = []
-    for key, spec in context.get_table(("derived",)).items():
+    for key, derivation in context.get_table(("derived",)).items():
         path = ("derived", key)
         context.check_plan_key(key, path)
         valid_key_sets = {"from", "divide_by"}, {"from", "multiply_by"}
-        if not isinstance(spec, dict) or spec.keys() not in valid_key_sets:
+        if not isinstance(derivation, dict) or derivation.keys() not in valid_key_sets:
             hint = 'write { from = "gpus", divide_by = 8 }, or multiply_by'
             context.add_issue(path, "needs a source column and exactly one factor", hint)
             continue
-        is_quotient = "divide_by" in spec
-        operand: Any = spec["divide_by" if is_quotient else "multiply_by"]
+        is_quotient = "divide_by" in derivation
+        operand: Any = derivation["divide_by" if is_quotient else "multiply_by"]
         if not is_number(operand) or operand <= 0:
             context.add_issue(path, f"must be a positive number, got {format_value(operand)}")
             continue
-        _check_column(context, spec["from"], path, table)
+        _check_column(context, derivation["from"], path, csv_table)
         factor = 1 / operand if is_quotient else float(operand)
-        column_maps.append(_ColumnMap(str(spec["from"]), key, factor))
+        column_maps.append(_ColumnMap(str(derivation["from"]), key, factor))
     return column_maps
 
 

@@ -34,9 +34,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.score_files.context import IssueCollector, ParseContext
 from rehearsal.calibration.score_files.csv_reader import CsvTable, read_csv_table
 from rehearsal.calibration.score_files.csv_rows import parse_csv_rows
+from rehearsal.calibration.score_files.number_parsing import is_integer, parse_positive
+from rehearsal.calibration.score_files.parse_context import IssueCollector, ParseContext
 from rehearsal.calibration.score_files.records import (
     CONSTANT_MFU,
     QUANTITIES,
@@ -45,13 +46,12 @@ from rehearsal.calibration.score_files.records import (
     ScoreFile,
     ScoreRow,
 )
-from rehearsal.calibration.score_files.values import is_integer, parse_positive
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
 from rehearsal.simulator.planning.text.parser import load_toml
-from rehearsal.simulator.planning.text.positions import KeyPath
 from rehearsal.simulator.planning.text.suggestions import closest_name, format_choices
+from rehearsal.simulator.planning.text.toml_positions import KeyPath
 
 _TOP_LEVEL_KEYS = (
     *("meta", "plan", "row", "table", "columns", "derived", "fit_every", "fit_rows"),
@@ -68,27 +68,29 @@ _ROW_HEADER = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)
 
 def parse_row_entries(context: ParseContext) -> list[ScoreRow]:
     """Parse a file's [[row]] entries, in order."""
-    entries = context.mapping["row"]
-    if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+    row_tables = context.mapping["row"]
+    if not isinstance(row_tables, list) or not all(
+        isinstance(row_table, dict) for row_table in row_tables
+    ):
         context.add_issue(("row",), "must be an array of tables", "start each row with [[row]]")
         return []
     text = context.collector.text
     line_numbers = [
         text.count("\n", 0, header.start()) + 1 for header in _ROW_HEADER.finditer(text)
     ]
-    if len(line_numbers) != len(entries):  # inline syntax, such as row = [{...}]
-        line_numbers = [1] * len(entries)
+    if len(line_numbers) != len(row_tables):  # inline syntax, such as row = [{...}]
+        line_numbers = [1] * len(row_tables)
     return [
-        _parse_row_entry(context, index, entry, f"{context.source}:{line_number}:1")
-        for index, (entry, line_number) in enumerate(zip(entries, line_numbers, strict=True))
+        _parse_row_entry(context, index, row_table, f"{context.source}:{line_number}:1")
+        for index, (row_table, line_number) in enumerate(zip(row_tables, line_numbers, strict=True))
     ]
 
 
 def _parse_row_entry(
-    context: ParseContext, index: int, entry: dict[str, Any], location: str
+    context: ParseContext, index: int, row_table: dict[str, Any], location: str
 ) -> ScoreRow:
     path = ("row", index)
-    for key, value in entry.items():
+    for key, value in row_table.items():
         if key in _ROW_ENTRY_KEYS or (
             isinstance(value, str) and not closest_name(key, _ROW_ENTRY_KEYS)
         ):
@@ -99,18 +101,18 @@ def _parse_row_entry(
     for key in overrides:
         context.check_plan_key(key, (*path, "set", key))
     # Any other text under `outcome` is a remark, as it was before the key existed.
-    is_oom = str(entry.get("outcome")).lower() == "oom"
-    if "measured" not in entry and not is_oom:
+    is_oom = str(row_table.get("outcome")).lower() == "oom"
+    if "measured" not in row_table and not is_oom:
         hint = 'add measured = { step_time_s = ... }, or outcome = "oom"'
         context.add_issue((*path, "measured"), "is missing", hint)
     measured = context.get_table((*path, "measured"))
-    baseline_id = entry.get("relative_to", measured.get("relative_to"))
-    is_fit = entry.get("fit", False)
+    baseline_id = row_table.get("relative_to", measured.get("relative_to"))
+    is_fit = row_table.get("fit", False)
     if not isinstance(is_fit, bool):
         message = f"must be true or false, got {format_value(is_fit)}"
         context.add_issue((*path, "fit"), message)
     return ScoreRow(
-        id=str(entry.get("id", f"row {index + 1}")),
+        id=str(row_table.get("id", f"row {index + 1}")),
         location=location,
         overrides=overrides,
         measured={
@@ -150,18 +152,18 @@ def read_score_files(paths: Iterable[str | os.PathLike[str]]) -> list[ScoreFile]
     Raises:
         PlanError: Lists every issue of every file.
     """
-    files: list[ScoreFile] = []
+    score_files: list[ScoreFile] = []
     issues: list[PlanIssue] = []
-    sources: list[str] = []
+    invalid_paths: list[str] = []
     for path in _expand_paths(paths):
         try:
-            files.append(read_score_file(path))
+            score_files.append(read_score_file(path))
         except PlanError as error:
             issues += [_with_location(issue, error.source) for issue in error.faults]
-            sources.append(error.source)
+            invalid_paths.append(error.source)
     if issues:
-        raise PlanError(issues, ", ".join(dict.fromkeys(sources)))
-    return files
+        raise PlanError(issues, ", ".join(dict.fromkeys(invalid_paths)))
+    return score_files
 
 
 def _with_location(issue: PlanIssue, source: str) -> PlanIssue:
@@ -192,16 +194,16 @@ def read_score_file(path: str | os.PathLike[str]) -> ScoreFile:
     Raises:
         PlanError: Lists every issue in the file and its CSV table.
     """
-    source = os.fspath(path)
+    file_name = os.fspath(path)
     try:
         text, mapping = load_toml(path)
     except PlanError as error:
-        raise PlanError(map(_reword_for_score_file, error.faults), source) from None
-    context = ParseContext(source, mapping, IssueCollector(text))
-    file = _parse_score_file(context) if _check_structure(context) else None
-    if file is None or context.collector.issues:
-        raise PlanError(context.collector.issues, source)
-    return file
+        raise PlanError(map(_reword_for_score_file, error.faults), file_name) from None
+    context = ParseContext(file_name, mapping, IssueCollector(text))
+    score_file = _parse_score_file(context) if _check_structure(context) else None
+    if score_file is None or context.collector.issues:
+        raise PlanError(context.collector.issues, file_name)
+    return score_file
 
 
 def _reword_for_score_file(issue: PlanIssue) -> PlanIssue:
@@ -243,8 +245,8 @@ def _parse_score_file(context: ParseContext) -> ScoreFile | None:
     """Parse a file. The result is complete only if no issue was recorded."""
     if "row" in context.mapping:
         rows = parse_row_entries(context)
-    elif table := _read_csv(context):
-        rows = parse_csv_rows(context, table)
+    elif csv_table := _read_csv(context):
+        rows = parse_csv_rows(context, csv_table)
     else:
         return None
     _check_references(context, rows)
@@ -298,11 +300,11 @@ def _check_references(context: ParseContext, rows: list[ScoreRow]) -> None:
 
 
 def _parse_baselines(context: ParseContext, rows: list[ScoreRow]) -> Iterator[Baseline]:
-    for name, entry in context.get_table(("baselines",)).items():
+    for name, raw_baseline in context.get_table(("baselines",)).items():
         path = ("baselines", name)
-        spec = entry if isinstance(entry, dict) else {"mape": entry}
-        context.check_keys(spec, _BASELINE_KEYS, path)
-        compute, mape = spec.get("compute", ""), None
+        baseline_fields = raw_baseline if isinstance(raw_baseline, dict) else {"mape": raw_baseline}
+        context.check_keys(baseline_fields, _BASELINE_KEYS, path)
+        compute, mape = baseline_fields.get("compute", ""), None
         if compute not in {"", CONSTANT_MFU}:
             hint = f"allowed: {CONSTANT_MFU}"
             context.add_issue((*path, "compute"), f"unknown {format_value(compute)}", hint)
@@ -310,13 +312,13 @@ def _parse_baselines(context: ParseContext, rows: list[ScoreRow]) -> Iterator[Ba
             message = "needs rows to fit on, but none is marked"
             context.add_issue(path, message, "mark rows with fit = true, or set fit_every")
         elif not compute:
-            mape = _parse_mape(context, spec.get("mape"), path)
-        num_rows = spec.get("rows")
+            mape = _parse_mape(context, baseline_fields.get("mape"), path)
+        num_rows = baseline_fields.get("rows")
         yield Baseline(
             name=name,
             mape=mape,
             num_rows=num_rows if is_integer(num_rows) else None,
-            source=str(spec.get("source", "")),
+            source=str(baseline_fields.get("source", "")),
             compute=compute,
         )
 

@@ -1,4 +1,4 @@
-"""The records of a score file: measurements, baselines and their base plan."""
+"""Dataclasses for a score file: published measurements, their plans and baselines."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CONSTANT_MFU = "constant-mfu"  # the only computed baseline; see `scoring.statis
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreRow:
-    """One published measurement.
+    """One row of a score file: a published measurement and the plan overrides for it.
 
     Fields:
         id: Unique within its file.

@@ -16,13 +16,13 @@ FORMAT_VERSION = 1
 
 
 class CalibratedError(NamedTuple):
-    """A test run of a calibration. Errors are predicted / measured - 1.
+    """The step-time errors (predicted / measured - 1) of a run before and after calibration.
 
     Fields:
-        before: The error without calibration, with the source held out.
+        before: The error without calibration, with the run's organisation held out of the fit.
         rescaled: The error after scaling by the calibration runs' mean ratio.
         error: The error after calibration.
-        low, high: The calibrated interval, from the other sources' errors.
+        low, high: The calibrated prediction interval, from the other organisations' errors.
     """
 
     table: str
@@ -42,7 +42,7 @@ class CalibratedError(NamedTuple):
 
 
 def load_calibrated_errors() -> tuple[CalibratedError, ...]:
-    """Load the stored errors."""
+    """Load the stored step-time errors of published runs before and after calibration."""
     return tuple(
         CalibratedError(*row) for row in json.loads(CALIBRATED_ERRORS_FILE.read_bytes())["rows"]
     )

@@ -1,4 +1,4 @@
-"""Conformal prediction intervals from errors that are grouped by source.
+"""Conformal prediction intervals from errors grouped by source (who measured them).
 
 Rows of one source have correlated errors, so every source has the same weight regardless of its row
 count: the sources' error distributions are averaged (CDF pooling; Dunn, Wasserman and Ramdas,
@@ -24,7 +24,7 @@ COVERAGE_LEVEL: Ratio = 0.9  # target fraction of new rows inside an interval
 def central_interval(
     error_groups: Iterable[Sequence[float] | FloatArray], level: Ratio = COVERAGE_LEVEL
 ) -> tuple[float, float]:
-    """Return the equal-tailed interval for a row of a new source.
+    """Return the equal-tailed error interval for a measurement by a new organisation.
 
     The quantile is that of split conformal prediction, (1 + level) / 2 · (1 + 1 / n), where
     n = (Σ w)² / Σ w² is the effective number of rows. This treats a source's rows as independent.
@@ -52,7 +52,7 @@ def _weighted_quantile(values: FloatArray, weights: FloatArray, quantile: Ratio)
 
 
 def exclude_source(errors_by_source: ErrorsBySource, held_out: str) -> list[Sequence[float]]:
-    """Return the errors of all other sources, or of all if there is no other."""
+    """Return the errors of every organisation but `held_out`, or of all if it is alone."""
     others = [errors for source, errors in errors_by_source.items() if source != held_out]
     return others or [*errors_by_source.values()]
 
@@ -60,7 +60,7 @@ def exclude_source(errors_by_source: ErrorsBySource, held_out: str) -> list[Sequ
 def shortest_interval(
     errors_by_source: ErrorsBySource, pool: ErrorsBySource
 ) -> tuple[float, float]:
-    """Return the shortest interval with `COVERAGE_LEVEL` of the weight.
+    """Return the shortest error interval that holds `COVERAGE_LEVEL` of the errors' weight.
 
     Args:
         errors_by_source: The possibly skewed errors of one class of predictions.
@@ -83,8 +83,10 @@ def shortest_interval(
     return float(errors[best]), float(errors[upper_indices[best]])
 
 
-def class_interval(errors_by_source: ErrorsBySource, pool: ErrorsBySource) -> tuple[float, float]:
-    """Return the shortest interval if there is a pool, else the central one."""
+def compute_error_interval(
+    errors_by_source: ErrorsBySource, pool: ErrorsBySource
+) -> tuple[float, float]:
+    """Return the shortest error interval given pooled errors, else the equal-tailed one."""
     if pool:
         return shortest_interval(errors_by_source, pool)
     return central_interval(errors_by_source.values())
@@ -93,7 +95,7 @@ def class_interval(errors_by_source: ErrorsBySource, pool: ErrorsBySource) -> tu
 def held_out_interval(
     errors_by_source: ErrorsBySource, held_out: str, pool: ErrorsBySource
 ) -> tuple[float, float]:
-    """Return `class_interval` computed without one source."""
+    """Return the prediction-error interval computed without the organisation `held_out`."""
     other_sources, other_pool = (
         {source: errors for source, errors in group.items() if source != held_out}
         for group in (errors_by_source, pool)
@@ -106,7 +108,7 @@ def held_out_interval(
 def held_out_coverage(
     errors_by_source: ErrorsBySource, pool: ErrorsBySource | None = None
 ) -> Ratio:
-    """Return the mean coverage of each source by the interval of the others."""
+    """Return the mean fraction of an organisation's errors inside the others' interval."""
     coverages = []
     for source, errors in errors_by_source.items():
         low, high = held_out_interval(errors_by_source, source, pool or {})

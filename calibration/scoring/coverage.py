@@ -1,4 +1,4 @@
-"""Count the measured rows that fall inside their prediction intervals."""
+"""Count the published measurements that fall inside their prediction intervals."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.conformal import ErrorsBySource, held_out_interval
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
 from rehearsal.simulator.prediction.intervals.published import Interval, published
-from rehearsal.simulator.prediction.intervals.regimes import REGIMES
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 
 class IntervalCoverage(NamedTuple):
-    """The number of rows inside their intervals, and the total number of rows."""
+    """How many measurements are inside their prediction intervals, out of how many."""
 
     inside: int
     rows: int
 
     @property
     def share(self) -> Ratio:
-        """The fraction of rows inside their intervals."""
+        """The fraction of measurements inside their prediction intervals."""
         return self.inside / self.rows
 
 
@@ -47,22 +47,22 @@ def covered_by_kind(files: Iterable[FileScore]) -> Mapping[IntervalKind, Interva
 
 
 def format_coverage(coverage_by_kind: Mapping[IntervalKind, IntervalCoverage]) -> str:
-    """Format the coverage table, or return "" if there are no rows."""
-    rows = [
+    """Format interval coverage by kind of prediction as a text table; "" if empty."""
+    table_rows = [
         (WORDS[kind], str(coverage.rows), f"{coverage.share:.0%}")
         for kind, coverage in coverage_by_kind.items()
     ]
     header = ("coverage of 90 % prediction intervals", "rows", "inside")
-    return "\n".join(align_columns([header, *rows], num_left=1)) if rows else ""
+    return "\n".join(align_columns([header, *table_rows], num_left=1)) if table_rows else ""
 
 
 def get_source(file: ScoreFile) -> str:
-    """Return who measured a file: its organisation, or else its URL or name."""
+    """Return the organisation that measured a score file, or else its URL or name."""
     return file.organisation or file.url or Path(file.path).stem
 
 
 def interval_without_source(interval: Interval, source: str) -> Interval:
-    """Recompute an interval without one source, so that its rows can test it."""
+    """Recompute a prediction interval without the errors of the organisation `source`."""
     if interval.kind in {"profile", "calibrated"}:
         return interval
     bounds = _bounds_without_source(interval.kind, source)
@@ -78,7 +78,7 @@ def _bounds_without_source(kind: IntervalKind, source: str) -> tuple[float, floa
 def pooled_errors(
     kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
 ) -> ErrorsBySource:
-    """Return the errors of all regimes by source, or none if `kind` is no regime."""
+    """Pool the errors of all transformer workload classes by organisation; else return {}."""
     pool: dict[str, list[float]] = defaultdict(list)
     for regime in REGIMES if kind in REGIMES else ():
         for source, source_errors in errors.get(regime, {}).items():

@@ -1,4 +1,4 @@
-"""Compute the prediction intervals from the errors on all published rows.
+"""Compute the prediction intervals from the errors on all published measurements.
 
     python -m rehearsal.calibration.scoring.intervals
 
@@ -25,11 +25,11 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.conformal import (
     ErrorsBySource,
-    class_interval,
+    compute_error_interval,
     held_out_coverage,
 )
 from rehearsal.calibration.scoring.coverage import get_source, pooled_errors
-from rehearsal.calibration.scoring.folds import load_held_out_values
+from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.report import Comparison, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
@@ -52,7 +52,10 @@ from rehearsal.simulator.prediction.intervals.published import (
     published,
     widening_factor,
 )
-from rehearsal.simulator.prediction.intervals.regimes import classify_regime, has_regime
+from rehearsal.simulator.prediction.intervals.workload_categories import (
+    classify_workload,
+    has_workload_category,
+)
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -62,10 +65,10 @@ from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio
 
 _PUBLISHED_DIR = Path(__file__).parents[1] / "published"
-_MEASURED_STEP_TABLES = ("device_step", "stage_times")
+_MEASURED_STEP_SECTIONS = ("device_step", "stage_times")
 _GENERIC_PROFILE = "generic"
 _MAX_ABLATED_ROWS = 12  # per file
-_DIGITS = 3
+_DECIMAL_PLACES = 3
 _DOUBLING_EXPOSURE: Mapping[IntervalKind, Ratio] = {"measured-step": 0.1}
 """The fraction of exposed communication at which an interval is twice as wide.
 
@@ -77,11 +80,11 @@ ErrorsByKind = dict[IntervalKind, dict[str, list[float]]]
 
 
 def find_fitted_profiles(files: Iterable[ScoreFile]) -> ProfilesByFamily:
-    """Return the profiles that were fitted to step times, by model family."""
+    """Return the names of the calibration profiles fitted to step times, by model family."""
     names_by_family: dict[str, set[str]] = defaultdict(set)
-    for file in files:
-        for row in file.rows:
-            plan = _resolve_row_plan(file, row) if row.is_fit else None
+    for score_file in files:
+        for row in score_file.rows:
+            plan = _resolve_row_plan(score_file, row) if row.is_fit else None
             if isinstance(plan, ResolvedPlan) and not has_measured_compute_time(plan):
                 profile = plan.profile
                 if profile.is_layered:
@@ -94,26 +97,26 @@ def find_fitted_profiles(files: Iterable[ScoreFile]) -> ProfilesByFamily:
 
 
 def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamily) -> ErrorsByKind:
-    """Return the errors of held-out rows, by kind of prediction and by source."""
+    """Return the time errors of held-out measurements by prediction kind and organisation."""
     errors: ErrorsByKind = defaultdict(lambda: defaultdict(list))
     held_out_values = load_held_out_values()
-    with Progress("predicting", sum(len(file.rows) for file in files)) as progress:
+    with Progress("predicting", sum(len(score_file.rows) for score_file in files)) as progress:
         num_done = 0
-        for file in files:
-            values = held_out_values.get(file.organisation)
-            ablation_stride = ceil(len(file.rows) / _MAX_ABLATED_ROWS)
-            for row_index, row in enumerate(file.rows):
+        for score_file in files:
+            values = held_out_values.get(score_file.organisation)
+            ablation_stride = ceil(len(score_file.rows) / _MAX_ABLATED_ROWS)
+            for row_index, row in enumerate(score_file.rows):
                 progress.update(num_done, row.id)
                 num_done += 1
                 try:
-                    plan = _resolve_row_plan(file, row)
+                    plan = _resolve_row_plan(score_file, row)
                 except PlanError:
                     continue
                 is_ablated = row_index % ablation_stride == 0
-                for kind, error in _row_errors(
-                    file, row, plan, values, fitted_by_family, is_ablated=is_ablated
+                for kind, error in _iter_row_errors(
+                    score_file, row, plan, values, fitted_by_family, is_ablated=is_ablated
                 ):
-                    errors[kind][get_source(file)].append(error)
+                    errors[kind][get_source(score_file)].append(error)
     return errors
 
 
@@ -122,7 +125,7 @@ def _resolve_row_plan(file: ScoreFile, row: ScoreRow) -> ResolvedPlan | Collecti
     return resolve_plan(plan) if isinstance(plan, Plan) else plan
 
 
-def _row_errors(  # noqa: PLR0913 - a row and its context
+def _iter_row_errors(  # noqa: PLR0913 - a row and its context
     file: ScoreFile,
     row: ScoreRow,
     plan: ResolvedPlan | CollectivePlan,
@@ -131,7 +134,7 @@ def _row_errors(  # noqa: PLR0913 - a row and its context
     *,
     is_ablated: bool,
 ) -> Iterator[tuple[IntervalKind, float]]:
-    """Yield a row's error for each kind of prediction that it represents."""
+    """Yield (prediction kind, time error) for a measurement and its ablated variants."""
     if timed_quantity(file, row) is None:
         return
     is_layered = isinstance(plan, ResolvedPlan) and plan.profile.is_layered
@@ -172,7 +175,7 @@ def _time_error(
     plan: ResolvedPlan | CollectivePlan,
     values: ParameterValues | None,
 ) -> float:
-    """Return measured / predicted time - 1 for a timed row."""
+    """Return measured / predicted time - 1 for one published measurement."""
     quantity = timed_quantity(file, row)
     assert quantity is not None
     predicted = predict_quantities(plan, has_interval=False, values=values)
@@ -185,7 +188,7 @@ def _time_error(
 def _iter_ablated_plans(
     file: ScoreFile, row: ScoreRow, plan: ResolvedPlan
 ) -> Iterator[ResolvedPlan]:
-    """Yield a row's plan without its measured step, and with the generic profile."""
+    """Yield a plan without its measured single-device time, then with the generic profile."""
     if has_measured_compute_time(plan):
         plan = _build_ablated_plan(file, row)
         yield plan
@@ -196,39 +199,41 @@ def _iter_ablated_plans(
 def _build_ablated_plan(
     file: ScoreFile, row: ScoreRow, profile_name: str | None = None
 ) -> ResolvedPlan:
-    """Build a row's plan without a measured step or an explicit profile.
+    """Build a row's plan without measured compute times or a chosen calibration profile.
 
     `profile_name` replaces the device's default profile.
     """
-    tables: dict[str, Any] = {k: v for k, v in file.plan.items() if k not in _MEASURED_STEP_TABLES}
+    plan_sections: dict[str, Any] = {
+        k: v for k, v in file.plan.items() if k not in _MEASURED_STEP_SECTIONS
+    }
     overrides = {
         key: value
         for key, value in row.overrides.items()
-        if key.partition(".")[0] not in _MEASURED_STEP_TABLES and key != "cluster.profile"
+        if key.partition(".")[0] not in _MEASURED_STEP_SECTIONS and key != "cluster.profile"
     }
-    cluster = tables.get("cluster", {})  # rows may set all cluster keys
-    tables["cluster"] = {k: v for k, v in cluster.items() if k != "profile"}
+    cluster = plan_sections.get("cluster", {})  # rows may set all cluster keys
+    plan_sections["cluster"] = {k: v for k, v in cluster.items() if k != "profile"}
     if profile_name is not None:
         overrides["cluster.profile"] = profile_name
-    return resolve_plan(Plan.from_mapping(tables, overrides))
+    return resolve_plan(Plan.from_mapping(plan_sections, overrides))
 
 
 def _prediction_kind(
     plan: ResolvedPlan, fitted_by_family: ProfilesByFamily, values: ParameterValues | None
 ) -> IntervalKind:
     profile = build_plan_profile(plan, values or {})
-    if has_regime(plan, profile):
-        return classify_regime(partition_plan(plan.with_profile(profile)))
+    if has_workload_category(plan, profile):
+        return classify_workload(partition_plan(plan.with_profile(profile)))
     return classify_prediction(
         plan, plan.built_model, plan.built_cluster, profile, fitted_by_family
     )
 
 
 def format_intervals_json(errors: ErrorsByKind, fitted_by_family: ProfilesByFamily) -> str:
-    """Format the intervals and their errors as JSON, one line per source."""
+    """Format the prediction intervals and each organisation's errors as JSON."""
     rounded = {
         kind: {
-            source: sorted(round(error, _DIGITS) for error in source_errors)
+            source: sorted(round(error, _DECIMAL_PLACES) for error in source_errors)
             for source, source_errors in sorted(errors_by_source.items())
         }
         for kind, errors_by_source in errors.items()
@@ -239,21 +244,21 @@ def format_intervals_json(errors: ErrorsByKind, fitted_by_family: ProfilesByFami
             model_family: sorted(profile_names)
             for model_family, profile_names in sorted(fitted_by_family.items())
         },
-        "kinds": {kind: _kind_table(kind, rounded) for kind in WORDS if kind in errors},
+        "kinds": {kind: _build_interval_record(kind, rounded) for kind in WORDS if kind in errors},
     }
     return _format_json(content) + "\n"
 
 
-def _kind_table(
+def _build_interval_record(
     kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
 ) -> dict[str, Any]:
     errors_by_source, pool = errors[kind], pooled_errors(kind, errors)
-    low, high = class_interval(errors_by_source, pool)
+    low, high = compute_error_interval(errors_by_source, pool)
     return {
-        "low": round(low, _DIGITS),
-        "high": round(high, _DIGITS),
+        "low": round(low, _DECIMAL_PLACES),
+        "high": round(high, _DECIMAL_PLACES),
         **({"twice_at": _DOUBLING_EXPOSURE[kind]} if kind in _DOUBLING_EXPOSURE else {}),
-        "covered": round(held_out_coverage(errors_by_source, pool), _DIGITS),
+        "covered": round(held_out_coverage(errors_by_source, pool), _DECIMAL_PLACES),
         "errors": errors_by_source,
     }
 
@@ -292,9 +297,11 @@ def format_intervals_table() -> str:
 
 def main() -> None:
     """Write the intervals file and print the table of `docs/accuracy.md`."""
-    files = [file for file in read_score_files([_PUBLISHED_DIR]) if not file.composed]
-    fitted_by_family = find_fitted_profiles(files)
-    errors = collect_errors(files, fitted_by_family)
+    score_files = [
+        score_file for score_file in read_score_files([_PUBLISHED_DIR]) if not score_file.composed
+    ]
+    fitted_by_family = find_fitted_profiles(score_files)
+    errors = collect_errors(score_files, fitted_by_family)
     write_text(INTERVALS_FILE, format_intervals_json(errors, fitted_by_family))
     published.cache_clear()
     sys.stdout.write(format_intervals_table())

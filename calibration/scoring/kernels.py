@@ -15,15 +15,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
+from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.models.kernel_work import Direction, KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution
-from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
-from rehearsal.simulator.cost_models.convolutions.selection import (
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
     CUDNN_5_0_ALGORITHMS,
     select_conv_algorithm,
 )
-from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, parse_quantity
@@ -55,7 +55,7 @@ class MeasuredConvolution(NamedTuple):
 
 
 def read_deepbench(path: Path = DEEPBENCH_FILE) -> Iterator[MeasuredConvolution]:
-    """Yield every measured pass of every row."""
+    """Yield the measured forward, dgrad and wgrad pass of each DeepBench convolution."""
     lines = path.read_text("utf-8").splitlines()
     for row in csv.DictReader(line for line in lines if not line.startswith("#")):
         rates = _convolution_rates(row["device"], row["peak"])
@@ -78,7 +78,7 @@ def read_deepbench(path: Path = DEEPBENCH_FILE) -> Iterator[MeasuredConvolution]
 
 
 def convolution_errors(algorithms: Sequence[str] = ()) -> dict[tuple[str, ...], ErrorStats]:
-    """Return each group's errors when only `algorithms` are available."""
+    """Return convolution time errors by device, dtype and pass, using only `algorithms`."""
     errors_by_group: dict[tuple[str, ...], list[tuple[str, float]]] = defaultdict(list)
     for kernel in read_deepbench():
         available = algorithms or ALGORITHMS_BY_DEVICE.get(kernel.group[0], ())
@@ -89,7 +89,7 @@ def convolution_errors(algorithms: Sequence[str] = ()) -> dict[tuple[str, ...], 
 
 
 def format_convolution_errors() -> str:
-    """Format the errors of implicit GEMM and of the fastest algorithm, by group."""
+    """Format the time errors of implicit GEMM and of the fastest convolution algorithm."""
     gemm_errors, best_errors = convolution_errors(IMPLICIT_GEMM_ONLY), convolution_errors()
     header = f"{'device':16} {'B':>2} {'rate':5} {'direction':9} {'rows':>4}"
     error_header = f"{'product: MAPE':>14} {'bias':>6} {'fastest: MAPE':>14} {'bias':>6}"

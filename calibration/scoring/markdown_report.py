@@ -1,7 +1,7 @@
-"""The Markdown form of the score report, grouped by how each file was tuned on.
+"""Format the prediction accuracy report as Markdown.
 
 `simulate score --markdown > docs/measurements.md` regenerates the documentation page, and
-`tests/calibration/test_published.py` checks that it is current.
+`tests/calibration/test_published_accuracy.py` checks that it is current.
 """
 
 from __future__ import annotations
@@ -11,8 +11,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from rehearsal.calibration.scoring.regimes import REGIME_HEADER, regime_cells
-from rehearsal.calibration.scoring.statistics import ErrorStats
+from rehearsal.calibration.scoring.accuracy_by_workload import (
+    ACCURACY_TABLE_HEADER,
+    format_accuracy_rows,
+)
+from rehearsal.calibration.scoring.error_statistics import ErrorStats
 
 if TYPE_CHECKING:
     from rehearsal.calibration.scoring.report import FileScore, ScoreReport
@@ -62,35 +65,41 @@ after the first score; their files give the reasons.""",
 _ERROR_COLUMNS = ("rows", "median", "mean", "p90", "worst", "bias")
 
 
-def report_markdown(report: ScoreReport) -> str:
-    """Format one table per kind of tuning, then other quantities and baselines."""
-    parts = [_INTRODUCTION.format(engine=report.engine)]
+def format_markdown_report(report: ScoreReport) -> str:
+    """Format the errors of all score files, and of baseline predictors, as Markdown tables."""
+    sections = [_INTRODUCTION.format(engine=report.engine)]
     if len(report.files) > 1:
         title = "Transformers by regime, cross-validated"
-        parts += _format_section(title, "", REGIME_HEADER, regime_cells(report.regimes))
+        sections += _format_section(
+            title, "", ACCURACY_TABLE_HEADER, format_accuracy_rows(report.regimes)
+        )
     for seen, (title, remark) in _SECTIONS.items():
-        rows = [_file_cells(score) for score in report.files if _section_key(score) == seen]
+        table_rows = [
+            _format_file_row(file_score)
+            for file_score in report.files
+            if _section_key(file_score) == seen
+        ]
         header = ("measurements", "file", *_ERROR_COLUMNS, "quantity", "tuned on this table")
-        parts += _format_section(title, remark, header, rows)
-    parts += _format_section(
+        sections += _format_section(title, remark, header, table_rows)
+    sections += _format_section(
         "Memory and other quantities of these rows",
         "",
         ("file", "quantity", *_ERROR_COLUMNS),
-        [row for score in report.files for row in _secondary_cells(score)],
+        [row for file_score in report.files for row in _format_other_quantity_rows(file_score)],
     )
-    parts += _format_section(
+    sections += _format_section(
         "Other predictors on the same measurements",
         "A figure quoted from another source may cover more rows than are scored here.",
         ("file", "predictor", "rows", "mean", "figure from"),
-        [row for score in report.files for row in _baseline_cells(score)],
+        [row for file_score in report.files for row in _format_baseline_rows(file_score)],
     )
-    return "\n".join(parts)
+    return "\n".join(sections)
 
 
-def _section_key(score: FileScore) -> str:
-    if score.file.composed:
+def _section_key(file_score: FileScore) -> str:
+    if file_score.file.composed:
         return "composed"
-    return score.file.seen if score.file.seen in _SECTIONS else ""
+    return file_score.file.seen if file_score.file.seen in _SECTIONS else ""
 
 
 def _format_section(
@@ -106,42 +115,48 @@ def _format_section(
     yield "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
-def _file_cells(score: FileScore) -> list[str]:
-    file = score.file
+def _format_file_row(file_score: FileScore) -> list[str]:
+    file = file_score.file
     title = f"[{file.title}]({file.url})" if file.url else file.title
-    comparisons = [row.main for row in score.rows if row.main and not row.row.is_fit]
-    errors = _error_cells(score.errors, [comparison.error for comparison in comparisons])
+    comparisons = [row.main for row in file_score.rows if row.main and not row.row.is_fit]
+    errors = _format_error_columns(
+        file_score.errors, [comparison.error for comparison in comparisons]
+    )
     quantity = ", ".join(sorted({f"`{comparison.quantity}`" for comparison in comparisons})) or "–"
-    num_fitted = sum(row.row.is_fit for row in score.rows)
+    num_fitted = sum(row.row.is_fit for row in file_score.rows)
     fitted_label = f"{num_fitted} row{'s' * (num_fitted != 1)}" if num_fitted else ""
     tuning = ": ".join(filter(None, (fitted_label, file.chosen))) or "–"
-    return [title, _format_file_name(score), *errors, quantity, tuning]
+    return [title, _format_file_name(file_score), *errors, quantity, tuning]
 
 
-def _secondary_cells(score: FileScore) -> Iterator[list[str]]:
-    for quantity, errors in score.other_errors().items():
+def _format_other_quantity_rows(file_score: FileScore) -> Iterator[list[str]]:
+    for quantity, errors in file_score.other_errors().items():
         signed_errors = [
             comparison.error
-            for row in score.rows
+            for row in file_score.rows
             for comparison in row.others
             if comparison.quantity == quantity and not row.row.is_fit
         ]
-        yield [_format_file_name(score), f"`{quantity}`", *_error_cells(errors, signed_errors)]
+        yield [
+            _format_file_name(file_score),
+            f"`{quantity}`",
+            *_format_error_columns(errors, signed_errors),
+        ]
 
 
-def _baseline_cells(score: FileScore) -> Iterator[list[str]]:
-    for baseline_score in score.baselines:
+def _format_baseline_rows(file_score: FileScore) -> Iterator[list[str]]:
+    for baseline_score in file_score.baselines:
         baseline, errors = baseline_score.baseline, baseline_score.errors
         num_rows = str((errors.rows if errors else baseline.num_rows) or "–")
         mape = _format_percent(baseline_score.mape)
-        yield [_format_file_name(score), baseline.name, num_rows, mape, baseline.source or "–"]
+        yield [_format_file_name(file_score), baseline.name, num_rows, mape, baseline.source or "–"]
 
 
-def _format_file_name(score: FileScore) -> str:
-    return f"`{Path(score.file.path).stem}`"
+def _format_file_name(file_score: FileScore) -> str:
+    return f"`{Path(file_score.file.path).stem}`"
 
 
-def _error_cells(errors: ErrorStats | None, signed_errors: Sequence[float]) -> list[str]:
+def _format_error_columns(errors: ErrorStats | None, signed_errors: Sequence[float]) -> list[str]:
     """Format the `_ERROR_COLUMNS` from the statistics and the signed errors."""
     if errors is None:
         return ["0", *["–"] * (len(_ERROR_COLUMNS) - 1)]

@@ -1,4 +1,4 @@
-"""Predict only the quantities that score files compare.
+"""Predict the step time, throughput and memory that published measurements report.
 
 The analytical path returns the same step time as `simulate(plan, engine="analytical")`, but skips
 the timeline and the report.
@@ -20,18 +20,15 @@ from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
-from rehearsal.simulator.prediction.results.utilization import (
+from rehearsal.simulator.prediction.results.flops_utilization import (
     hardware_flop,
     model_flop,
     model_flop_utilization,
     peak_flop_rate,
 )
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import (
-    ScheduledPlan,
-    partition_plan,
-)
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
@@ -39,7 +36,7 @@ from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingPrediction:
-    """The predicted quantities of a training plan.
+    """The predicted step time, throughput and peak memory of a training plan.
 
     Fields:
         ideal_time_s: The time of its FLOP at peak rate, including recomputation.
@@ -69,11 +66,11 @@ class TrainingPrediction:
 
     @property
     def quantities(self) -> tuple[str, ...]:
-        """The names of the available quantities. A speedup needs two predictions."""
+        """The names of the predicted quantities that a score file can compare with."""
         return tuple(name for name in QUANTITIES if name != "collective_time_s")
 
     def quantity(self, name: str, step_time: Seconds | None = None) -> float:
-        """Return a score file quantity other than a speedup, in SI units.
+        """Return a predicted time, rate or memory size by its score file name, in SI units.
 
         Rates are derived from `step_time`, which defaults to the predicted one.
         """
@@ -103,11 +100,11 @@ class CollectivePrediction:
 
     @property
     def quantities(self) -> tuple[str, ...]:
-        """The names of the available quantities."""
+        """The names of the predicted quantities: only the collective's time."""
         return ("collective_time_s",)
 
     def quantity(self, name: str) -> float:
-        """Return a score file quantity, in SI units."""
+        """Return the collective's predicted time; `name` must be `collective_time_s` [s]."""
         return {"collective_time_s": self.collective_time_s}[name]
 
 
@@ -118,7 +115,7 @@ def predict_quantities(
     has_interval: bool = True,
     values: ParameterValues | None = None,
 ) -> TrainingPrediction | CollectivePrediction:
-    """Predict a training plan or a collective; see `predict_training`.
+    """Predict the measurable quantities of a training plan or a collective benchmark.
 
     Raises:
         DeadlockError: The schedule cannot run.
@@ -138,7 +135,7 @@ def predict_training(
     has_interval: bool = True,
     values: ParameterValues | None = None,
 ) -> TrainingPrediction:
-    """Predict a training plan. `values` overrides the software and site parameters.
+    """Predict a training plan's step time, throughput and peak memory.
 
     `has_interval` looks up the stored intervals, so it must be false while those are computed.
 

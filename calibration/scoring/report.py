@@ -1,4 +1,4 @@
-"""The score report, as text and JSON: predictions against measurements, by row and by file."""
+"""Report predicted against measured values, per measurement and file, as text or JSON."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from rehearsal.calibration.score_files.records import (
     ScoreFile,
     ScoreRow,
 )
+from rehearsal.calibration.scoring.accuracy_by_workload import (
+    ACCURACY_TABLE_HEADER,
+    RegimeAccuracy,
+    accuracy_by_regime,
+    format_accuracy_rows,
+)
 from rehearsal.calibration.scoring.coverage import (
     IntervalCoverage,
     covered_by_kind,
     format_coverage,
 )
-from rehearsal.calibration.scoring.markdown_report import report_markdown
-from rehearsal.calibration.scoring.memory import MemoryScore, score_memory
+from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
+from rehearsal.calibration.scoring.markdown_report import format_markdown_report
+from rehearsal.calibration.scoring.memory_accuracy import MemoryScore, score_memory
 from rehearsal.calibration.scoring.predictions import CollectivePrediction, TrainingPrediction
-from rehearsal.calibration.scoring.regimes import (
-    REGIME_HEADER,
-    RegimeAccuracy,
-    accuracy_by_regime,
-    regime_cells,
-)
-from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -68,14 +68,14 @@ def is_time_or_rate(quantity: str) -> bool:
 
 
 def timed_quantity(file: ScoreFile, row: ScoreRow) -> str | None:
-    """Return the time or rate by which a row is scored, if it has one."""
+    """Return the name of the measured time or throughput that a row is scored by, or None."""
     candidates = [name for name in QUANTITIES if name in row.measured and is_time_or_rate(name)]
     return file.quantity if file.quantity in candidates else next(iter(candidates), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowScore:
-    """The comparison of one row with its prediction.
+    """One published measurement compared with its prediction.
 
     Fields:
         main: The primary quantity, or None if nothing was compared.
@@ -100,7 +100,7 @@ class RowScore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BaselineScore:
-    """A baseline's errors on held-out rows.
+    """The errors of a baseline predictor on the held-out measurements of a score file.
 
     A published baseline has only `mape`. A computed one also has `errors` and `fitted_mfu`.
     """
@@ -113,7 +113,7 @@ class BaselineScore:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class FileScore:
-    """The scores of one file's rows and baselines. An interrupt truncates `rows`."""
+    """The prediction errors for one score file's measurements, and those of its baselines."""
 
     file: ScoreFile
     rows: tuple[RowScore, ...]
@@ -153,7 +153,7 @@ class FileScore:
 
     @property
     def memory(self) -> MemoryScore:
-        """The memory verdicts compared with the rows' outcomes."""
+        """How well out-of-memory outcomes and peak memory were predicted in this file."""
         return score_memory([self])
 
     @property
@@ -175,7 +175,7 @@ class FileScore:
         ]
 
     def other_errors(self) -> dict[str, ErrorStats]:
-        """Return the held-out error statistics of the secondary quantities."""
+        """Return held-out error statistics for each measured quantity other than the main one."""
         errors_by_quantity: dict[str, list[tuple[str, float]]] = {}
         for score in self.rows:
             for comparison in score.others if not score.row.is_fit else ():
@@ -191,7 +191,7 @@ class FileScore:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class ScoreReport:
-    """The scores of all files.
+    """The prediction errors for all score files, with text, Markdown and JSON output.
 
     Fields:
         has_rows: Whether the report lists every row.
@@ -210,84 +210,88 @@ class ScoreReport:
 
     @property
     def memory(self) -> MemoryScore:
-        """Memory verdicts and intervals over all files."""
+        """How well out-of-memory outcomes and peak memory were predicted over all files."""
         return score_memory(self.files)
 
     @property
     def regimes(self) -> Mapping[str, RegimeAccuracy]:
-        """Step-time accuracy of transformers, by regime."""
+        """Step-time accuracy of transformer runs, by class of workload."""
         return accuracy_by_regime(self.files)
 
     def regimes_text(self) -> str:
-        """Format `regimes` as a table, or return "" if it is empty."""
-        cells = regime_cells(self.regimes)
-        return "\n".join(align_columns([REGIME_HEADER, *cells], num_left=1)) if cells else ""
+        """Format step-time accuracy by class of workload as a table; "" if there is none."""
+        cells = format_accuracy_rows(self.regimes)
+        return (
+            "\n".join(align_columns([ACCURACY_TABLE_HEADER, *cells], num_left=1)) if cells else ""
+        )
 
     def coverage_text(self) -> str:
-        """Format `covered` as a table, or return "" if it is empty."""
+        """Format the coverage of the prediction intervals as a table; "" if there is none."""
         return format_coverage(self.covered)
 
     def text(self) -> str:
         """Format the report as text."""
-        return report_text(self)
+        return format_text_report(self)
 
     def markdown(self) -> str:
         """Format the report as a Markdown page."""
-        return report_markdown(self)
+        return format_markdown_report(self)
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON data. Errors are signed fractions."""
-        return report_json(self)
+        return report_to_json(self)
 
 
-def report_text(report: ScoreReport) -> str:
-    """Format the report as text."""
-    parts = [_format_file(file, has_rows=report.has_rows) for file in report.files]
+def format_text_report(report: ScoreReport) -> str:
+    """Format each score file's prediction errors and the summary tables as text."""
+    sections = [_format_file(file, has_rows=report.has_rows) for file in report.files]
     if len(report.files) > 1:
-        rows = [(file.file.title, *_error_cells(file.errors)) for file in report.files]
+        summary_rows = [
+            (file.file.title, *_format_error_columns(file.errors)) for file in report.files
+        ]
         header = ("held out", *_FILE_HEADER[1:])
-        parts.insert(0, "\n".join(align_columns([header, *rows], num_left=1)))
-    parts += filter(None, (report.regimes_text(), report.coverage_text(), report.memory.text()))
-    parts.append(
+        sections.insert(0, "\n".join(align_columns([header, *summary_rows], num_left=1)))
+    sections += filter(None, (report.regimes_text(), report.coverage_text(), report.memory.text()))
+    sections.append(
         f"Error = predicted / measured - 1 ({report.engine} engine); positive means"
         " overestimated. MAPE, median and p90 use absolute errors."
     )
     if report.is_interrupted:
-        parts.append("Interrupted: the remaining rows were not scored.")
-    return "\n\n".join(parts)
+        sections.append("Interrupted: the remaining rows were not scored.")
+    return "\n\n".join(sections)
 
 
-def _format_file(score: FileScore, *, has_rows: bool) -> str:
-    lines = [score.file.title, f"  {score.file.path}"]
-    if score.file.composed:
-        lines.append(f"  summed from parts, not measured end to end: {score.file.composed}")
-    table = [_FILE_HEADER, ("held out", *_error_cells(score.errors))]
-    if score.fit_errors:
-        table.append(("fitted", *_error_cells(score.fit_errors)))
-    table += [
-        (f"{name}, held out", *_error_cells(errors))
-        for name, errors in score.other_errors().items()
+def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
+    lines = [file_score.file.title, f"  {file_score.file.path}"]
+    if file_score.file.composed:
+        lines.append(f"  summed from parts, not measured end to end: {file_score.file.composed}")
+    table_rows = [_FILE_HEADER, ("held out", *_format_error_columns(file_score.errors))]
+    if file_score.fit_errors:
+        table_rows.append(("fitted", *_format_error_columns(file_score.fit_errors)))
+    table_rows += [
+        (f"{name}, held out", *_format_error_columns(errors))
+        for name, errors in file_score.other_errors().items()
     ]
-    table += [_baseline_cells(baseline) for baseline in score.baselines]
-    lines.append(_format_indented_table(table))
-    lines += _format_skip_reasons(score.invalid, "with an invalid plan")
-    lines += _format_skip_reasons(score.not_compared, "not compared")
-    lines += _format_row_ids(score.false_ooms, "predicted to run out of memory")
-    lines += _format_row_ids(score.missed_ooms, "out of memory, but called a safe fit")
-    scored = [row for row in score.rows if row.main]
+    table_rows += [_format_baseline_row(baseline) for baseline in file_score.baselines]
+    lines.append(_format_indented_table(table_rows))
+    lines += _format_skip_reasons(file_score.invalid, "with an invalid plan")
+    lines += _format_skip_reasons(file_score.not_compared, "not compared")
+    lines += _format_row_ids(file_score.false_ooms, "predicted to run out of memory")
+    lines += _format_row_ids(file_score.missed_ooms, "out of memory, but called a safe fit")
+    scored = [row for row in file_score.rows if row.main]
     listed = scored if has_rows else _worst_rows(scored)
     if listed:
         lines.append("  all rows" if has_rows else "  worst held-out rows")
-        lines.append(_format_indented_table([_ROW_HEADER, *map(_row_cells, listed)]))
+        lines.append(_format_indented_table([_ROW_HEADER, *map(_format_comparison_row, listed)]))
     if has_rows and scored:
         ids = ", ".join(row.row.id for row in _worst_rows(scored))
         lines.append(f"  worst held-out rows: {ids}")
-    lines += [f"  {name}: {note}" for name, note in score.file.notes.items()]
+    lines += [f"  {name}: {note}" for name, note in file_score.file.notes.items()]
     return "\n".join(lines)
 
 
 def _format_row_ids(rows: Sequence[RowScore], verdict: str) -> list[str]:
-    """Return a line with the count and first IDs of `rows`, if there are any."""
+    """Return a line with the count and first few IDs of `rows`, if there are any."""
     if not rows:
         return []
     names = ", ".join(row.row.id for row in rows[:_MAX_LISTED_ROWS])
@@ -313,7 +317,7 @@ def _worst_rows(rows: Iterable[RowScore]) -> list[RowScore]:
     return held_out[:_MAX_LISTED_ROWS]
 
 
-def _error_cells(errors: ErrorStats | None) -> tuple[str, ...]:
+def _format_error_columns(errors: ErrorStats | None) -> tuple[str, ...]:
     if errors is None:
         return ("0", "-", "-", "-", "-", "-")
     return (
@@ -326,16 +330,16 @@ def _error_cells(errors: ErrorStats | None) -> tuple[str, ...]:
     )
 
 
-def _baseline_cells(score: BaselineScore) -> tuple[str, ...]:
+def _format_baseline_row(score: BaselineScore) -> tuple[str, ...]:
     name = score.baseline.name
     if score.errors:
         label = f"{name} {score.fitted_mfu:.3f}" if score.fitted_mfu else name
-        return (label, *_error_cells(score.errors))
+        return (label, *_format_error_columns(score.errors))
     num_rows = str(score.baseline.num_rows or "?")
     return (name, num_rows, _format_percent(score.mape), "-", "-", "-", "-")
 
 
-def _row_cells(score: RowScore) -> tuple[str, ...]:
+def _format_comparison_row(score: RowScore) -> tuple[str, ...]:
     assert score.main is not None
     primary = score.main
     suffix = " (fitted)" if score.row.is_fit else ""
@@ -371,11 +375,11 @@ def _format_indented_table(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"  {line}" for line in align_columns(rows, num_left=1))
 
 
-def report_json(report: ScoreReport) -> dict[str, Any]:
+def report_to_json(report: ScoreReport) -> dict[str, Any]:
     """Return the report as JSON data. Errors are signed fractions."""
     content: dict[str, Any] = {
         "engine": report.engine,
-        "files": [_file_json(file, has_rows=report.has_rows) for file in report.files],
+        "files": [_file_score_to_json(file, has_rows=report.has_rows) for file in report.files],
         "regimes": {name: accuracy._asdict() for name, accuracy in report.regimes.items()},
         "intervals": {
             kind: {"rows": coverage.rows, "inside": coverage.inside}
@@ -388,39 +392,40 @@ def report_json(report: ScoreReport) -> dict[str, Any]:
     return content
 
 
-def _file_json(score: FileScore, *, has_rows: bool) -> dict[str, Any]:
-    errors, fit_errors = score.errors, score.fit_errors
+def _file_score_to_json(file_score: FileScore, *, has_rows: bool) -> dict[str, Any]:
+    errors, fit_errors = file_score.errors, file_score.fit_errors
     content: dict[str, Any] = {
-        "file": score.file.path,
-        "title": score.file.title,
-        "rows": len(score.rows),
-        "fit_rows": sum(row.row.is_fit for row in score.rows),
+        "file": file_score.file.path,
+        "title": file_score.file.title,
+        "rows": len(file_score.rows),
+        "fit_rows": sum(row.row.is_fit for row in file_score.rows),
         "scored_rows": errors.rows if errors else 0,
-        "invalid_rows": len(score.invalid),
-        "out_of_memory_rows": len(score.false_ooms),
-        "memory": asdict(score.memory),
-        **_errors_json(errors),
-        "fit": _errors_json(fit_errors) if fit_errors else None,
+        "invalid_rows": len(file_score.invalid),
+        "out_of_memory_rows": len(file_score.false_ooms),
+        "memory": asdict(file_score.memory),
+        **_error_stats_to_json(errors),
+        "fit": _error_stats_to_json(fit_errors) if fit_errors else None,
         "quantities": {
-            name: _errors_json(quantity_errors)
-            for name, quantity_errors in score.other_errors().items()
+            name: _error_stats_to_json(quantity_errors)
+            for name, quantity_errors in file_score.other_errors().items()
         },
-        "baselines": {baseline.baseline.name: baseline.mape for baseline in score.baselines},
+        "baselines": {baseline.baseline.name: baseline.mape for baseline in file_score.baselines},
         "baseline_details": {
-            baseline.baseline.name: _baseline_json(baseline) for baseline in score.baselines
+            baseline.baseline.name: _baseline_score_to_json(baseline)
+            for baseline in file_score.baselines
         },
         "invalid": [
-            {"id": row_score.row.id, "reason": row_score.reason} for row_score in score.invalid
+            {"id": row_score.row.id, "reason": row_score.reason} for row_score in file_score.invalid
         ],
-        "notes": dict(score.file.notes),
-        "composed": score.file.composed,
+        "notes": dict(file_score.file.notes),
+        "composed": file_score.file.composed,
     }
     if has_rows:
-        content["rows_detail"] = [_row_json(row) for row in score.rows]
+        content["rows_detail"] = [_row_score_to_json(row) for row in file_score.rows]
     return content
 
 
-def _errors_json(errors: ErrorStats | None) -> dict[str, Any]:
+def _error_stats_to_json(errors: ErrorStats | None) -> dict[str, Any]:
     if errors is None:
         return dict.fromkeys(("mape", "bias", "median", "p90", "worst"))
     return {
@@ -432,7 +437,7 @@ def _errors_json(errors: ErrorStats | None) -> dict[str, Any]:
     }
 
 
-def _baseline_json(score: BaselineScore) -> dict[str, Any]:
+def _baseline_score_to_json(score: BaselineScore) -> dict[str, Any]:
     content: dict[str, Any] = {
         "mape": score.mape,
         "rows": score.errors.rows if score.errors else score.baseline.num_rows,
@@ -440,12 +445,12 @@ def _baseline_json(score: BaselineScore) -> dict[str, Any]:
         "computed": bool(score.baseline.compute),
     }
     if score.errors:
-        content |= _errors_json(score.errors)
+        content |= _error_stats_to_json(score.errors)
         content["constant"] = score.fitted_mfu
     return content
 
 
-def _row_json(score: RowScore) -> dict[str, Any]:
+def _row_score_to_json(score: RowScore) -> dict[str, Any]:
     primary = score.main
     status = "scored" if primary else "not compared" if score.prediction else "invalid"
     if score.row.is_oom and score.prediction:

@@ -23,7 +23,8 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.calibration.scoring.coverage import get_source, interval_without_source
-from rehearsal.calibration.scoring.folds import load_held_out_values
+from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
+from rehearsal.calibration.scoring.error_statistics import constant_mfu, summarize
 from rehearsal.calibration.scoring.predictions import (
     CollectivePrediction,
     TrainingPrediction,
@@ -36,10 +37,9 @@ from rehearsal.calibration.scoring.report import (
     RowScore,
     ScoreReport,
 )
-from rehearsal.calibration.scoring.statistics import constant_mfu, summarize
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.positions import build_key_locator, split_key
+from rehearsal.simulator.planning.text.toml_positions import build_key_locator, split_key
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan, is_collective
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -94,7 +94,7 @@ def score_files(
 
 
 def build_row_plan(file: ScoreFile, row: ScoreRow) -> _AnyPlan:
-    """Build a row's training or collective plan, or raise `PlanError`."""
+    """Build the plan of a score file row from the base plan and the row's overrides."""
     plan_class = CollectivePlan if is_collective(file.plan) else Plan
     return plan_class.from_mapping(file.plan, row.overrides)
 
@@ -109,7 +109,7 @@ def _build_all_plans(
     """
     plans: dict[str, list[tuple[ScoreRow, _AnyPlan | str]]] = {}
     base_issues: list[PlanIssue] = []
-    sources: list[str] = []
+    invalid_paths: list[str] = []
     for file in files:
         row_plans: list[tuple[ScoreRow, _AnyPlan | str]] = []
         common_issues: list[PlanIssue] | None = None
@@ -125,16 +125,16 @@ def _build_all_plans(
             candidates = non_override_issues if common_issues is None else common_issues
             common_issues = [issue for issue in candidates if issue in non_override_issues]
         if common_issues:
-            sources.append(file.path)
+            invalid_paths.append(file.path)
             base_issues += [_locate_base_issue(file, issue) for issue in common_issues]
         plans[file.path] = row_plans
     if base_issues:
-        raise PlanError(base_issues, ", ".join(sources))
+        raise PlanError(base_issues, ", ".join(invalid_paths))
     return plans
 
 
 def _locate_base_issue(file: ScoreFile, issue: PlanIssue) -> PlanIssue:
-    """Return an issue of the `[plan]` table with its location in the file."""
+    """Return an error in a score file's `[plan]` section with its line and column."""
     (line, column), _ = build_key_locator(file.text)(("plan", *split_key(issue.key)))
     return PlanIssue(
         f"plan.{issue.key}", issue.problem, issue.hint, override=f"{file.path}:{line}:{column}"
@@ -153,17 +153,20 @@ def _try_predict(
 
 
 def _score_file(file: ScoreFile, predictions: Sequence[_PredictionOrReason]) -> FileScore:
-    """Score a file's rows. After an interrupt there may be fewer predictions."""
-    pairs = list(zip(file.rows, predictions, strict=False))
+    """Compare a score file's rows with their predictions, as far as those were computed."""
+    rows_and_predictions = list(zip(file.rows, predictions, strict=False))
     prediction_by_id = {
         row.id: prediction
-        for row, prediction in pairs
+        for row, prediction in rows_and_predictions
         if isinstance(prediction, TrainingPrediction)
     }
-    rows = tuple(_score_row(file, row, prediction, prediction_by_id) for row, prediction in pairs)
-    baselines = [_score_baseline(baseline, rows) for baseline in file.baselines]
+    row_scores = tuple(
+        _score_row(file, row, prediction, prediction_by_id)
+        for row, prediction in rows_and_predictions
+    )
+    baselines = [_score_baseline(baseline, row_scores) for baseline in file.baselines]
     return FileScore(
-        file=file, rows=rows, baselines=tuple(baseline for baseline in baselines if baseline)
+        file=file, rows=row_scores, baselines=tuple(baseline for baseline in baselines if baseline)
     )
 
 
@@ -210,7 +213,7 @@ def _score_row(
 
 
 def _score_baseline(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineScore | None:
-    """Score a baseline, or return None if it has no rows to be computed on."""
+    """Return a baseline predictor's errors, or None if it lacks fitted or held-out rows."""
     if baseline.compute != CONSTANT_MFU:
         assert baseline.mape is not None
         return BaselineScore(baseline=baseline, mape=baseline.mape)

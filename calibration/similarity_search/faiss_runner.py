@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.prediction.similarity_search.result import (
+from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SimilaritySearchResult,
     predict_search,
 )
@@ -35,7 +35,7 @@ _NUM_TRAINING_VECTORS = 4_096  # for the product quantizer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredSearch:
-    """The result of a real search.
+    """The measured query time of a Faiss similarity search, with its prediction.
 
     Fields:
         predicted: The prediction for the measured cell imbalance.
@@ -83,7 +83,7 @@ def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -
         PlanError: Real runs do not support this index.
         MissingOptional: Faiss is not installed.
     """
-    issues = list(_iter_unsupported(plan))
+    issues = list(_iter_unsupported_settings(plan))
     if issues:
         raise PlanError(issues)
     try:
@@ -150,21 +150,21 @@ def _random_vectors(rng: np.random.Generator, count: int, dimension: int) -> NDA
     return rng.random((count, dimension), dtype=np.float32)
 
 
-def _iter_unsupported(plan: SimilaritySearchPlan) -> Iterator[PlanIssue]:
+def _iter_unsupported_settings(plan: SimilaritySearchPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each plan setting that real runs do not support."""
     search, num_devices = plan.similarity_search, plan.cluster.num_devices
-    table = "similarity_search"
+    section = "similarity_search"
     if num_devices > MAX_DEVICES:
         message = f"real runs of a similarity search support up to {MAX_DEVICES} devices"
         name = "nodes" if plan.cluster.nodes > 1 else "devices_per_node"
         yield PlanIssue(f"cluster.{name}", f"{message}, got {num_devices}", "use fewer devices")
     if search.vectors > MAX_VECTORS:
         message = f"real runs of a similarity search support at most {MAX_VECTORS:,} vectors"
-        yield PlanIssue(f"{table}.vectors", message, "reduce the numbers of vectors and cells")
+        yield PlanIssue(f"{section}.vectors", message, "reduce the numbers of vectors and cells")
     elif search.cells > search.vectors:
         message = f"the number of cells must not exceed the {search.vectors:,.0f}"
-        yield PlanIssue(f"{table}.cells", f"{message} vectors", "reduce the number of cells")
+        yield PlanIssue(f"{section}.cells", f"{message} vectors", "reduce the number of cells")
     for name in ("multi_index", "max_codes", "passing"):
         if getattr(search, name):
             message = "is not supported in real runs yet (only in simulation)"
-            yield PlanIssue(f"{table}.{name}", message, "remove the key")
+            yield PlanIssue(f"{section}.{name}", message, "remove the key")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.topologies.units import format_quantity
 
 
@@ -11,7 +11,7 @@ def format_search_report(measured: MeasuredSearch) -> str:
     """Format the predicted and measured query times, and the measured scan rate."""
     predicted = measured.predicted.query_time_s
     error = predicted / measured.query_time_s - 1
-    rows = [
+    table_rows = [
         ("", "predicted", "measured", "error"),
         (
             "time per query",
@@ -23,7 +23,7 @@ def format_search_report(measured: MeasuredSearch) -> str:
     rate = format_quantity(measured.scan_rate, "B/s")
     return "\n".join(
         [
-            *align_columns(rows, num_left=1),
+            *align_columns(table_rows, num_left=1),
             "",
             (
                 f"each query scanned {measured.codes_per_query:,.0f} codes, "

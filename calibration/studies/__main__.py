@@ -27,20 +27,20 @@ from typing import Any
 
 import click
 
+from rehearsal.calibration.command_runner import back_up_results, run_program
 from rehearsal.calibration.fitting import links
-from rehearsal.calibration.program import back_up_results, run_program
 from rehearsal.calibration.studies import (
     async_plans,
-    capacity,
     comm_cpu_cost,
+    forwarding_capacity,
     learning_curves,
-    real_plans,
-    results,
+    real_kernel_plans,
+    results_file,
     ring_orders,
-    timed_plans,
-    two_hosts,
+    sleep_kernel_plans,
+    two_host_link,
 )
-from rehearsal.calibration.studies.rows import (
+from rehearsal.calibration.studies.study_records import (
     StudyRow,
     count_contended,
     load_rows,
@@ -53,7 +53,7 @@ from rehearsal.simulator.cli.options import OUTPUT_FILE
 
 _LINK_PROFILE = "gloo-emulated"
 _RECOMPUTED_REMARK = "# These predictions were recomputed after the runs, by the `again` command."
-_STUDY_MODULES = {"study": timed_plans, "real": real_plans, "apart": async_plans}
+_STUDY_MODULES = {"study": sleep_kernel_plans, "real": real_kernel_plans, "apart": async_plans}
 _POSITIVE_INT = click.IntRange(min=1)
 _LINK_REPEATS, _STUDY_REPEATS, _ORDER_REPEATS = 9, 3, 5
 
@@ -91,14 +91,14 @@ def _study_options(command: Callable[..., None]) -> Callable[..., None]:
 @click.option("--repeats", type=_POSITIVE_INT, default=_LINK_REPEATS, help="Runs per case.")
 def _links(repeats: int) -> None:
     """Measure one emulated link between two hosts."""
-    for row in two_hosts.measure_and_write(repeats):
+    for row in two_host_link.measure_and_write(repeats):
         click.echo(f"{row['id']:40} {row['time_s']}")
     cpu_costs = []
     for cpu_cost in comm_cpu_cost.measure_cpu_costs():
         cpu_costs.append(cpu_cost)
         case = f"{cpu_cost.pattern}-{cpu_cost.size}-{cpu_cost.rate}"
         click.echo(f"{case}: {cpu_cost.cpu_time:.3f} s of CPU time")
-    results.write(comm_cpu_cost.NAME, comm_cpu_cost.format_report(cpu_costs))
+    results_file.write(comm_cpu_cost.NAME, comm_cpu_cost.format_report(cpu_costs))
 
 
 @_studies.command("orders")
@@ -108,7 +108,7 @@ def _links(repeats: int) -> None:
 def _orders(repeats: int) -> None:
     """Run ring all-reduce with topology-aware and mismatched rank orders."""
     slowdowns = ring_orders.measure_slowdowns(ring_orders.CASES, repeats, _print_slowdown)
-    results.write("ring-orders", ring_orders.format_report(slowdowns))
+    results_file.write("ring-orders", ring_orders.format_report(slowdowns))
 
 
 def _print_slowdown(slowdown: ring_orders.OrderSlowdown) -> None:
@@ -121,17 +121,17 @@ def _print_slowdown(slowdown: ring_orders.OrderSlowdown) -> None:
 def _capacity() -> None:
     """Measure this machine's total packet forwarding rate."""
     points = []
-    for point in capacity.measure_capacity():
+    for point in forwarding_capacity.measure_capacity():
         points.append(point)
         click.echo(f"{point.num_hosts:3} hosts at {point.rate_mbps} Mbit/s {point.efficiency:8.1%}")
-    results.write("emulated-capacity", capacity.format_report(points))
+    results_file.write("emulated-capacity", forwarding_capacity.format_report(points))
 
 
 @_studies.command("study")
 @_study_options
 def _timed(**options: Any) -> None:
     """Predict random plans, then run them with sleeps in place of kernels."""
-    _run_study(timed_plans, **options)
+    _run_study(sleep_kernel_plans, **options)
 
 
 @_studies.command("real")
@@ -140,8 +140,8 @@ def _real(**options: Any) -> None:
     """Predict random plans, then run them with real kernels."""
     # A resumed study must keep the profile that its stored predictions used.
     if not (options["resume"] or options["predict"]):
-        real_plans.write_profile()
-    _run_study(real_plans, **options)
+        real_kernel_plans.write_profile()
+    _run_study(real_kernel_plans, **options)
 
 
 @_studies.command("apart")
@@ -156,7 +156,7 @@ def _apart(**options: Any) -> None:
 @click.option("--resume", is_flag=True, help="Keep the runs already in the results file.")
 def _curves(seeds: int, resume: bool) -> None:
     """Compare simulated loss curves with real ones."""
-    path = results.RESULTS_DIR / f"{learning_curves.NAME}.toml"
+    path = results_file.RESULTS_DIR / f"{learning_curves.NAME}.toml"
     runs = learning_curves.load_runs(path) if resume else []
     if not resume:
         back_up_results(path)
@@ -165,7 +165,7 @@ def _curves(seeds: int, resume: bool) -> None:
     def save_run(run: learning_curves.TimeToLoss) -> None:
         with write_lock:
             runs.append(run)
-            results.write(path, learning_curves.format_report(runs, seeds))
+            results_file.write(path, learning_curves.format_report(runs, seeds))
             click.echo(f"{run.scheme:24}seed {run.seed}{run.error:+8.1%}")
 
     learning_curves.run_all_schemes(seeds, tuple(runs), save_run)
@@ -180,7 +180,7 @@ def _curves(seeds: int, resume: bool) -> None:
 def _again(which: str, file: Path | None, update: bool) -> None:
     """Predict the measured rows again; print errors for each half and overall."""
     study = _STUDY_MODULES[which]
-    path = file or results.RESULTS_DIR / f"{study.NAME}.toml"
+    path = file or results_file.RESULTS_DIR / f"{study.NAME}.toml"
     all_rows = [
         replace(
             study.predict_row(row.sampled_plan),
@@ -192,8 +192,8 @@ def _again(which: str, file: Path | None, update: bool) -> None:
         for row in load_rows(path, study.METRIC_NAMES)
     ]
     if update:
-        seed = results.read(path).get("seed", 1)
-        results.write(path, [_RECOMPUTED_REMARK, *study.format_report(all_rows, seed)])
+        seed = results_file.read(path).get("seed", 1)
+        results_file.write(path, [_RECOMPUTED_REMARK, *study.format_report(all_rows, seed)])
     rows = [row for row in all_rows if row.measurement]
     for row in rows:
         click.echo(f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{row.error:+8.1%}")
@@ -217,7 +217,7 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
     write: Path | None,
 ) -> None:
     """Predict all plans of a study, then run those that have no measurement yet."""
-    path = write or results.RESULTS_DIR / f"{study.NAME}.toml"
+    path = write or results_file.RESULTS_DIR / f"{study.NAME}.toml"
     sampled_rows: list[StudyRow] = study.sample_predicted_rows(seed, plans)
     if predict:
         for row in sampled_rows:
@@ -235,14 +235,14 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
     for index, row in enumerate(rows):
         if row.measurement is None and plan_key(row) in plan_keys:
             # The prediction is on disk before the run, and the result right after it.
-            results.write(path, [*remarks, *study.format_report(rows, seed)])
+            results_file.write(path, [*remarks, *study.format_report(rows, seed)])
             rows[index] = _run_plan(study, row, repeats)
-            results.write(path, [*remarks, *study.format_report(rows, seed)])
+            results_file.write(path, [*remarks, *study.format_report(rows, seed)])
     _print_summary(rows)
 
 
 def _run_plan(study: ModuleType, row: StudyRow, repeats: int) -> StudyRow:
-    """Run one plan. A failure is printed, and its row is kept for --resume."""
+    """Run one study plan and return its result. On failure, print it and return `row`."""
     try:
         measured_row: StudyRow = study.measure_row(row, repeats)
     except RankError as error:

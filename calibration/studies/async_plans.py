@@ -19,9 +19,9 @@ from math import sqrt
 from os import getloadavg
 from random import Random
 
-from rehearsal.calibration.studies import results
-from rehearsal.calibration.studies.networks import TOPOLOGIES, sample_network
-from rehearsal.calibration.studies.rows import (
+from rehearsal.calibration.studies import results_file
+from rehearsal.calibration.studies.random_networks import TOPOLOGIES, sample_network
+from rehearsal.calibration.studies.study_records import (
     PlanTable,
     SampledPlan,
     StudyMeasurement,
@@ -33,7 +33,7 @@ from rehearsal.calibration.studies.rows import (
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 
 NAME = "emulated-apart-plans"
@@ -48,7 +48,7 @@ _MAX_TOTAL_MBPS = 300  # summed over all hosts
 
 
 def sample_plan(rng: Random, scheme: str) -> SampledPlan:
-    """Sample a plan for a scheme. It may be invalid, and must then be resampled."""
+    """Sample a random, possibly invalid, plan that uses the given synchronization scheme."""
     topology = rng.choice((*TOPOLOGIES, "switch"))
     num_hosts = rng.randrange(3, 6)
     network = sample_network(rng, topology, num_hosts, _MAX_TOTAL_MBPS)
@@ -81,18 +81,18 @@ def sample_plan(rng: Random, scheme: str) -> SampledPlan:
     return SampledPlan(f"{scheme} on {topology} of {num_hosts}", scheme, plan)
 
 
-def _sample_servers(rng: Random, num_hosts: int) -> PlanTable:
+def _sample_server_settings(rng: Random, num_hosts: int) -> PlanTable:
     return {"servers": rng.choice((1, 2, num_hosts))}
 
 
 def _sample_downpour(rng: Random, num_hosts: int) -> PlanTable:
     periods = {"n_push": rng.randrange(1, 4), "n_fetch": rng.randrange(1, 4)}
-    return _sample_servers(rng, num_hosts) | periods
+    return _sample_server_settings(rng, num_hosts) | periods
 
 
 def _sample_sandblaster(rng: Random, num_hosts: int) -> PlanTable:
     num_portions = num_hosts * rng.randrange(2, 5)
-    return _sample_servers(rng, num_hosts) | {
+    return _sample_server_settings(rng, num_hosts) | {
         "portions": num_portions,
         "backup_portions": rng.randrange(2),
         "n_push": rng.randrange(1, 3),
@@ -101,7 +101,7 @@ def _sample_sandblaster(rng: Random, num_hosts: int) -> PlanTable:
 
 def _sample_async_diloco(rng: Random, num_hosts: int) -> PlanTable:
     quorum_keys = {"period": rng.randrange(2, 6), "quorum": rng.randrange(1, num_hosts)}
-    return _sample_servers(rng, num_hosts) | quorum_keys
+    return _sample_server_settings(rng, num_hosts) | quorum_keys
 
 
 def _sample_period(rng: Random, _: int) -> PlanTable:
@@ -118,19 +118,21 @@ def _sample_neighbors(rng: Random, _: int) -> PlanTable:
 
 
 _SCHEME_SAMPLERS: dict[str, Callable[[Random, int], PlanTable]] = {
-    "asynchronous": _sample_servers,
+    "asynchronous": _sample_server_settings,
     "local-sgd": _sample_period,
     "gossip": _sample_neighbors,
     "elastic-averaging": lambda rng, num_hosts: (
-        _sample_servers(rng, num_hosts) | _sample_period(rng, num_hosts)
+        _sample_server_settings(rng, num_hosts) | _sample_period(rng, num_hosts)
     ),
     "stale-synchronous": lambda rng, num_hosts: (
-        _sample_servers(rng, num_hosts) | {"bound": rng.randrange(4)}
+        _sample_server_settings(rng, num_hosts) | {"bound": rng.randrange(4)}
     ),
     "downpour": _sample_downpour,
     "diloco": _sample_diloco,
     "sandblaster": _sample_sandblaster,
-    "backup-workers": lambda rng, num_hosts: _sample_servers(rng, num_hosts) | {"backups": 1},
+    "backup-workers": lambda rng, num_hosts: (
+        _sample_server_settings(rng, num_hosts) | {"backups": 1}
+    ),
     "asynchronous-diloco": _sample_async_diloco,
     "ad-psgd": lambda rng, num_hosts: (
         _sample_neighbors(rng, num_hosts) | {"scheme": "gossip", "exchange": "ad-psgd"}
@@ -140,7 +142,7 @@ SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)
 
 
 def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
-    """Sample `num_plans` plans and predict them."""
+    """Sample `num_plans` random asynchronous or local-SGD plans, each with its prediction."""
     rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(
         lambda scheme: sample_plan(rng, scheme),
@@ -242,10 +244,10 @@ def format_report(rows: Sequence[StudyRow], seed: int) -> list[str]:
         "staleness_compared": len(compared),
         "staleness_agrees": len(agreeing),
     }
-    lines = results.format_header(
+    lines = results_file.format_header(
         "Random plans of asynchronous and local-SGD schemes on emulated networks:"
         " predicted, then run.",
         f"apart --seed {seed} --plans {len(rows)}",
     )
-    lines += [*results.format_keys(summary), *format_error_tables(rows)]
-    return [*lines, *results.format_rows(map(serialize_row, rows))]
+    lines += [*results_file.format_keys(summary), *format_error_tables(rows)]
+    return [*lines, *results_file.format_rows(map(serialize_row, rows))]

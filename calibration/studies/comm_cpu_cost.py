@@ -32,26 +32,29 @@ from torch import multiprocessing
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.setns import die_with_parent
 from rehearsal.calibration.environment import reduce_timing_noise
-from rehearsal.calibration.studies import results
-from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
-from rehearsal.calibration.torch_engine.processes.rank import RankContext
-from rehearsal.calibration.torch_engine.processes.slots import emulated_slots, local_slots
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.studies import results_file
+from rehearsal.calibration.torch_engine.p2p_collectives import (
+    P2PCommunicator,
+    run_collective_algorithm,
+)
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
+from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots, local_slots
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.timed.runner import default_link_shape
 from rehearsal.calibration.torch_engine.timed.task import agree_on_start_time
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
 
 NAME = "gloo-two-hosts-cores"
-_RATES = ("100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
-_SIZES = ("64 kB", "500 kB", "2 MB")
+_LINK_RATES = ("100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
+_MESSAGE_SIZES = ("64 kB", "500 kB", "2 MB")
 _COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
 _CASE_DURATION: Seconds = 2.0  # approximate
 _FP32_BYTES = 4
-_DIGITS = 4
+_SIGNIFICANT_DIGITS = 4
 _LOSS_SCALE: Count = 0.05  # in cores; larger residuals count linearly
 
 _STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
@@ -59,7 +62,7 @@ _GEMM_SIZE = 192  # about 0.3 ms, from a core's private cache
 
 
 class LoadWorkers:
-    """Handles to the load processes, one per core."""
+    """Background processes that keep each core busy with GEMMs and count their progress."""
 
     def __init__(self, pipes: list[Connection[Any, Any]]) -> None:
         """Store the pipes to the processes."""
@@ -119,7 +122,7 @@ def _run_gemm_loop(parent_pid: int, pipe: Connection[Any, Any]) -> None:
 
 
 class CommCpuCost(NamedTuple):
-    """The CPU cost of one case, summed over both hosts.
+    """The CPU time used by one repeated collective, summed over both hosts.
 
     Fields:
         rate: The link rate, with its unit.
@@ -139,9 +142,9 @@ class CommCpuCost(NamedTuple):
 
 
 def measure_cpu_costs(
-    rates: Sequence[str] = _RATES, duration: Seconds = _CASE_DURATION
+    rates: Sequence[str] = _LINK_RATES, duration: Seconds = _CASE_DURATION
 ) -> Iterator[CommCpuCost]:
-    """Yield the cost of every case at each link rate, each run for `duration` [s]."""
+    """Yield the CPU cost of each collective, size and link rate, each run for `duration`."""
     with LocalWorld(local_slots(1)):
         pass  # preload torch for later worlds before the cores are busy
     with saturate_cores() as load_workers:
@@ -153,7 +156,7 @@ def measure_cpu_costs(
                 LocalWorld(emulated_slots(network, (0, 1))) as world,
             ):
                 for collective in _COLLECTIVES:
-                    for size in _SIZES:
+                    for size in _MESSAGE_SIZES:
                         case = _CommCase(rate, *collective, size, duration)
                         rank0_trace, rank1_trace = world.run(partial(_run_case, case))
                         yield _compute_cost(case, rank0_trace, rank1_trace, load_workers)
@@ -210,7 +213,7 @@ def _run_case(case: _CommCase, context: RankContext) -> _HostTrace:
 def _compute_cost(
     case: _CommCase, rank0_trace: _HostTrace, rank1_trace: _HostTrace, load_workers: LoadWorkers
 ) -> CommCpuCost:
-    """Compute a case's cost from the GEMM rates before, during and after it."""
+    """Compute a collective's CPU cost from the GEMM rates before, during and after it."""
     durations = [end - start for start, end in pairwise(rank0_trace.timestamps)]
     counts = load_workers.count_completed(rank0_trace.timestamps)
     gemm_rates = [count / duration for count, duration in zip(counts, durations, strict=True)]
@@ -230,14 +233,17 @@ def _compute_cost(
 
 
 def fit_cpu_cost(rows: Sequence[CommCpuCost]) -> dict[str, str]:
-    """Fit the link constants `core_rate` and `core_message`, as profile text."""
-    elapsed = np.array([row.duration for row in rows])
-    busy_cores = np.array([row.cpu_time for row in rows]) / elapsed
-    rates = np.array([(row.bytes_sent, row.num_messages) for row in rows]) / elapsed[:, None]
+    """Fit the CPU cost per byte (`core_rate`) and per message (`core_message`), with units."""
+    elapsed = np.array([measurement.duration for measurement in rows])
+    busy_cores = np.array([measurement.cpu_time for measurement in rows]) / elapsed
+    rates = (
+        np.array([(measurement.bytes_sent, measurement.num_messages) for measurement in rows])
+        / elapsed[:, None]
+    )
     column_scale = rates.max(axis=0)  # so that both columns are about 1
-    columns = rates / column_scale
+    scaled_rates = rates / column_scale
     solution = least_squares(
-        lambda coefficients: columns @ coefficients - busy_cores,
+        lambda coefficients: scaled_rates @ coefficients - busy_cores,
         np.full(2, busy_cores.mean()),
         bounds=(0, np.inf),
         loss="soft_l1",
@@ -245,38 +251,38 @@ def fit_cpu_cost(rows: Sequence[CommCpuCost]) -> dict[str, str]:
     )
     time_per_byte, time_per_message = (float(cost) for cost in solution.x / column_scale)
     return {
-        "core_rate": format_quantity(1 / time_per_byte, "B/s", _DIGITS),
-        "core_message": format_quantity(time_per_message, "s", _DIGITS),
+        "core_rate": format_quantity(1 / time_per_byte, "B/s", _SIGNIFICANT_DIGITS),
+        "core_message": format_quantity(time_per_message, "s", _SIGNIFICANT_DIGITS),
     }
 
 
 def load_cpu_cost() -> dict[str, str]:
-    """Load the most recently measured link constants."""
-    text = (results.RESULTS_DIR / f"{NAME}.toml").read_text("utf-8")
+    """Load the saved CPU cost of communication: `core_rate` and `core_message`."""
+    text = (results_file.RESULTS_DIR / f"{NAME}.toml").read_text("utf-8")
     return dict(tomllib.loads(text)["link"])
 
 
 def format_report(rows: Iterable[CommCpuCost]) -> list[str]:
-    """Format the results file."""
+    """Format the measured and fitted CPU costs of communication as lines of TOML."""
     rows = list(rows)
     title = "CPU time that Gloo spends on communication between two hosts on one link."
-    load = results.format_keys({"load": round(os.getloadavg()[0], 2)})
-    lines = [*results.format_header(title, "links"), *load, "", "[link]"]
+    load = results_file.format_keys({"load": round(os.getloadavg()[0], 2)})
+    lines = [*results_file.format_header(title, "links"), *load, "", "[link]"]
     return [
         *lines,
-        *results.format_keys(fit_cpu_cost(rows)),
-        *results.format_rows(map(_serialize_cost, rows)),
+        *results_file.format_keys(fit_cpu_cost(rows)),
+        *results_file.format_rows(map(_serialize_cost, rows)),
     ]
 
 
-def _serialize_cost(row: CommCpuCost) -> dict[str, object]:
+def _serialize_cost(cost: CommCpuCost) -> dict[str, object]:
     return {
-        "bandwidth": row.rate,
-        "pattern": row.pattern,
-        "size": row.size,
-        "messages": int(row.num_messages),
-        "bytes": int(row.bytes_sent),
-        "lasted_s": round(row.duration, 3),
-        "cores_s": round(row.cpu_time, 3),
-        "drift": round(row.drift, 3),
+        "bandwidth": cost.rate,
+        "pattern": cost.pattern,
+        "size": cost.size,
+        "messages": int(cost.num_messages),
+        "bytes": int(cost.bytes_sent),
+        "lasted_s": round(cost.duration, 3),
+        "cores_s": round(cost.cpu_time, 3),
+        "drift": round(cost.drift, 3),
     }

@@ -24,22 +24,22 @@ import torch
 
 from rehearsal.calibration.modules import build_module, get_loss_function
 from rehearsal.calibration.modules.problem import ModuleProblem
-from rehearsal.calibration.studies import results
-from rehearsal.calibration.studies.real_curves import LossPoint, measure_real_curve
+from rehearsal.calibration.studies import results_file
+from rehearsal.calibration.studies.real_loss_curves import LossPoint, measure_real_curve
 from rehearsal.calibration.torch_engine.async_training.worker_plans import threads_as_processes
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
 from rehearsal.calibration.torch_engine.runner import (
     RunOptions,
     apply_backend_overrides,
     start_world,
 )
+from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.learn import record_run
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
-from rehearsal.simulator.analyses.learning.problems.digits import read_digits
+from rehearsal.simulator.analyses.learning.problems.digits_mlp import read_digits
 from rehearsal.simulator.analyses.learning.replay import replay
-from rehearsal.simulator.analyses.learning.sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
-from rehearsal.simulator.analyses.learning.task import Hyperparameters, TrainingTask
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Count, Ratio, Seconds
@@ -92,12 +92,12 @@ class TimeToLoss(NamedTuple):
 
     @property
     def error(self) -> float:
-        """The relative error of the simulated time."""
+        """The relative error of the simulated time to reach the target loss."""
         return self.simulated / self.real - 1
 
 
 def build_scheme_plan(scheme: str, step_time: str = "2 s") -> Plan:
-    """Build the study's plan for a scheme. `step_time` includes its unit."""
+    """Build the three-worker MLP plan for a synchronization scheme; `step_time` has a unit."""
     cluster = {
         "device": "gtx-580",
         "profile": "gloo-emulated",
@@ -124,7 +124,7 @@ def build_scheme_plan(scheme: str, step_time: str = "2 s") -> Plan:
 
 
 def build_problem(plan: Plan, seed: int) -> ModuleProblem:
-    """Build the training problem, with the initial parameters of a real run."""
+    """Build the digit classification problem, with the same initial weights as a real run."""
     model, (images, labels) = plan.build_model(), read_digits()
     return ModuleProblem(
         build_module(model, seed=seed),
@@ -185,7 +185,7 @@ def time_to_loss(points: Sequence[LossPoint], target_loss: float) -> Seconds:
 def run_all_schemes(
     num_seeds: Count, finished_runs: Sequence[TimeToLoss], on_result: Callable[[TimeToLoss], None]
 ) -> None:
-    """Run every unfinished scheme and seed, a few schemes concurrently.
+    """Compare loss curves for each synchronization scheme and seed that is not finished.
 
     Raises:
         RankError: A run failed. The other schemes finish first.
@@ -215,7 +215,7 @@ def run_options(scheme: str) -> RunOptions:
 
 
 def median_errors(runs: Iterable[TimeToLoss]) -> dict[str, Ratio]:
-    """Return the median absolute error of each scheme."""
+    """Return the median absolute time-to-loss error of each synchronization scheme."""
     by_scheme = groupby(sorted(runs), key=lambda run: run.scheme)
     return {
         scheme: round(median(abs(run.error) for run in scheme_runs), 4)
@@ -224,13 +224,13 @@ def median_errors(runs: Iterable[TimeToLoss]) -> dict[str, Ratio]:
 
 
 def format_report(runs: Sequence[TimeToLoss], num_seeds: Count) -> list[str]:
-    """Format the results file."""
+    """Format the simulated and measured times to the target loss as lines of TOML."""
     title = "Simulated and measured time to a target loss, for each synchronization scheme."
-    lines = results.format_header(title, f"curves --seeds {num_seeds}")
-    lines += ["", "[median_error]", *results.format_keys(median_errors(runs))]
-    return [*lines, *results.format_rows(run._asdict() for run in sorted(runs))]
+    lines = results_file.format_header(title, f"curves --seeds {num_seeds}")
+    lines += ["", "[median_error]", *results_file.format_keys(median_errors(runs))]
+    return [*lines, *results_file.format_rows(run._asdict() for run in sorted(runs))]
 
 
 def load_runs(path: Path) -> list[TimeToLoss]:
     """Load the runs of a results file, or none if it does not exist."""
-    return [TimeToLoss(**row) for row in results.read_rows(path)] if path.exists() else []
+    return [TimeToLoss(**row) for row in results_file.read_rows(path)] if path.exists() else []

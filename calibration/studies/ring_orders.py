@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.studies import results
+from rehearsal.calibration.studies import results_file
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -24,7 +24,7 @@ _LAYER_WIDTH = 512  # four layers of 1 MB: a ring of eight takes about half a se
 
 
 class RingOrderCase(NamedTuple):
-    """A topology with a good and a bad ring order.
+    """A topology on which ring all-reduce is run with a good and a bad rank order.
 
     Fields:
         stride: The bad order visits the hosts with this stride.
@@ -38,13 +38,13 @@ class RingOrderCase(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The label in reports."""
+        """The topology, host count and stride as text, for reports."""
         spoke_note = f", spokes at {self.spoke_factor:g}" if self.spoke_factor < 1 else ""
         return f"{self.topology} of {self.num_hosts}{spoke_note}, strides of {self.stride}"
 
     @property
     def bad_order(self) -> list[int]:
-        """The strided host order."""
+        """The ring order that visits hosts with `stride`, ignoring the topology."""
         return sorted(range(self.num_hosts), key=lambda host: (host % self.stride, host))
 
     def build_job(self, order: str | list[int]) -> Job:
@@ -60,7 +60,7 @@ class RingOrderCase(NamedTuple):
                 {"link": [0, rim_host], "factor": self.spoke_factor}
                 for rim_host in range(3, self.num_hosts)
             ]
-        tables = {
+        plan_sections = {
             "model": {"family": "mlp", "widths": [_LAYER_WIDTH] * 5},
             "batch": {"global": self.num_hosts, "micro": 1},
             "training": {"precision": "fp32", "optimizer": "sgd"},
@@ -72,7 +72,7 @@ class RingOrderCase(NamedTuple):
                 "network": network,
             },
         }
-        return build_job(resolve_plan(Plan.from_mapping(tables)), is_folded=False)
+        return build_job(resolve_plan(Plan.from_mapping(plan_sections)), is_folded=False)
 
 
 CASES = (
@@ -85,7 +85,7 @@ CASES = (
 
 
 class OrderSlowdown(NamedTuple):
-    """The step times of the good and of the bad order [s]."""
+    """Predicted and measured step times with the good and the bad ring order [s]."""
 
     case: RingOrderCase
     predicted_times: tuple[Seconds, Seconds]
@@ -105,7 +105,7 @@ class OrderSlowdown(NamedTuple):
 def measure_slowdowns(
     cases: Sequence[RingOrderCase], repeats: Count, on_result: Callable[[OrderSlowdown], None]
 ) -> list[OrderSlowdown]:
-    """Predict each case, and measure it with `repeats` steps per order."""
+    """Predict and measure each topology's step time with the good and the bad ring order."""
     slowdowns = []
     for case in cases:
         jobs = [case.build_job("auto"), case.build_job(case.bad_order)]
@@ -117,9 +117,9 @@ def measure_slowdowns(
 
 
 def format_report(slowdowns: Iterable[OrderSlowdown]) -> list[str]:
-    """Format the results file."""
+    """Format the predicted and measured ring-order slowdowns as lines of TOML."""
     title = "Ring all-reduce with topology-aware and mismatched rank orders: predicted, then run."
-    entries = (
+    result_rows = (
         {
             "name": slowdown.case.name,
             "order": slowdown.case.bad_order,
@@ -130,4 +130,4 @@ def format_report(slowdowns: Iterable[OrderSlowdown]) -> list[str]:
         }
         for slowdown in slowdowns
     )
-    return [*results.format_header(title, "orders"), *results.format_rows(entries)]
+    return [*results_file.format_header(title, "orders"), *results_file.format_rows(result_rows)]

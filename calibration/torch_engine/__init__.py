@@ -1,5 +1,5 @@
 """Run a plan on real torch.distributed processes.
 
-Each rank is a process (`processes.world`), forked from a server that has already imported torch
-(`processes.fork_server`).
+Each rank is a process (`processes.local_world`), forked from a server that has already imported
+torch (`processes.fork_server`).
 """

@@ -7,14 +7,14 @@ from typing import Any
 import torch
 
 from rehearsal.calibration.modules import make_random_batch
-from rehearsal.calibration.modules.batch import Batch
+from rehearsal.calibration.modules.synthetic_batch import Batch
 from rehearsal.calibration.torch_engine.local_model import (
     TORCH_DTYPES,
     LocalModel,
     get_cp_token_indices,
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.models.model import Model
 
 
@@ -36,7 +36,7 @@ def get_local_batch(
             for read in (task.samples.inputs, task.samples.targets)
         )
         all_targets = torch.from_numpy(task.samples.targets(global_indices)).to(task.device)
-    # Neuron-sharded layers compute the loss on the samples of every replica.
+    # Layers split by output feature over the replicas compute the loss on all their samples.
     if local_model.neuron_sharded_layers is not None:
         targets = group_by_microbatch(all_targets, dp_size, plan.num_microbatches)
     if plan.parallelism.context > 1:
@@ -57,7 +57,7 @@ def get_global_batch(task: TrainingTask, model: Model, step: int) -> Batch:
 
 
 def _sample_indices(task: TrainingTask, step: int) -> list[int]:
-    """Return the positions of a step's samples in the run's sample order."""
+    """Return the positions of one step's samples among all samples that the run reads."""
     batch_size = task.plan.batch.global_
     return list(range(step * batch_size, (step + 1) * batch_size))
 

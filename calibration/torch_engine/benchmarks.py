@@ -1,4 +1,4 @@
-"""`simulate validate` for collective and similarity search plans."""
+"""Run collective and similarity search plans, and compare them with their predictions."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkValidation:
-    """Named results for plans of any kind; the counterpart of `Validation`."""
+    """The `simulate validate` results of training and benchmark plans, by plan name."""
 
     results: Sequence[tuple[str, BenchmarkResult | RunComparison]]
 
@@ -99,7 +99,7 @@ class BenchmarkValidation:
 def validate_plan(
     name: str, plan: PlanFile, options: RunOptions
 ) -> BenchmarkResult | RunComparison:
-    """Predict and run a plan of any kind."""
+    """Run a training, collective or similarity search plan next to its prediction."""
     if isinstance(plan, Plan):
         return predict_and_run(name, plan, options)
     return run_benchmark(plan, options)

@@ -19,7 +19,7 @@ from rehearsal.calibration.modules import LayerModule
 
 
 def build_chunked_loss(head: LayerModule, num_chunks: int) -> Callable[[Tensor, Tensor], Tensor]:
-    """Move a head's last GEMM into the loss; the head then returns hidden states."""
+    """Remove the LM head's output projection; return a loss function that applies it."""
     output_projection = head.get_submodule(head.steps.pop().module_name)
 
     def loss_fn(hidden: Tensor, targets: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Record one logical message that is implemented by several torch calls."""
+"""Record one logical collective when several torch.distributed calls implement it."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from fractions import Fraction
 import torch.distributed as dist
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
-from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.simulator.primitives.workload import Axis, Pattern
 
 
 def record_message(
     pattern: Pattern, axis: Axis, group_size: int, num_bytes: int | Fraction
 ) -> None:
-    """Add a message to the communication table if this step is being recorded."""
+    """Count one collective in the active `Recorder`, if this step is being recorded."""
     if (recorder := _active_recorder()) is not None:
         recorder.record_message(pattern, axis, group_size, num_bytes)
 
 
 @contextmanager
 def as_transport_group(group: dist.ProcessGroup) -> Iterator[None]:
-    """Count the calls on `group` as transport bytes instead of as messages."""
+    """Record only the bytes of the calls on `group`, and do not count them as collectives."""
     recorder = _active_recorder()
     if recorder is None:
         yield
@@ -37,7 +37,7 @@ def as_transport_group(group: dist.ProcessGroup) -> Iterator[None]:
 
 
 def make_rollback() -> Callable[[], None]:
-    """Return `Recorder.make_rollback()`, or a no-op if this step is not recorded."""
+    """Return a function that discards what the active `Recorder`, if any, records from now."""
     recorder = _active_recorder()
     return recorder.make_rollback() if recorder is not None else lambda: None
 

@@ -15,9 +15,14 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.models.input_output import first_operator, logits_shape, loss_kind, sample_shape
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Embedding
+from rehearsal.models.sample_and_logit_shapes import (
+    first_non_elementwise_operator,
+    logits_shape,
+    loss_kind,
+    sample_shape,
+)
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.topologies.units import Count
 
@@ -29,7 +34,7 @@ _UINT8_MAX = 255
 _UINT16_VOCABULARY_LIMIT = 2**16
 
 
-def _data_issue(problem: str, hint: str) -> PlanIssue:
+def _make_data_issue(problem: str, hint: str) -> PlanIssue:
     """Build a plan issue for the `--data` option."""
     return PlanIssue("--data", problem, hint)
 
@@ -57,18 +62,18 @@ class TokenFileDataset:
     def num_samples(self) -> int:
         """Number of complete samples in the file."""
         # The last token is only a target.
-        return (len(self._memory_map()) - 1) // self.seq_len
+        return (len(self._mmap_tokens()) - 1) // self.seq_len
 
     def find_issues(self) -> Iterator[PlanIssue]:
-        """Yield issues of the file's format and of the selected samples' tokens."""
+        """Yield an issue if the file is malformed or a sample has an out-of-vocabulary token."""
         try:
-            tokens = self._memory_map()
+            tokens = self._mmap_tokens()
         except (OSError, ValueError) as error:
-            yield _data_issue(f"{self.path}: {error}", "pass a token file")
+            yield _make_data_issue(f"{self.path}: {error}", "pass a token file")
             return
         if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
             problem = f"{self.path} has {tokens.ndim} dimensions and dtype {tokens.dtype}"
-            yield _data_issue(problem, "provide a one-dimensional integer array")
+            yield _make_data_issue(problem, "provide a one-dimensional integer array")
             return
         for sample_index in self.sample_order:
             sample = tokens[sample_index * self.seq_len : (sample_index + 1) * self.seq_len + 1]
@@ -79,26 +84,26 @@ class TokenFileDataset:
                     f"token {position} of {self.path} is {tokens[position]}, but the"
                     f" vocabulary has {self.vocab_size} entries"
                 )
-                yield _data_issue(
+                yield _make_data_issue(
                     problem, "set model.vocabulary to the tokenizer's vocabulary size"
                 )
                 return
 
     def inputs(self, indices: Sequence[int]) -> Array:
         """Read the tokens of the samples at `indices`, one row per sample."""
-        return self._read_rows(indices, 0)
+        return self._read_token_sequences(indices, 0)
 
     def targets(self, indices: Sequence[int]) -> Array:
         """Read the next token for every input token."""
-        return self._read_rows(indices, 1)
+        return self._read_token_sequences(indices, 1)
 
-    def _read_rows(self, indices: Sequence[int], shift: int) -> Array:
-        tokens = self._memory_map()
-        starts = (self.sample_order[index] * self.seq_len + shift for index in indices)
-        rows = [tokens[start : start + self.seq_len] for start in starts]
-        return np.stack(rows).astype(np.int64)
+    def _read_token_sequences(self, indices: Sequence[int], token_offset: int) -> Array:
+        tokens = self._mmap_tokens()
+        starts = (self.sample_order[index] * self.seq_len + token_offset for index in indices)
+        token_sequences = [tokens[start : start + self.seq_len] for start in starts]
+        return np.stack(token_sequences).astype(np.int64)
 
-    def _memory_map(self) -> Array:
+    def _mmap_tokens(self) -> Array:
         if self.path.suffix == ".npy":
             tokens: Array = np.load(self.path, mmap_mode="r")
             return tokens
@@ -108,7 +113,7 @@ class TokenFileDataset:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageFolderDataset:
-    """Sample files with their class indices.
+    """An image classification dataset on disk: sample files and their class indices.
 
     There is one subdirectory per class, as in torchvision's `ImageFolder`. A sample is an image,
     which requires Pillow, or an `.npy` array of the model's input shape. Classes are numbered in
@@ -130,7 +135,7 @@ class ImageFolderDataset:
         cls, path: Path, shape: tuple[int, ...], num_classes: int
     ) -> ImageFolderDataset:
         """List all samples below `path`."""
-        folders = sorted(entry for entry in path.iterdir() if entry.is_dir())
+        folders = sorted(child_path for child_path in path.iterdir() if child_path.is_dir())
         files = tuple(
             (str(file.relative_to(path)), class_index)
             for class_index, folder in enumerate(folders)
@@ -141,29 +146,30 @@ class ImageFolderDataset:
 
     @property
     def num_samples(self) -> int:
-        """Number of samples."""
+        """Number of sample files in the dataset."""
         return len(self.files)
 
     def find_issues(self) -> Iterator[PlanIssue]:
-        """Yield the first class index and the first file that do not fit the model."""
-        name, max_class = max(self.files, key=lambda file: file[1], default=("", -1))
+        """Yield issues for an out-of-range class index and an unreadable or wrong-shape file."""
+        file_name, max_class = max(self.files, key=lambda file: file[1], default=("", -1))
         if max_class >= self.num_classes:
             problem = (
-                f"{name} has class index {max_class}, but the model has {self.num_classes} classes"
+                f"{file_name} has class index {max_class}, but the"
+                f" model has {self.num_classes} classes"
             )
-            yield _data_issue(
+            yield _make_data_issue(
                 f"{problem}, numbered from 0", "use at most one subdirectory per model class"
             )
-        for name, _ in self.files:
+        for file_name, _ in self.files:
             try:
-                shape = self._read_shape(name)
+                shape = self._read_shape(file_name)
             except (OSError, ValueError) as error:
-                yield _data_issue(f"{self.path / name}: {error}", "remove the file")
+                yield _make_data_issue(f"{self.path / file_name}: {error}", "remove the file")
                 return
             if shape != self.shape:
-                problem = f"{self.path / name} has shape {_format_shape(shape)}"
+                problem = f"{self.path / file_name} has shape {_format_shape(shape)}"
                 hint = f"the model expects {_format_shape(self.shape)}"
-                yield _data_issue(problem, hint)
+                yield _make_data_issue(problem, hint)
                 return
 
     def inputs(self, indices: Sequence[int]) -> Array:
@@ -229,40 +235,42 @@ def load_dataset(
             problem += (
                 f" samples of {dataset.seq_len} tokens (at least {min_tokens} tokens in the file)"
             )
-        raise PlanError([_data_issue(problem, "provide more data, or lower batch.global")])
-    order = _shuffled_indices(dataset.num_samples, int(batch_size), int(num_steps), seed)
-    selected: DiskDataset
+        raise PlanError([_make_data_issue(problem, "provide more data, or lower batch.global")])
+    sample_order = _shuffled_indices(dataset.num_samples, int(batch_size), int(num_steps), seed)
+    sampled_dataset: DiskDataset
     if isinstance(dataset, TokenFileDataset):
-        selected = replace(dataset, sample_order=tuple(order))
+        sampled_dataset = replace(dataset, sample_order=tuple(sample_order))
     else:
-        selected = replace(dataset, files=tuple(dataset.files[index] for index in order))
+        sampled_dataset = replace(
+            dataset, files=tuple(dataset.files[index] for index in sample_order)
+        )
     # Check the contents only now, so that samples that the run skips are never read.
-    if issues := list(selected.find_issues()):
+    if issues := list(sampled_dataset.find_issues()):
         raise PlanError(issues)
-    return selected
+    return sampled_dataset
 
 
 def _open_dataset(path: Path, model: Model) -> DiskDataset:
     """Open a dataset; raise `PlanError` if it is missing or unsuitable."""
     outputs_per_sample, num_classes = logits_shape(model) if loss_kind(model) else (0, 0)
     shape = sample_shape(model)
-    first_op = first_operator(model)
+    first_op = first_non_elementwise_operator(model)
     has_simple_loss = loss_kind(model) in {"cross entropy", "distance"}
     has_simple_loss = has_simple_loss and not model.layers[-1].skip_outputs
     is_language_model = isinstance(first_op, Embedding) and model.attention == "causal"
     if not has_simple_loss or not (is_language_model or (outputs_per_sample == 1 and shape)):
         problem = f"{model.name} does not support data from disk"
         hint = "remove --data to use synthetic data"
-        raise PlanError([_data_issue(problem, hint)])
+        raise PlanError([_make_data_issue(problem, hint)])
     if not path.exists():
         problem = f"{path} does not exist"
-        raise PlanError([_data_issue(problem, "pass a file or a directory")])
+        raise PlanError([_make_data_issue(problem, "pass a file or a directory")])
     if is_language_model != path.is_file():
         expected_layout = "a directory with one subdirectory per class"
         if is_language_model:
             expected_layout = "a single token file"
         problem = f"{path} is a {'directory' if path.is_dir() else 'file'}"
-        raise PlanError([_data_issue(problem, f"{model.name} needs {expected_layout}")])
+        raise PlanError([_make_data_issue(problem, f"{model.name} needs {expected_layout}")])
     if isinstance(first_op, Embedding):
         seq_len = model.tokens_per_sample
         return TokenFileDataset(path=path, seq_len=seq_len, vocab_size=first_op.num_embeddings)
@@ -271,10 +279,10 @@ def _open_dataset(path: Path, model: Model) -> DiskDataset:
 
 
 def _shuffled_indices(num_samples: int, batch_size: int, num_steps: int, seed: int) -> list[int]:
-    """Return the sample indices of all steps."""
+    """Return the dataset indices that `num_steps` steps read, reshuffled every epoch."""
     steps_per_epoch = num_samples // batch_size
-    order: list[int] = []
+    sample_order: list[int] = []
     for epoch in range(-(-num_steps // steps_per_epoch)):
         shuffled = np.random.default_rng((seed, epoch)).permutation(num_samples)
-        order += shuffled[: steps_per_epoch * batch_size].tolist()
-    return order[: num_steps * batch_size]
+        sample_order += shuffled[: steps_per_epoch * batch_size].tolist()
+    return sample_order[: num_steps * batch_size]

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import require_torch
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
-from rehearsal.calibration.torch_engine.plan_keys import (
+from rehearsal.calibration.torch_engine.plan_key_support import (
     KeyChange,
     apply_backend_overrides,
     format_key_changes,
     list_backend_overrides,
 )
-from rehearsal.calibration.torch_engine.task import DROPOUT, build_comm_table, build_task
+from rehearsal.calibration.torch_engine.training_task import DROPOUT, build_comm_table, build_task
 from rehearsal.calibration.torch_engine.validation import find_comm_mismatches, format_comm_table
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -25,7 +25,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Bytes, format_memory
 
@@ -57,7 +57,7 @@ class MemoryComparison(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DryRun:
-    """A plan's prediction compared with one step on fake tensors.
+    """A plan's predicted collectives and memory, next to those of a step on fake tensors.
 
     Fields:
         predicted, measured: Communication tables, summed over all ranks.
@@ -75,7 +75,7 @@ class DryRun:
 
     @property
     def is_comm_as_predicted(self) -> bool:
-        """Whether bytes and call counts equal the prediction in every row."""
+        """Whether the bytes and call counts of every collective equal the prediction."""
         return not find_comm_mismatches(self.predicted, self.measured)
 
     def to_json(self) -> dict[str, Any]:
@@ -93,15 +93,15 @@ class DryRun:
         }
 
     def text(self) -> str:
-        """Format memory by pipeline rank, the changed keys and the communication."""
-        columns = f"{'predicted':>12}{'measured':>12}{'error':>10}"
+        """Format the report: memory per pipeline rank, overridden plan keys and collectives."""
+        column_headers = f"{'predicted':>12}{'measured':>12}{'error':>10}"
         memory_by_rank = enumerate(zip(self.model_state_memory, self.peak_memory, strict=True))
         mismatches = find_comm_mismatches(self.predicted, self.measured)
         lines = [
             f"{self.name}: dry run on fake tensors, one rank per pipeline stage",
             "",
             f"{'':<8}{'model states':>34}{'peak tensor memory':>34}",
-            f"{'PP rank':<8}{columns}{columns}",
+            f"{'PP rank':<8}{column_headers}{column_headers}",
             *(f"{rank:<8}{states}{peak}" for rank, (states, peak) in memory_by_rank),
             "error = predicted / measured - 1",
             "",
@@ -113,7 +113,7 @@ class DryRun:
 
 @dataclass(frozen=True, slots=True)
 class DryRunValidation:
-    """The dry runs of several plans."""
+    """The results of `simulate validate --dry-run` for several plans."""
 
     runs: Sequence[DryRun]
 
@@ -137,12 +137,12 @@ class DryRunValidation:
 
 def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation:
     """Dry-run named plans, after checking that all of them are supported."""
-    checked = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
-    return DryRunValidation([_dry_run_resolved(*arguments) for arguments in checked])
+    resolved_plans = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
+    return DryRunValidation([_dry_run_resolved(*arguments) for arguments in resolved_plans])
 
 
 def dry_run(name: str, plan: Plan) -> DryRun:
-    """Execute one step of a synchronous plan at full size, and compare it.
+    """Run one full-size step on fake tensors, and compare it with the plan's prediction.
 
     Raises:
         MissingOptional: torch is not installed.
@@ -171,15 +171,15 @@ def _dry_run_resolved(name: str, plan: Plan, full_plan: ResolvedPlan) -> DryRun:
     task = fake_ranks.with_stage_boundaries(task)
     ranks_per_stage = int(short_plan.parallelism.parallel_dims.ranks_per_stage)
     stages = range(short_plan.parallelism.pipeline)
-    steps = [fake_ranks.run_fake_step(task, stage * ranks_per_stage) for stage in stages]
+    step_results = [fake_ranks.run_fake_step(task, stage * ranks_per_stage) for stage in stages]
     memory_and_steps = [
-        (find_peak(job, ranks=(stage,)).breakdown, steps[stage]) for stage in stages
+        (find_peak(job, ranks=(stage,)).breakdown, step_results[stage]) for stage in stages
     ]
     # The one rank that ran in each stage stands for all ranks of that stage.
     return DryRun(
         name=name,
         predicted=tuple(simulate(short_plan.source).ledger),
-        measured=build_comm_table([step.report for step in steps] * ranks_per_stage),
+        measured=build_comm_table([step.report for step in step_results] * ranks_per_stage),
         model_state_memory=tuple(
             MemoryComparison(memory.states, step.model_state_bytes)
             for memory, step in memory_and_steps
@@ -193,7 +193,7 @@ def _dry_run_resolved(name: str, plan: Plan, full_plan: ResolvedPlan) -> DryRun:
 
 
 def _resolve_and_check(plan: Plan) -> ResolvedPlan:
-    """Return the plan as it will run, with its automatic choices made explicit."""
+    """Fill in the plan's `auto` values; raise `PlanError` if a dry run cannot execute it."""
     if plan.synchronization.scheme != "all-reduce":
         problem = f"--dry-run needs all-reduce, not {plan.synchronization.scheme}"
         hint = "remove --dry-run, or change the scheme"
@@ -204,12 +204,12 @@ def _resolve_and_check(plan: Plan) -> ResolvedPlan:
         hint = "use --module FILE.py:FUNCTION instead"
         raise PlanError([PlanIssue("model.file", problem, hint)])
     check_runnable(resolved)
-    return _with_keys(resolved, automatic_values(resolved))
+    return _override_plan_keys(resolved, automatic_values(resolved))
 
 
-def _with_keys(plan: ResolvedPlan, values: dict[str, Any]) -> ResolvedPlan:
-    # The automatic choices are among `values` or already explicit, so none is left to make.
-    return freeze_plan(plan.source.replace(values), model=plan.built_model)
+def _override_plan_keys(plan: ResolvedPlan, overrides: dict[str, Any]) -> ResolvedPlan:
+    # Every `auto` value is in `overrides` or already explicit, so none is left to resolve.
+    return freeze_plan(plan.source.replace(overrides), model=plan.built_model)
 
 
 def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
@@ -222,7 +222,9 @@ def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
     ):
         with suppress(PlanError):  # too few for the schedule
             global_batch_size = num_microbatches * plan.batch.micro * parallelism.data
-            short_plan = _with_keys(plan, {"batch.global": global_batch_size, **pinned_keys})
+            short_plan = _override_plan_keys(
+                plan, {"batch.global": global_batch_size, **pinned_keys}
+            )
             if _predict_peak_memory(short_plan) == target_peaks:
                 return short_plan
     return plan

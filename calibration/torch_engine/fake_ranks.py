@@ -24,19 +24,19 @@ from typing_extensions import override
 from rehearsal.calibration.modules import StageModule, build_module, make_random_batch
 from rehearsal.calibration.modules.initialization import allocate_parameters, iter_init_specs
 from rehearsal.calibration.torch_engine.batches import cast_inputs
+from rehearsal.calibration.torch_engine.dispatch_recorder import get_storage
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, parallelize_chunk
 from rehearsal.calibration.torch_engine.mixed_precision import unwrap_optimizer
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
-from rehearsal.calibration.torch_engine.recorder import get_storage
-from rehearsal.calibration.torch_engine.task import RankReport, StageBoundary, TrainingTask
 from rehearsal.calibration.torch_engine.trainer import Trainer
+from rehearsal.calibration.torch_engine.training_task import RankReport, StageBoundary, TrainingTask
 from rehearsal.topologies.units import Bytes
 
 _INDEX_DTYPES = (torch.int64, torch.int32)
 
 
 class FakeStepResult(NamedTuple):
-    """The measurements of one fake rank.
+    """What one rank measured during a training step on fake tensors.
 
     Fields:
         report: Its collectives, FLOPs and peak tensor memory.
@@ -86,7 +86,7 @@ def _creates_index_tensor(func: Any, args: Any, kwargs: Any) -> bool:
 
 @contextmanager
 def _fake_rank(task: TrainingTask, rank: int) -> Iterator[ProcessGroups]:
-    """Act as one rank of the plan's world, without data or peers."""
+    """Initialize a fake process group as `rank`, and make new tensors fake in the context."""
     plan = task.plan
     store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
     dist.init_process_group("fake", rank=rank, world_size=plan.world_size, store=store)
@@ -102,19 +102,19 @@ def _fake_rank(task: TrainingTask, rank: int) -> Iterator[ProcessGroups]:
 
 
 def with_stage_boundaries(task: TrainingTask) -> TrainingTask:
-    """Add the shapes that stages exchange, which fake peers cannot communicate."""
+    """Return `task` with the shapes and dtypes of the activations between pipeline stages."""
     plan = task.plan
     if plan.parallelism.num_stages == 1:
         return task
     model, dtype = plan.built_model, TORCH_DTYPES[plan.training.precision]
-    network = build_module(model, dtype=dtype, device="meta")
+    full_module = build_module(model, dtype=dtype, device="meta")
     with _fake_rank(task, 0) as groups, torch.no_grad():
         activations = cast_inputs(make_random_batch(model, plan.batch.micro)[0], dtype)
         if plan.parallelism.context > 1:
             activations = activations.chunk(plan.parallelism.context, 1)[0]
         boundaries = [_shapes_and_dtypes(activations)]
         for layer_range in task.stage_layer_ranges:
-            chunk = StageModule(network, range(*layer_range))
+            chunk = StageModule(full_module, range(*layer_range))
             parallelize_chunk(chunk, plan, groups)
             allocate_parameters(iter_init_specs(chunk), task.device)
             activations = (
@@ -130,7 +130,7 @@ def _shapes_and_dtypes(activations: Any) -> StageBoundary:
 
 
 def run_fake_step(task: TrainingTask, rank: int) -> FakeStepResult:
-    """Build one rank's trainer and record one step."""
+    """Run one rank's training step on fake tensors; record its collectives and memory."""
     with _fake_rank(task, rank) as groups:
         trainer = Trainer(task, groups, None)
         state_bytes: list[Bytes] = []

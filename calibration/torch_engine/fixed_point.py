@@ -36,7 +36,7 @@ FIXED_POINT_DTYPES = {"fixed16": torch.int16, "fixed8": torch.int8}
 
 @dataclass(frozen=True, slots=True)
 class FixedPointFormat:
-    """A fixed-point format with its rounding mode; also a `Codec`.
+    """A fixed-point number format that rounds tensors and encodes them as integers.
 
     Fields:
         int_dtype: The integer type that would store a value.
@@ -74,7 +74,7 @@ class FixedPointFormat:
 
 
 def build_fixed_point_format(plan: ResolvedPlan, device: str, seed: int) -> FixedPointFormat:
-    """Build the plan's format; by default, half of the bits are fractional."""
+    """Build the plan's fixed-point format; by default, half of the bits are fractional."""
     int_dtype, fraction_bits = FIXED_POINT_DTYPES[plan.training.precision], plan.training.fraction
     generator = torch.Generator(device).manual_seed(seed)
     default_bits = torch.iinfo(int_dtype).bits // 2

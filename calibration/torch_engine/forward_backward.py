@@ -15,10 +15,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rehearsal.calibration.torch_engine.batches import split_batch
 from rehearsal.calibration.torch_engine.local_model import LocalModel
-from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import LossFn, SampleSliceRunner
+from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
+    LossFn,
+    SampleSliceRunner,
+)
 from rehearsal.calibration.torch_engine.parallelism.pipeline import build_pipeline_runtime
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 
@@ -35,7 +38,7 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
     *,
     reduces_every_microbatch: bool = False,
 ) -> list[Tensor]:
-    """Run the passes in `schedule`, accumulating the gradients of the mean loss.
+    """Run the forward and backward passes in `schedule`; return each micro-batch's loss.
 
     Args:
         inputs, targets: One entry per micro-batch.
@@ -47,8 +50,8 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
     losses = []
     for action in schedule:
         microbatch = action.microbatch
-        is_synced = microbatch == last_backward.microbatch
-        with _maybe_no_sync(module, is_synced=is_synced):
+        is_last_microbatch = microbatch == last_backward.microbatch
+        with _maybe_no_sync(module, is_synced=is_last_microbatch):
             if action.kind == "F":
                 batch = inputs[microbatch]
                 args = batch if isinstance(batch, tuple) else (batch,)
@@ -56,7 +59,7 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
                 losses.append(pending_losses[microbatch].detach())
             else:
                 if isinstance(module, FSDPModule):
-                    is_reduced = is_synced or reduces_every_microbatch
+                    is_reduced = is_last_microbatch or reduces_every_microbatch
                     module.set_requires_gradient_sync(is_reduced)
                 (pending_losses.pop(microbatch) / num_microbatches).backward()
     return losses
@@ -82,7 +85,7 @@ def build_forward_backward_fn(
     """Build the function that runs all micro-batches of a step on this rank.
 
     Args:
-        loss_fn: Loss of one micro-batch, or the runner of neuron-sharded layers.
+        loss_fn: Loss of one micro-batch, or the runner of layers split by output feature.
         grad_ready_callbacks: By stage, called when its gradients are complete.
     """
     parallelism = task.plan.parallelism
@@ -123,17 +126,17 @@ def _run_pipeline(
     task: TrainingTask, local_model: LocalModel, runtime: Any, inputs: Any, targets: Any
 ) -> list[torch.Tensor]:
     stage_indices = {stage.stage_index for stage in local_model.stages}
-    is_first = 0 in stage_indices
-    is_last = task.plan.parallelism.num_stages - 1 in stage_indices
+    has_first_stage = 0 in stage_indices
+    has_last_stage = task.plan.parallelism.num_stages - 1 in stage_indices
     losses: list[torch.Tensor] = []
     input_args = inputs if isinstance(inputs, tuple) else (inputs,)
     if isinstance(targets, tuple):
         targets = torch.cat(
             [head_targets.reshape(len(head_targets), -1) for head_targets in targets], 1
         )
-    loss_kwargs = {"target": targets, "losses": losses} if is_last else {}
+    loss_kwargs = {"target": targets, "losses": losses} if has_last_stage else {}
     # Otherwise the last stage keeps the logits of all micro-batches, and joins them.
-    runtime.step(*(input_args if is_first else ()), return_outputs=False, **loss_kwargs)
+    runtime.step(*(input_args if has_first_stage else ()), return_outputs=False, **loss_kwargs)
     # Undo the division in `_scaled_microbatch_loss`.
     return [microbatch_loss * task.plan.num_microbatches for microbatch_loss in losses]
 

@@ -7,7 +7,9 @@ from functools import partial
 
 from torch import nn
 
-from rehearsal.calibration.torch_engine.compression.gradients import build_compressed_reduction
+from rehearsal.calibration.torch_engine.compression.gradient_compression import (
+    build_compressed_reduction,
+)
 from rehearsal.calibration.torch_engine.compression.reductions import Reduction
 from rehearsal.calibration.torch_engine.fixed_point import FixedPointFormat, fixed_point_all_reduce
 from rehearsal.calibration.torch_engine.local_model import (
@@ -26,9 +28,9 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     all_reduce_embedding_grad,
     all_reduce_gradients,
 )
-from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
+from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, has_duplicated_stages
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
@@ -53,7 +55,7 @@ class GradientReducer:
         transport: GradientTransport | None,
         rounding: FixedPointFormat | None = None,
     ) -> None:
-        """Set up the gradient buckets.
+        """Assign this rank's parameters to gradient buckets.
 
         Args:
             transport: The all-reduce algorithm that the plan names, if any.
@@ -94,7 +96,7 @@ class GradientReducer:
         return {stage_index: stage.launch for stage_index, stage in self.buckets_by_stage.items()}
 
     def finish(self) -> None:
-        """Wait for the reductions in flight, and run the remaining ones."""
+        """Wait for the gradient reductions in flight, and run those not yet started."""
         parallelism = self.plan.parallelism
         is_deferred = not self.plan.synchronization.overlap and not self.is_sharded
         if parallelism.num_replicas > 1 and is_deferred and not self._is_encoded:
@@ -122,7 +124,7 @@ class GradientReducer:
 
     @property
     def _replica_group(self) -> ReplicaGroup:
-        """The ranks that hold the same dense parameters."""
+        """The data-parallel group of ranks that hold the same non-expert parameters."""
         return ReplicaGroup(self.groups.group("data"), self.transport)
 
     def _average_over_replicas(self, parameters: Sequence[nn.Parameter]) -> None:

@@ -23,13 +23,16 @@ from rehearsal.calibration.modules import (
 from rehearsal.calibration.modules.initialization import (
     allocate_parameters,
     fill_parameters,
-    get_window,
+    get_shard_window,
     iter_init_specs,
 )
 from rehearsal.calibration.modules.matmul import LinearModule
 from rehearsal.calibration.torch_engine.fixed_point import FIXED_POINT_DTYPES
 from rehearsal.calibration.torch_engine.mixed_precision import set_grad_dtype
 from rehearsal.calibration.torch_engine.parallelism import tensor_parallel
+from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
+    apply_feature_sharding,
+)
 from rehearsal.calibration.torch_engine.parallelism.context_parallel import (
     apply_context_parallel,
     run_on_full_sequence,
@@ -48,23 +51,24 @@ from rehearsal.calibration.torch_engine.parallelism.fsdp import (
     apply_fsdp,
     get_unsharded_layers,
 )
-from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import apply_neuron_sharding
-from rehearsal.calibration.torch_engine.parallelism.spatial import apply_spatial_partitioning
+from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
+from rehearsal.calibration.torch_engine.parallelism.spatial_partitioning import (
+    apply_spatial_partitioning,
+)
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES, TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TORCH_DTYPE_NAMES, TrainingTask
 from rehearsal.models.model import Model
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uses_compression
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
-from rehearsal.simulator.lowering.layers.early_stop import (
+from rehearsal.simulator.lowering.layers.recompute_early_stop import (
     operators_until_early_stop,
     uses_early_stop,
 )
 from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Axis
 
@@ -78,7 +82,7 @@ ShardDims = tuple[tuple[Axis, int], ...]
 
 
 def grad_norm_parameter_ids(local_model: LocalModel, groups: ProcessGroups) -> set[int]:
-    """Return the `id` of each parameter that only this rank adds to the norm."""
+    """Return the `id`s of the parameters that this rank counts in the global gradient norm."""
     has_embedding_copy = local_model.tied_embedding_name is not None and groups.pp_rank > 0
     # Both halves of the pipeline hold every stage, so only the first half counts.
     if groups.has_group("copies") and 2 * groups.pp_rank >= groups.dims.pipeline:
@@ -100,21 +104,24 @@ def gather_full_parameters(local_model: LocalModel, groups: ProcessGroups) -> di
     """Gather the unsharded parameters as NumPy arrays, by name."""
     arrays_by_name = {}
     for name, parameter in local_model.parameters().items():
-        full = parameter.detach()
-        if isinstance(full, DTensor):
-            full = full.full_tensor()
-        shard_dims, window = local_model.shard_dims.get(name, ()), get_window(parameter)
+        full_weight = parameter.detach()
+        if isinstance(full_weight, DTensor):
+            full_weight = full_weight.full_tensor()
+        shard_dims, window = local_model.shard_dims.get(name, ()), get_shard_window(parameter)
         if window.rows is not None:  # a patch of a locally connected layer
-            patch, full = full[: len(window.rows)], full.new_zeros(window.shape)
-            full[list(window.rows)] = patch
-            dist.all_reduce(full, group=groups.group("tensor"))
+            patch, full_weight = (
+                full_weight[: len(window.rows)],
+                full_weight.new_zeros(window.shape),
+            )
+            full_weight[list(window.rows)] = patch
+            dist.all_reduce(full_weight, group=groups.group("tensor"))
             shard_dims = ()
         for axis, dim in reversed(shard_dims):
             group = groups.group(axis)
-            shards = [torch.empty_like(full) for _ in range(group.size())]
-            dist.all_gather(shards, full.contiguous(), group=group)
-            full = torch.cat(shards, dim)
-        arrays_by_name[name] = full.float().cpu().numpy()
+            shards = [torch.empty_like(full_weight) for _ in range(group.size())]
+            dist.all_gather(shards, full_weight.contiguous(), group=group)
+            full_weight = torch.cat(shards, dim)
+        arrays_by_name[name] = full_weight.float().cpu().numpy()
     return arrays_by_name
 
 
@@ -134,7 +141,7 @@ class LocalStage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LocalModel:
-    """The part of the model that this rank holds.
+    """The pipeline stages and parameter shards of the model that this rank holds.
 
     Fields:
         model: The simulator's description of the full model.
@@ -185,34 +192,36 @@ def build_local_model(
     parallelism = plan.parallelism
     model = plan.built_model
     param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
-    network = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
-    for parameter in network.parameters():
+    full_module = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
+    for parameter in full_module.parameters():
         if not parameter.requires_grad:
             parameter.data = parameter.data.to(TORCH_DTYPES[plan.training.precision])
     chunks = {
-        stage_index: StageModule(network, range(*task.stage_layer_ranges[stage_index]))
+        stage_index: StageModule(full_module, range(*task.stage_layer_ranges[stage_index]))
         for stage_index, ranks in enumerate(parallelism.placement)
         if groups.pp_rank in ranks
     }
     shard_dims: dict[str, ShardDims] = {}
     for chunk in chunks.values():
         shard_dims |= parallelize_chunk(chunk, plan, groups)
-    tied_name = _find_tied_embedding(network, chunks, plan)
-    neuron_layers = _shard_final_layers_by_neuron(network, plan, groups)
+    tied_name = _find_tied_embedding(full_module, chunks, plan)
+    feature_sharded_layers = _shard_final_layers_by_feature(full_module, plan, groups)
     local_chunks = list(chunks.values())
-    if neuron_layers is not None:
-        shard_dims |= {name: (("data", 0),) for name, _ in neuron_layers.named_parameters()}
-        local_chunks.append(neuron_layers)
+    if feature_sharded_layers is not None:
+        shard_dims |= {
+            name: (("data", 0),) for name, _ in feature_sharded_layers.named_parameters()
+        }
+        local_chunks.append(feature_sharded_layers)
     # Collect these before FSDP replaces the parameters with DTensors.
-    init_sources = [source for chunk in local_chunks for source in iter_init_specs(chunk)]
+    init_specs = [init_spec for chunk in local_chunks for init_spec in iter_init_specs(chunk)]
     is_fsdp = parallelism.zero == 3 and parallelism.num_replicas > 1
     for chunk in chunks.values():
         if is_fsdp and any(True for _ in chunk.parameters()):
             apply_fsdp(chunk, _build_fsdp_config(plan, groups))
-    allocate_parameters(init_sources, task.device)
+    allocate_parameters(init_specs, task.device)
     # Fake tensors have no values to initialize.
     if not task.is_dry_run:
-        fill_parameters(init_sources, task.seed, progress)
+        fill_parameters(init_specs, task.seed, progress)
     if not is_fsdp:
         _apply_mixed_precision(local_chunks, plan)
     experts = _expert_parameters(chunks.values(), parallelism)
@@ -221,7 +230,9 @@ def build_local_model(
         for stage_index, chunk in chunks.items()
     )
     unsharded = _unsharded_parameters(chunks.values(), parallelism) if is_fsdp else []
-    return LocalModel(model, stages, shard_dims, tied_name, experts, neuron_layers, unsharded)
+    return LocalModel(
+        model, stages, shard_dims, tied_name, experts, feature_sharded_layers, unsharded
+    )
 
 
 def _expert_parameters(
@@ -246,14 +257,14 @@ def reduces_in_buckets(plan: ResolvedPlan) -> bool:
 
 
 def encodes_gradients(plan: ResolvedPlan) -> bool:
-    """Return whether unsharded gradients are reduced compressed or in fixed point."""
+    """Return whether unsharded gradients are compressed or fixed-point when all-reduced."""
     if plan.training.precision in FIXED_POINT_DTYPES:
         return plan.parallelism.num_replicas > 1
     return uses_compression(plan) and (not plan.parallelism.zero or uses_zero_redundancy(plan))
 
 
 def uses_ddp(task: TrainingTask) -> bool:
-    """Return whether DDP reduces the buckets, rather than `GradientBuckets`.
+    """Return whether torch's DDP all-reduces the gradients, rather than `GradientBuckets`.
 
     DDP misses the gradients of a split backward pass, keeps its buckets in the dtype
     of the parameters, and reads tensors that have no values in a dry run. It also
@@ -276,7 +287,6 @@ def _maybe_wrap_in_ddp(
     transport: GradientTransport | None,
     experts: Sequence[nn.Parameter],
 ) -> nn.Module:
-    """Wrap a stage in DDP if DDP reduces its gradients."""
     plan = task.plan
     if not (uses_ddp(task) and any(parameter.requires_grad for parameter in chunk.parameters())):
         return chunk
@@ -322,16 +332,16 @@ def _build_fsdp_config(plan: ResolvedPlan, groups: ProcessGroups) -> FsdpConfig:
     )
 
 
-def _shard_final_layers_by_neuron(
+def _shard_final_layers_by_feature(
     network: ModelModule, plan: ResolvedPlan, groups: ProcessGroups
 ) -> StageModule | None:
-    """Shard the final dense layers by output feature; None if the plan does not."""
-    num_layers = len(neuron_split_layers(plan.parallelism, network.model))
-    if not num_layers:
+    """Shard the last dense layers by output feature over the DP ranks, if the plan asks."""
+    num_sharded_layers = len(neuron_split_layers(plan.parallelism, network.model))
+    if not num_sharded_layers:
         return None
-    end = len(network.layers)
-    chunk = StageModule(network, range(end - num_layers, end))
-    apply_neuron_sharding(get_layers(chunk), groups.group("data"))
+    num_model_layers = len(network.layers)
+    chunk = StageModule(network, range(num_model_layers - num_sharded_layers, num_model_layers))
+    apply_feature_sharding(get_layers(chunk), groups.group("data"))
     return chunk
 
 
@@ -343,15 +353,15 @@ def get_layers(chunk: StageModule) -> list[LayerModule]:
 def parallelize_chunk(
     chunk: StageModule, plan: ResolvedPlan, groups: ProcessGroups
 ) -> dict[str, ShardDims]:
-    """Apply TP, EP, CP and activation checkpointing; return the shard dimensions."""
+    """Apply TP, EP, CP and checkpointing to a model chunk; return shard dims by parameter."""
     parallelism = plan.parallelism
     layers = get_layers(chunk)
     shard_dims: dict[str, ShardDims] = {}
-    names = {id(weight): name for name, weight in chunk.named_parameters()}
+    name_by_parameter_id = {id(weight): name for name, weight in chunk.named_parameters()}
     for parameter, dim in _apply_tensor_parallel(layers, plan, groups):
-        shard_dims[names[id(parameter)]] = (("tensor", dim),)
+        shard_dims[name_by_parameter_id[id(parameter)]] = (("tensor", dim),)
     for parameter, dims in _apply_expert_parallel(layers, plan, groups):
-        shard_dims[names[id(parameter)]] = dims
+        shard_dims[name_by_parameter_id[id(parameter)]] = dims
     if parallelism.context > 1:
         group, token_indices = groups.group("context"), get_cp_token_indices(plan, groups.device)
         is_balanced = _is_cp_load_balanced(plan)
@@ -375,7 +385,7 @@ def parallelize_chunk(
 
 
 def _require_input_grad(_: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Differentiate a block's input even after a frozen embedding, as Megatron does."""
+    """Make a block's input require grad even after a frozen embedding, as Megatron does."""
     hidden, *other_inputs = inputs
     return hidden if hidden.requires_grad else hidden.detach().requires_grad_(), *other_inputs
 

@@ -10,11 +10,15 @@ from statistics import harmonic_mean, median
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
-from rehearsal.calibration.torch_engine.plan_keys import KeyChange
+from rehearsal.calibration.torch_engine.plan_key_support import KeyChange
 from rehearsal.calibration.torch_engine.processes.failures import WorkerExit
-from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, build_comm_table
+from rehearsal.calibration.torch_engine.training_task import (
+    ProfiledSpans,
+    RankReport,
+    build_comm_table,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
@@ -93,7 +97,7 @@ class RunMeasurement:
 
     @property
     def samples_per_s(self) -> PerSecond:
-        """Throughput of the median step."""
+        """Training throughput at the median step time [samples/s]."""
         return self.samples / self.step_time_s
 
     def to_json(self) -> dict[str, Any]:
@@ -152,20 +156,20 @@ def aggregate_reports(
     dropped_fraction = num_dropped / (num_dropped + sum(staleness.values())) if num_dropped else 0.0
     step_rates: tuple[PerSecond, ...] = ()
     if is_async:
-        first_devices = worker_reports[:: devices_per_worker(plan)]
-        step_rates = _worker_step_rates([report.times for report in first_devices])
+        worker_leader_reports = worker_reports[:: devices_per_worker(plan)]
+        step_rates = _worker_step_rates([report.times for report in worker_leader_reports])
         times_by_step = zip(*(report.times for report in worker_reports), strict=True)
         useful_fraction = (1 - dropped_fraction) * num_alive / plan.world_size
         # Independent workers add their rates, hence the harmonic mean.
-        times = tuple(
+        step_times = tuple(
             harmonic_mean(worker_times) / useful_fraction for worker_times in times_by_step
         )
     else:
         times_by_step = zip(*(report.times for report in reports), strict=True)
-        times = tuple(max(rank_times) for rank_times in times_by_step)
+        step_times = tuple(max(rank_times) for rank_times in times_by_step)
     losses = next((report.losses for report in reports if report.losses), ())
     return RunMeasurement(
-        step_times=times,
+        step_times=step_times,
         warm_up=warm_up,
         world_size=plan.world_size,
         samples=plan.batch.global_,
@@ -178,7 +182,9 @@ def aggregate_reports(
         ),
         memory_reserved_bytes=max(report.reserved_peak or 0 for report in worker_reports) or None,
         environment=worker_reports[0].environment,
-        breakdown=_compute_breakdown([report.spans for report in worker_reports], median(times)),
+        breakdown=_compute_breakdown(
+            [report.spans for report in worker_reports], median(step_times)
+        ),
         losses=losses,
         spans=tuple(report.spans for report in worker_reports),
         period=plan.synchronization.cycle_steps,
@@ -202,7 +208,7 @@ def _worker_step_rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, .
 
 
 def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
-    """Return how many consecutive `times` fit before `deadline`, with the fraction."""
+    """Return the fractional number of consecutive durations that fit before `deadline`."""
     end_times = list(accumulate(times, initial=0.0))
     num_complete = bisect_right(end_times, deadline) - 1
     if num_complete == len(times):
@@ -213,7 +219,7 @@ def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
 def _compute_breakdown(
     spans_by_rank: Sequence[ProfiledSpans], step_time: Seconds
 ) -> MeasuredBreakdown:
-    """Split the median step time in the proportions of the profiled step.
+    """Split the step time into compute, exposed communication and the rest, as profiled.
 
     Only the proportions are used, because profiling slows that step down.
     """

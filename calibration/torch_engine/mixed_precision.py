@@ -34,12 +34,12 @@ class LossScaler:
     steps_since_change: int = 0
 
     def check_and_unscale(self, scaled_norm: float) -> float:
-        """Detect overflow from the global gradient norm, and return it unscaled."""
+        """Flag an overflow if the global gradient norm is not finite; return the unscaled norm."""
         self.has_overflow = not math.isfinite(scaled_norm)
         return scaled_norm / self.scale
 
     def update(self) -> None:
-        """Halve the scale after an overflow, or double it after many good steps."""
+        """Halve the loss scale after an overflow; double it after 2000 steps without one."""
         self.steps_since_change += 1
         if self.has_overflow or self.steps_since_change == _GROWTH_INTERVAL:
             self.scale *= 0.5 if self.has_overflow else 2.0
@@ -47,7 +47,7 @@ class LossScaler:
 
 
 class MixedPrecisionOptimizer(torch.optim.Optimizer):
-    """Runs an optimizer on master weights, with unscaled gradients in their dtype.
+    """An optimizer wrapper that unscales the gradients and updates the master weights.
 
     `param_groups` and `state` are keyed by the model's parameters, so the wrapper
     works wherever a plain optimizer does, including `ZeroRedundancyOptimizer`.
@@ -95,13 +95,13 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
         """Update the parameters, unless the gradients overflowed."""
         if self._loss_scaler is not None and self._loss_scaler.has_overflow:
             return None
-        pairs = [
+        parameter_master_pairs = [
             (parameter, self.master_weights[parameter])
             for group in self.param_groups
             for parameter in group["params"]
             if parameter.grad is not None
         ]
-        for parameter, master in pairs:
+        for parameter, master in parameter_master_pairs:
             master.grad = parameter.grad.to(master.dtype)
             if self._loss_scaler is not None:
                 master.grad.div_(self._loss_scaler.scale)
@@ -112,7 +112,7 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
         # Callers such as ZeRO edit `param_groups` between steps.
         self.inner_optimizer.param_groups = self._master_param_groups()
         loss = self.inner_optimizer.step(closure)
-        for parameter, master in pairs:
+        for parameter, master in parameter_master_pairs:
             if master is not parameter:
                 parameter.copy_(master)
                 master.grad = None
@@ -127,7 +127,7 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
 
 
 def _make_master_weight(parameter: Tensor, *, is_copied: bool) -> Tensor:
-    """Return an fp32 copy, or an alias whose gradient has the parameter's dtype."""
+    """Return a parameter's master weight: an fp32 copy if `is_copied`, else the same data."""
     if is_copied and parameter.dtype != torch.float32:
         return parameter.detach().float()
     has_same_grad_dtype = parameter.grad_dtype == parameter.dtype

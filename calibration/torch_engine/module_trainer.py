@@ -1,4 +1,4 @@
-"""Train the user's own module under DDP or FSDP2, wrapped as its capture assumes."""
+"""Train the user's own `nn.Module` under DDP or FSDP2, for `simulate run --module`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import checkpoint
 
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.calibration.capture.layers import group_into_layers
+from rehearsal.calibration.capture.layer_grouping import group_into_layers
 from rehearsal.calibration.capture.recorder import record_trace
 from rehearsal.calibration.capture.user_module import call_build, compute_loss, load_build
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.mixed_precision import optimizer_tensors
@@ -30,11 +31,10 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     to_local_tensor,
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
-from rehearsal.calibration.torch_engine.processes.rank import RankContext, format_root_cause
-from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, format_root_cause
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
-from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.models.captured.file_format import parse_capture
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
@@ -46,7 +46,7 @@ _MAX_BUCKET_BYTES = 1e12
 
 
 class _TracedModule(NamedTuple):
-    """The user's module before it is wrapped.
+    """The user's `nn.Module`, its example inputs and its blocks, before DDP or FSDP.
 
     Fields:
         blocks: The units of FSDP and activation checkpointing.
@@ -71,7 +71,7 @@ def train_module(task: TrainingTask, target: str, rank_context: RankContext) -> 
 
 
 class ModuleTrainer:
-    """One rank's module and optimizer. Every micro-batch is the example input."""
+    """Trains the user's module on one rank, with the example input as every micro-batch."""
 
     def __init__(self, task: TrainingTask, target: str, groups: ProcessGroups) -> None:
         self._task, self._groups, plan = task, groups, task.plan
@@ -126,7 +126,7 @@ class ModuleTrainer:
         return wrap_in_ddp(module, replica_group, bucket_bytes, reduce_dtype, unused)
 
     def prepare_step(self, _: int) -> Callable[[], None]:
-        """Return a function that runs the next step."""
+        """Return a function that runs one training step on the example inputs."""
         return self._step
 
     def barrier(self) -> None:
@@ -177,7 +177,7 @@ class ModuleTrainer:
         return recorder
 
     def profile_step(self, _: int) -> ProfiledSpans:
-        """Run one step under the profiler and return its spans."""
+        """Run one training step under the torch profiler and return its timeline spans."""
         return profile_spans(self._step, get_device(self._task.device))
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ class ModuleTrainer:
     def build_report(
         self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
     ) -> RankReport:
-        """Build this rank's final report."""
+        """Collect this rank's communication, FLOPs, memory, step times and losses in a report."""
         return RankReport(
             comm_stats=recorder.comm_stats,
             flop=recorder.flop,
@@ -202,25 +202,25 @@ class ModuleTrainer:
 
 
 def _register_shared_on_root(traced: _TracedModule) -> set[nn.Parameter]:
-    """Register on the root the blocks' parameters that are also used elsewhere.
+    """Register block parameters that other layers also use on FSDP's root module.
 
     They are gathered only while their unit runs, and DiT, for one, calls its first
     block's timestep embedding again after the last block.
     """
     module = traced.module
     block_parameters = {parameter for block in traced.blocks for parameter in block.parameters()}
-    shared = [
+    shared_parameters = [
         parameter
         for parameter in map(module.get_parameter, traced.root_parameter_names)
         if parameter in block_parameters
     ]
-    for index, parameter in enumerate(shared):
+    for index, parameter in enumerate(shared_parameters):
         module.register_parameter(f"_shared_{index}", parameter)
-    return set(shared)
+    return set(shared_parameters)
 
 
 def _build_and_trace(plan: ResolvedPlan, target: str) -> _TracedModule:
-    """Build the module, and trace it to recover the structure of its capture.
+    """Build the user's module, and trace it to find its blocks and trainable parameters.
 
     Raises:
         UnrunnableError: The module cannot be built, or does not match the capture.

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _LEARNING_RATE = 0.05  # small enough to keep a few steps of any small model stable
 
-OptimizerSpec = tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]
+OptimizerClassAndKwargs = tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]
 
 
 def make_optimizer(
@@ -32,7 +32,7 @@ def make_optimizer(
     Args:
         is_fused: Use fused Adam, which has no temporaries, unless `training.foreach` is set.
     """
-    optimizer_class, optimizer_kwargs = get_optimizer_spec(plan, loss_scaler)
+    optimizer_class, optimizer_kwargs = get_optimizer_class_and_kwargs(plan, loss_scaler)
     if is_fused and plan.training.optimizer == "adam" and not plan.training.foreach:
         optimizer_kwargs["fused"] = True
     return optimizer_class(_group_by_tensor_type(parameters), **optimizer_kwargs)
@@ -46,9 +46,11 @@ def _group_by_tensor_type(parameters: list[nn.Parameter]) -> list[dict[str, Any]
     return [{"params": group} for group in groups.values()]
 
 
-def get_optimizer_spec(plan: ResolvedPlan, loss_scaler: LossScaler | None = None) -> OptimizerSpec:
-    """Return the optimizer's constructor, with master weights, and its arguments."""
-    optimizer_class, optimizer_kwargs = _base_optimizer_spec(plan)
+def get_optimizer_class_and_kwargs(
+    plan: ResolvedPlan, loss_scaler: LossScaler | None = None
+) -> OptimizerClassAndKwargs:
+    """Return the optimizer's class and kwargs, wrapped for mixed precision if needed."""
+    optimizer_class, optimizer_kwargs = _base_optimizer_class_and_kwargs(plan)
     if loss_scaler is None and not is_mixed_precision(param_storage_precision(plan)):
         return optimizer_class, optimizer_kwargs
     has_masters = plan.training.master_weights
@@ -57,7 +59,7 @@ def get_optimizer_spec(plan: ResolvedPlan, loss_scaler: LossScaler | None = None
     ), optimizer_kwargs
 
 
-def _base_optimizer_spec(plan: ResolvedPlan) -> OptimizerSpec:
+def _base_optimizer_class_and_kwargs(plan: ResolvedPlan) -> OptimizerClassAndKwargs:
     match plan.training.optimizer:
         case "adam":
             foreach = plan.training.foreach or None
@@ -81,5 +83,5 @@ class ClosureFreeLbfgs(torch.optim.LBFGS):
 
     @override
     def step(self, closure: Callable[[], float] | None = None) -> Any:
-        """Update the parameters once."""
+        """Take one L-BFGS step; without a `closure`, use the gradients already computed."""
         return super().step(closure or (lambda: 0.0))

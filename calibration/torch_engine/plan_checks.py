@@ -1,4 +1,4 @@
-"""Reject plans that the torch engine cannot run as written."""
+"""Reject plans with features that real torch.distributed runs do not support."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
-from rehearsal.calibration.capture.target import split_target
+from rehearsal.calibration.capture.build_function_path import split_build_function_path
 from rehearsal.calibration.torch_engine.async_training.worker_plans import async_plan_issues
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE, unsupported_key_issues
-from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES
+from rehearsal.calibration.torch_engine.plan_key_support import (
+    UNSUPPORTED_MESSAGE,
+    unsupported_key_issues,
+)
+from rehearsal.calibration.torch_engine.training_task import TORCH_DTYPE_NAMES
 from rehearsal.models.dataflow import FIRST_TOKEN, LAST_TOKEN
-from rehearsal.models.functions import HeadGains, Heads, LatentHeads, Routing
+from rehearsal.models.elementwise_functions import HeadGains, Heads, LatentHeads, Routing
 from rehearsal.models.model import Model
-from rehearsal.models.non_transformers import NON_TRANSFORMERS
+from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
@@ -27,7 +30,7 @@ from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 _LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
 
-_ALLOWED_VALUES: dict[str, tuple[object, ...]] = {
+_ALLOWED_VALUES_WITH_MODULE: dict[str, tuple[object, ...]] = {
     "parallelism.tensor": (1,),
     "parallelism.context": (1,),
     "parallelism.pipeline": (1,),
@@ -40,7 +43,7 @@ _ALLOWED_VALUES: dict[str, tuple[object, ...]] = {
 
 
 def check_module_support(plan: ResolvedPlan, module: str | None) -> None:
-    """Raise `PlanError` if a capture lacks its module, or the plan cannot run it."""
+    """Raise `PlanError` if `--module` is missing for a captured model, or unsupported."""
     if issues := list(_module_issues(plan, module)):
         raise PlanError(issues)
 
@@ -51,7 +54,7 @@ def resolve_module_target(module: str) -> str:
     Raises:
         UnrunnableError: There is no such file.
     """
-    file, function = split_target(module)
+    file, function = split_build_function_path(module)
     if not file.is_file():
         raise UnrunnableError(f"--module {file}: no such file")
     return f"{file.absolute()}:{function}"
@@ -67,12 +70,14 @@ def _module_issues(plan: ResolvedPlan, module: str | None) -> Iterator[PlanIssue
     if not is_captured:
         hint = f"run `simulate capture {module} --out net.json`, and name that file"
         yield PlanIssue("model.file", "--module needs the module's capture", hint)
-    for key, allowed_values in _ALLOWED_VALUES.items():
-        section, _, name = key.partition(".")
-        value = getattr(getattr(plan, section), name)
+    for plan_key, allowed_values in _ALLOWED_VALUES_WITH_MODULE.items():
+        section, _, key_name = plan_key.partition(".")
+        value = getattr(getattr(plan, section), key_name)
         if value not in allowed_values:
             problem = f"--module runs DDP and FSDP only, not {toml_value(value)}"
-            yield PlanIssue(key, problem, f"allowed: {', '.join(map(toml_value, allowed_values))}")
+            yield PlanIssue(
+                plan_key, problem, f"allowed: {', '.join(map(toml_value, allowed_values))}"
+            )
     if plan.parallelism.layers:
         problem = "--module does not apply per-layer settings"
         yield PlanIssue("parallelism.layers", problem, "remove them")
@@ -126,7 +131,7 @@ def _routes_evenly(token_indices: list[int], routing: Routing) -> bool:
 
 
 def check_runnable(plan: ResolvedPlan, *, is_timed: bool = False) -> None:
-    """Raise `PlanError` with every feature of the plan that real runs lack.
+    """Raise `PlanError` listing each feature of the plan that real runs do not support.
 
     Args:
         plan: Resolved after `apply_backend_overrides`.
@@ -185,7 +190,7 @@ def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    """Yield issues of synchronous parameter servers with multi-device workers."""
+    """Yield an issue for each setting that real synchronous parameter servers cannot run."""
     if not uses_parameter_servers(plan):
         return
     parallelism, key = plan.parallelism, "synchronization.scheme"
@@ -215,13 +220,13 @@ def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         ),
         "compression_between_nodes": is_power_sgd and sync.compression_between_nodes,
     }
-    for name in (name for name, is_used in conflicts.items() if is_used):
-        problem = f"{sync.compression} compression with {name} {UNSUPPORTED_MESSAGE}"
+    for feature_name in (feature_name for feature_name, is_used in conflicts.items() if is_used):
+        problem = f"{sync.compression} compression with {feature_name} {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("synchronization.compression", problem, "remove the key")
 
 
 def _fixed_point_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    """Yield issues unless fixed point is combined with plain data parallelism."""
+    """Yield an issue for each setting that real runs cannot combine with fixed point."""
     training, parallelism, sync = plan.training, plan.parallelism, plan.synchronization
     if not training.precision.startswith("fixed"):
         return
@@ -271,7 +276,7 @@ def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _sequence_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    """Yield issues of sequence parallelism, context parallelism and MoE routing."""
+    """Yield an issue for each unsupported sequence/context-parallel or MoE routing setting."""
     parallelism = plan.parallelism
     is_sequence_sharded = parallelism.sequence or parallelism.context > 1
     for layer in plan.built_model.layers:
@@ -303,13 +308,13 @@ def _sequence_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _tensor_parallel_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    """Yield issues of spatial partitioning and of attention heads under TP."""
+    """Yield an issue for each layer type that real runs cannot split by tensor parallelism."""
     parallelism, tp_size = plan.parallelism, plan.parallelism.tensor
     if tp_size > 1 and parallelism.pipeline > 1 and plan.built_model.smallest_spatial_output:
         problem = f"a pipeline of spatially partitioned layers {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.pipeline", problem, "set it to 1")
     for layer in plan.built_model.layers:
-        for previous, operator in pairwise(layer.operators):
+        for previous_operator, operator in pairwise(layer.operators):
             function = getattr(operator, "function", None)
             if isinstance(function, LatentHeads) and tp_size > 1:
                 problem = f"MLA with tensor parallelism ({tp_size} ranks) "
@@ -324,9 +329,9 @@ def _tensor_parallel_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
                 hint = "set it to true, or set tensor = 1"
                 yield PlanIssue("parallelism.sequence", problem + UNSUPPORTED_MESSAGE, hint)
                 return
-            if not isinstance(function, Heads) or not isinstance(previous, Linear):
+            if not isinstance(function, Heads) or not isinstance(previous_operator, Linear):
                 continue
-            num_kv_heads = previous.out_features // (
+            num_kv_heads = previous_operator.out_features // (
                 (function.heads_per_group + 2) * function.head_dim
             )
             if num_kv_heads % tp_size:

@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from rehearsal.calibration.torch_engine.processes.rank import new_group
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.primitives.mesh import ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import Axis
 
@@ -113,7 +113,7 @@ class ProcessGroups:
                     )
 
     def create_subgroups(self, axis: Axis, num_subgroups: int) -> dist.ProcessGroup:
-        """Split the only group of `axis` into consecutive ranks; return this rank's."""
+        """Split the `axis` group into subgroups of consecutive ranks; return this rank's."""
         ranks = self.group_ranks(axis)
         subgroup_size = len(ranks) // num_subgroups
         rank_lists = [
@@ -125,7 +125,7 @@ class ProcessGroups:
         return local_group
 
     def create_transport_group(self) -> dist.ProcessGroup:
-        """Create a group of all processes for sends that implement larger messages."""
+        """Create an all-rank group whose sends are recorded as bytes, and not as collectives."""
         group: dist.ProcessGroup = new_group()
         self.transport_group_names.add(group.group_name)
         return group
@@ -176,7 +176,7 @@ class ProcessGroups:
         return f"{axis.replace('-', '_')}_{self.group(axis).group_name}"
 
     def _iter_rank_lists(self, axis: GroupAxis) -> Iterator[tuple[int, ...]]:
-        """Yield the ranks of every group along `axis`; non-members form singletons."""
+        """Yield the ranks of every group along `axis`; a rank in no group is yielded alone."""
         stage_size, last_stage = self.ranks_per_stage, int(self.dims.pipeline) - 1
         stages = range(last_stage + 1)
         if axis == "pipeline":

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
-from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.topologies.units import format_memory, format_quantity
 
 
 def format_environment(measured: RunMeasurement) -> list[str]:
-    """Format a line with device, backend and versions; none if no kernels ran."""
+    """Format a line with the run's device, backend and versions; empty if no kernels ran."""
     description = ", ".join(
         value if key == "device" else f"{key} {value}"
         for key, value in measured.environment.items()
@@ -18,19 +18,19 @@ def format_environment(measured: RunMeasurement) -> list[str]:
 
 
 def format_comm_row(row: CommTableRow) -> str:
-    """Format one row of a communication table."""
+    """Format a collective's name, mesh axis, call count and bytes as one report line."""
     return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
 
 
 def format_run_report(measured: RunMeasurement) -> str:
     """Format the report of `simulate run`."""
-    low, high = (format_quantity(end, "s") for end in measured.interval_s)
+    min_step_time, max_step_time = (format_quantity(end, "s") for end in measured.interval_s)
     step_time = format_quantity(measured.step_time_s, "s")
     period = measured.period
     timed_steps = f"{len(measured.step_times) * period} steps"
     steps_note = f"{timed_steps} after {measured.warm_up} warm-up steps"
     lines = [
-        f"{'step time':<24}{step_time}  ({low} … {high}, {steps_note})",
+        f"{'step time':<24}{step_time}  ({min_step_time} … {max_step_time}, {steps_note})",
         f"{'samples/s':<24}{measured.samples_per_s:.4g}",
         f"{'ranks':<24}{measured.world_size}",
         *format_environment(measured),
@@ -41,8 +41,8 @@ def format_run_report(measured: RunMeasurement) -> str:
     ]
     if measured.breakdown:
         for name, value in measured.breakdown._asdict().items():
-            label = name.removesuffix("_s").replace("_", " ")
-            lines.append(f"  {label:<22}{format_quantity(value, 's')}")
+            activity_name = name.removesuffix("_s").replace("_", " ")
+            lines.append(f"  {activity_name:<22}{format_quantity(value, 's')}")
     if measured.memory_peak_bytes is not None:
         peak = format_memory(measured.memory_peak_bytes)
         if measured.memory_reserved_bytes is None:

@@ -37,7 +37,7 @@ from rehearsal.calibration.torch_engine.plan_checks import (
     check_runnable,
     resolve_module_target,
 )
-from rehearsal.calibration.torch_engine.plan_keys import (
+from rehearsal.calibration.torch_engine.plan_key_support import (
     apply_backend_overrides,
     list_backend_overrides,
 )
@@ -48,20 +48,20 @@ from rehearsal.calibration.torch_engine.processes.gpus import (
     select_gpu_backend,
 )
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch, order_launcher_ranks
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.memory_check import (
     MemoryBudget,
     check_ranks_fit,
     free_memory,
 )
-from rehearsal.calibration.torch_engine.processes.rank import call_on_rank
-from rehearsal.calibration.torch_engine.processes.slots import (
+from rehearsal.calibration.torch_engine.processes.rank_loop import call_on_rank
+from rehearsal.calibration.torch_engine.processes.rank_placement import (
     emulated_slots,
     host_slots,
     local_slots,
 )
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
-from rehearsal.calibration.torch_engine.task import (
+from rehearsal.calibration.torch_engine.training_task import (
     DROPOUT,
     DeviceName,
     TrainingTask,
@@ -86,7 +86,7 @@ _MAX_LOCAL_RANKS = 256  # each needs file descriptors, and select() allows 1,024
 
 
 def compute_rank_order(plan: ResolvedPlan, node_by_rank: Sequence[str]) -> list[int]:
-    """Return the launcher's rank for each of the plan's processes.
+    """Return the torchrun or srun rank that each of the plan's processes runs on.
 
     Raises:
         UnrunnableError: The launched processes cannot run the plan.
@@ -100,18 +100,18 @@ def compute_rank_order(plan: ResolvedPlan, node_by_rank: Sequence[str]) -> list[
         raise UnrunnableError(
             f"the plan needs {num_required} ranks{server_note}; {len(node_by_rank)} were started"
         )
-    order = order_launcher_ranks(node_by_rank, num_workers, plan.cluster.nodes)
+    launcher_ranks = order_launcher_ranks(node_by_rank, num_workers, plan.cluster.nodes)
     sync = plan.synchronization
     if sync.has_threads:
         num_threads = devices_per_worker(plan) if sync.threads else num_workers
         for first_rank in range(0, num_workers, num_threads):
-            thread_ranks = order[first_rank : first_rank + num_threads]
+            thread_ranks = launcher_ranks[first_rank : first_rank + num_threads]
             if len({node_by_rank[rank] for rank in thread_ranks}) > 1:
                 raise UnrunnableError(
                     f"{num_threads} processes share their weights in memory, but were started"
                     " on different nodes; start them on one node"
                 )
-    return order
+    return launcher_ranks
 
 
 def require_shared_files(
@@ -191,7 +191,7 @@ def find_p2p_feature(task: TrainingTask, global_plan: ResolvedPlan) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """Options of a real run.
+    """Options of `simulate run`, which executes a plan on torch.distributed processes.
 
     Fields:
         steps: Number of timed steps.
@@ -223,7 +223,7 @@ class RunOptions:
 
 
 def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
-    """Run a plan and return its measurements.
+    """Execute a plan on torch.distributed processes and return its measurements.
 
     Under torchrun or srun, every rank calls this function and gets the result, but only rank 0 gets
     the spans.
@@ -239,7 +239,7 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
 
 
 def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
-    """Apply the backend's overrides, unless the run only replays the predicted messages."""
+    """Return the plan with unsupported keys overridden; unchanged for a message replay."""
     return plan if replays_messages(plan, options) else apply_backend_overrides(plan)
 
 
@@ -249,7 +249,7 @@ def replays_messages(plan: Plan, options: RunOptions) -> bool:
 
 
 def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
-    """Run `plan`, the resolved `plan_for_backend(user_plan, options)`; see `run`."""
+    """Execute `plan`, which is `user_plan` after backend overrides and `auto` resolution."""
     require_torch()
     _check_checkpoint_options(plan, options)
     if options.module and (options.data or options.compute == "timed"):
@@ -266,7 +266,7 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
 
 
 def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
-    """Train the model on the ranks of a local or a launched world."""
+    """Train the model on local processes, or on those that torchrun or srun started."""
     is_async = plan.synchronization.spec.has_independent_workers
     is_timed = options.compute == "timed"
     check_module_support(plan, options.module)
@@ -302,8 +302,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     check_device_support(task, plan, options.backend)
     backend = _select_backend(job, plan, options, launched_world, rank_order)
     if options.module:
-        target = resolve_module_target(options.module)
-        train_fn = partial(call_on_rank, "module_trainer", "train_module", task, target)
+        module_target = resolve_module_target(options.module)
+        train_fn = partial(call_on_rank, "module_trainer", "train_module", task, module_target)
     elif is_async:
         train_fn = partial(call_on_rank, "async_training.rank_main", "train_async", task, plan)
     else:
@@ -322,7 +322,7 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
 def _join_launched_job(
     plan: ResolvedPlan, options: RunOptions
 ) -> tuple[LaunchedWorld | None, list[int]]:
-    """Return the launcher's world, if any, and the order of the ranks."""
+    """Join the torchrun or srun job, if any; return it and each process's launcher rank."""
     launch = detect_launch()
     if launch is None:
         _check_local_capacity(plan, options)
@@ -340,7 +340,7 @@ def _select_backend(
     world: LaunchedWorld | None,
     rank_order: list[int],
 ) -> str:
-    """Select the backend, and check that the ranks fit in device memory."""
+    """Select NCCL or Gloo, and check that the ranks fit in device memory."""
     if options.device != "cuda":
         num_local_ranks = world.nodes.count(world.launch.node) if world else len(rank_order)
         check_ranks_fit(job, "cpu", MemoryBudget(free_memory(), num_local_ranks))
@@ -419,11 +419,13 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
     num_hosts, num_nodes = build_process_layout(plan).num_hosts, plan.cluster.nodes
     is_dedicated = plan.synchronization.dedicated_servers
     num_dedicated = build_process_layout(plan).num_servers if is_dedicated else 0
-    section = plan.cluster
-    if num_network_nodes(section) < num_nodes + num_dedicated:  # else the graph has spare hosts
-        section = section.model_copy(update={"nodes": num_nodes + num_dedicated})
+    cluster_section = plan.cluster
+    if (
+        num_network_nodes(cluster_section) < num_nodes + num_dedicated
+    ):  # else the graph has spare hosts
+        cluster_section = cluster_section.model_copy(update={"nodes": num_nodes + num_dedicated})
     # This rejects a single node, so it must precede the use of `cluster.network`.
-    topology = timed_runner.build_emulated_topology(section)
+    topology = timed_runner.build_emulated_topology(cluster_section)
     link_shape = timed_runner.default_link_shape(cluster.network.bandwidth)
     with emulation.EmulatedNetwork(topology, link_shape) as network:
         host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
@@ -441,7 +443,7 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
 
 
 def _run_timed(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
-    """Send a plan's messages over an emulated network, and sleep for its kernels."""
+    """Replay a plan's messages on an emulated network, sleeping in place of its kernels."""
     if options.data is not None:
         raise UnrunnableError("--compute timed reads no data; remove --data")
     if options.network != "emulated":

@@ -15,7 +15,7 @@ from torch.autograd import DeviceType
 from torch.profiler import profile
 
 from rehearsal.calibration.devices import Device
-from rehearsal.calibration.torch_engine.task import ProfiledSpan, ProfiledSpans
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpan, ProfiledSpans
 from rehearsal.topologies.units import parse_quantity
 
 _HOST_COMM_PREFIXES = ("gloo:", "served:")  # the second is from parameter-server workers
@@ -26,7 +26,7 @@ _MICROSECOND = parse_quantity("1 us", "s")
 
 
 def profile_spans(step: Callable[[], None], device: Device = Device()) -> ProfiledSpans:  # noqa: B008 - stateless
-    """Run `step` under the torch profiler and return its spans."""
+    """Run `step` under the torch profiler; return its compute and communication spans."""
     device.synchronize()
     with profile(activities=device.activities) as profiler:
         step()
@@ -50,7 +50,7 @@ def events_to_spans(events: Sequence[Any], device: Device) -> ProfiledSpans:
 
 
 def _classify_event(event: Any, device: Device) -> str:
-    """Return `compute` or `communication`; empty for nested events and waits."""
+    """Label a profiler event `compute` or `communication`; empty for nested ops and waits."""
     name: str = event.name
     comm_stream = (
         "" if any(keyword in name.lower() for keyword in _WAIT_KEYWORDS) else "communication"

@@ -20,7 +20,7 @@ _THREADS_PER_RANK = 16  # keeps the streams of a rank together
 
 
 def write_overlay(comparison: RunComparison, path: Path) -> None:
-    """Write the trace to `path`; a name that ends in `.gz` is compressed."""
+    """Write the predicted and measured timelines as one Chrome trace, gzipped for `.gz`."""
     events = [
         metadata_event("process_name", _PREDICTED_PID, 0, "predicted"),
         metadata_event("process_name", _MEASURED_PID, 0, "measured"),

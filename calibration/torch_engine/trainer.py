@@ -1,4 +1,4 @@
-"""Train a plan on one rank: build, warm up, record one step and time the rest."""
+"""Train on one rank: warm up, record one step's collectives, and time the other steps."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.torch_engine.batches import get_local_batch
 from rehearsal.calibration.torch_engine.chunked_loss import build_chunked_loss
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder, RecordingSender
 from rehearsal.calibration.torch_engine.fixed_point import (
     FIXED_POINT_DTYPES,
     FixedPointFormat,
@@ -36,13 +37,19 @@ from rehearsal.calibration.torch_engine.local_model import (
     grad_norm_parameter_ids,
 )
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, optimizer_tensors
-from rehearsal.calibration.torch_engine.optimizers import get_optimizer_spec, make_optimizer
+from rehearsal.calibration.torch_engine.optimizers import (
+    get_optimizer_class_and_kwargs,
+    make_optimizer,
+)
+from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
+    LossFn,
+    SampleSliceRunner,
+)
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     compute_gradient_norm,
     to_local_tensor,
 )
-from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import LossFn, SampleSliceRunner
+from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.torch_engine.parallelism.zero import (
     ChainedOptimizer,
     Zero2Optimizer,
@@ -51,10 +58,9 @@ from rehearsal.calibration.torch_engine.parallelism.zero import (
 from rehearsal.calibration.torch_engine.parameter_servers.host import HostProcess
 from rehearsal.calibration.torch_engine.parameter_servers.worker import ParameterServerWorker
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
-from rehearsal.calibration.torch_engine.processes.rank import RankContext
-from rehearsal.calibration.torch_engine.recorder import Recorder, RecordingSender
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
-from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis
@@ -68,7 +74,7 @@ def train(task: TrainingTask, rank_context: RankContext) -> RankReport:
 
 
 def select_device(task: TrainingTask, rank_context: RankContext, num_workers: int) -> None:
-    """Select this rank's device; ranks from `num_workers` on are servers."""
+    """Set this rank's device; ranks from `num_workers` on are CPU parameter servers."""
     if rank_context.rank < num_workers:
         get_device(task.device).set_device(rank_context.device_index)
     if task.device == "cpu":
@@ -78,7 +84,7 @@ def select_device(task: TrainingTask, rank_context: RankContext, num_workers: in
 def measure_steps(
     trainer: Trainer | HostProcess, task: TrainingTask, rank_context: RankContext
 ) -> RankReport:
-    """Run the warm-up, recorded, timed and profiled steps, and return the report."""
+    """Warm up, count one step's collectives, time and profile steps; return the report."""
     device = get_device("cpu" if isinstance(trainer, HostProcess) else task.device)
     with device.tf32(enabled=task.plan.training.precision == "tf32"):
         for step_index in range(task.warm_up):
@@ -87,13 +93,13 @@ def measure_steps(
         rank_context.report_progress("the recorded step")
         recorder = trainer.record_step(task.warm_up)
         device.reset_peak_memory()
-        times = []
+        step_times = []
         for step_index in range(task.warm_up + 1, task.warm_up + 1 + task.steps):
             rank_context.report_progress(f"step {step_index}")
-            step = trainer.prepare_step(step_index)
+            run_step = trainer.prepare_step(step_index)
             device.synchronize()  # the barrier is Gloo's, and does not wait for a GPU
             trainer.barrier()
-            times.append(device.measure_time(step))
+            step_times.append(device.measure_time(run_step))
         allocated, reserved = device.peak_memory(), device.peak_reserved_memory()
         rank_context.report_progress("the profiled step")
         profiled_index = task.warm_up + 1 + task.steps
@@ -102,7 +108,7 @@ def measure_steps(
     trainer.close()
     environment = {"device": device.name(), "backend": str(dist.get_backend())}
     return replace(
-        trainer.build_report(recorder, tuple(times), spans),
+        trainer.build_report(recorder, tuple(step_times), spans),
         allocated_peak=allocated,
         reserved_peak=reserved,
         environment=environment | device.versions(),
@@ -121,7 +127,7 @@ def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | Ho
 
 
 class Trainer:
-    """One rank's model, optimizer and data."""
+    """Runs training steps on one rank's shard of the model."""
 
     def __init__(
         self,
@@ -239,8 +245,12 @@ class Trainer:
 
     def local_optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the optimizers that step on this rank, without ZeRO's wrappers."""
-        outer = self.zero2_optimizer.optimizer if self.zero2_optimizer else self.optimizer
-        wrappers = list(outer.optimizers) if isinstance(outer, ChainedOptimizer) else [outer]
+        outer_optimizer = self.zero2_optimizer.optimizer if self.zero2_optimizer else self.optimizer
+        wrappers = (
+            list(outer_optimizer.optimizers)
+            if isinstance(outer_optimizer, ChainedOptimizer)
+            else [outer_optimizer]
+        )
         if self.sample_slice_runner is not None:
             wrappers.append(self.sample_slice_runner.optimizer)
         return [
@@ -261,11 +271,11 @@ class Trainer:
         return [*tensors, *(tensor.grad for tensor in tensors if tensor.grad is not None)]
 
     def recording_senders(self) -> list[RecordingSender]:
-        """Return the senders that record their own messages."""
+        """Return the objects whose sends bypass the dispatcher and must report to a `Recorder`."""
         return [sender for sender in (self.server_worker, self.transport) if sender is not None]
 
     def profile_step(self, step_index: int) -> ProfiledSpans:
-        """Run one step under the profiler and return its spans."""
+        """Run one training step under the torch profiler and return its timeline spans."""
         start_times: list[Seconds] = []
         step = self.prepare_step(step_index)
 
@@ -277,14 +287,14 @@ class Trainer:
         return spans + (self.transport.spans_since(start_times[0]) if self.transport else ())
 
     def close(self) -> None:
-        """Stop the background threads."""
+        """Stop the background threads of the custom gradient all-reduce, if there is one."""
         if self.transport is not None:
             self.transport.close()
 
     def build_report(
         self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
     ) -> RankReport:
-        """Build this rank's final report."""
+        """Collect this rank's communication, FLOPs, memory, step times and losses in a report."""
         for optimizer in (self.server_worker, self.zero2_optimizer):
             if optimizer is not None:
                 optimizer.sync_parameters()
@@ -317,19 +327,27 @@ class Trainer:
             return make_optimizer(self.plan, parameters, self.loss_scaler)
         experts = self.local_model.expert_parameters
         expert_ids = set(map(id, experts))
-        dense = [parameter for parameter in parameters if id(parameter) not in expert_ids]
-        spec = get_optimizer_spec(self.plan, self.loss_scaler)
-        optimizers = [build_zero1_optimizer(dense, self.groups.group("shard"), spec)]
+        dense_parameters = [
+            parameter for parameter in parameters if id(parameter) not in expert_ids
+        ]
+        optimizer_class_and_kwargs = get_optimizer_class_and_kwargs(self.plan, self.loss_scaler)
+        optimizers = [
+            build_zero1_optimizer(
+                dense_parameters, self.groups.group("shard"), optimizer_class_and_kwargs
+            )
+        ]
         if experts and parallelism.expert == parallelism.num_replicas:
             optimizers.append(make_optimizer(self.plan, experts, self.loss_scaler))
         elif experts:
             optimizers.append(
-                build_zero1_optimizer(experts, self.groups.group("expert-data"), spec)
+                build_zero1_optimizer(
+                    experts, self.groups.group("expert-data"), optimizer_class_and_kwargs
+                )
             )
         return ChainedOptimizer(optimizers)
 
     def _enable_fixed_point(self) -> FixedPointFormat:
-        """Register fixed-point rounding, and return this rank's own format."""
+        """Hook in fixed-point rounding; return the format whose RNG is seeded per rank."""
         task = self.task
         # Updates share one seed, so that all replicas keep identical weights.
         shared_rounding, local_rounding = (
@@ -343,7 +361,7 @@ class Trainer:
         return local_rounding
 
     def _make_sample_slice_runner(self) -> SampleSliceRunner | None:
-        """Build the runner of the neuron-sharded layers, if there are any."""
+        """Build the runner of the layers sharded by output feature over DP ranks, if any."""
         rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
         if rule is None or self.local_model.neuron_sharded_layers is None:
             return None
@@ -358,7 +376,7 @@ class Trainer:
         )
 
     def _per_slice_parameters(self) -> list[nn.Parameter]:
-        """Return the neuron-sharded parameters, if they are updated after each sample slice."""
+        """Return the feature-sharded parameters that are updated after each slice of a batch."""
         rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
         layers = self.local_model.neuron_sharded_layers
         if rule is None or layers is None or rule.updates != "each-portion":
@@ -366,7 +384,7 @@ class Trainer:
         return list(layers.parameters())
 
     def _finalize_gradients(self) -> None:
-        """Finish the gradient reductions and compute the norm, unless servers do."""
+        """Finish the gradient reductions and the gradient norm; a no-op with parameter servers."""
         if self.server_worker is not None:
             return
         if self.zero2_optimizer is not None:
@@ -386,7 +404,7 @@ class Trainer:
             self.grad_norm = self.loss_scaler.check_and_unscale(scaled_norm)
 
     def _all_reduce_overflow_flag(self) -> float:
-        """Return NaN if the norm is not finite on any rank, and 0 otherwise.
+        """Return NaN if any rank's gradient norm is not finite, and 0 otherwise.
 
         Ranks can disagree, because the norm omits the experts of other ranks.
         """
@@ -398,7 +416,7 @@ class Trainer:
         return float(flag)
 
     def _uses_loss_scaling(self) -> bool:
-        """Return whether the plan is fp16 and can check gradients before using them.
+        """Return whether the plan is fp16 and can check for overflow before the update.
 
         Parameter servers, post-validation and per-slice updates use them too early.
         """
@@ -410,7 +428,7 @@ class Trainer:
         return plan.training.precision == "fp16" and can_check_overflow
 
     def _gradients_for_norm(self) -> list[torch.Tensor]:
-        """Return the gradients that only this rank adds to the global norm."""
+        """Return the gradients that this rank counts in the global gradient norm."""
         if self.zero2_optimizer is not None:
             return list(self.zero2_optimizer.gradients_for_norm)
         return [
@@ -421,7 +439,7 @@ class Trainer:
 
 
 def _seed_dropout(task: TrainingTask, groups: ProcessGroups) -> None:
-    """Give every rank its own masks, except TP ranks that hold the same activations."""
+    """Seed dropout per rank; TP ranks that hold the same activations share a seed."""
     tp_offset = 0 if task.plan.parallelism.sequence else groups.tp_rank
     rank = groups.first_global_rank + groups.rank - tp_offset
     torch.manual_seed(hash((task.seed, rank)))

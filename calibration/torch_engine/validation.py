@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
-from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
 from rehearsal.calibration.torch_engine.run_report import format_comm_row, format_environment
 from rehearsal.calibration.torch_engine.runner import (
     RunOptions,
@@ -18,8 +18,8 @@ from rehearsal.calibration.torch_engine.runner import (
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
@@ -31,20 +31,20 @@ CommMismatches = list[tuple[CommTableRow | None, CommTableRow | None]]
 def find_comm_mismatches(
     predicted: Iterable[CommTableRow], measured: Iterable[CommTableRow]
 ) -> CommMismatches:
-    """Return the rows in which two communication tables differ."""
+    """Return the collectives whose predicted and measured bytes or call counts differ."""
     predicted_rows, measured_rows = (
         {(row.op, row.axis): row for row in comm_table if row.count}
         for comm_table in (predicted, measured)
     )
-    pairs = (
-        (predicted_rows.get(key), measured_rows.get(key))
-        for key in sorted({*predicted_rows, *measured_rows})
+    row_pairs = (
+        (predicted_rows.get(op_and_axis), measured_rows.get(op_and_axis))
+        for op_and_axis in sorted({*predicted_rows, *measured_rows})
     )
-    return [pair for pair in pairs if pair[0] != pair[1]]
+    return [pair for pair in row_pairs if pair[0] != pair[1]]
 
 
 class MetricComparison(NamedTuple):
-    """One metric, predicted and measured.
+    """The predicted and the measured value of one metric, such as the step time.
 
     Fields:
         name: The metric's JSON key.
@@ -66,7 +66,7 @@ class MetricComparison(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RunComparison:
-    """A plan's prediction, with backend overrides applied, and its real run."""
+    """A plan's simulated result next to the measurements of its real run."""
 
     name: str
     predicted: Result
@@ -74,19 +74,19 @@ class RunComparison:
 
     @property
     def is_comm_as_predicted(self) -> bool:
-        """Whether bytes and call counts equal the prediction in every row."""
+        """Whether the bytes and call counts of every collective equal the prediction."""
         return not self.comm_mismatches
 
     @property
     def comm_mismatches(self) -> CommMismatches:
-        """The `(predicted, measured)` rows that differ, except randomized ones."""
+        """Predicted and measured collectives that differ, ignoring those of random volume."""
         return find_comm_mismatches(
             map(self._scale_to_survivors, _predicted_comm_table(self.predicted)),
             (row for row in self.measured.comm_table if row not in self.randomized_rows),
         )
 
     def _scale_to_survivors(self, row: CommTableRow) -> CommTableRow:
-        """Remove the messages of failed workers from a predicted row."""
+        """Scale a collective's predicted bytes and calls by the fraction of surviving workers."""
         num_failed, world_size = len(self.measured.failed_workers), self.measured.world_size
         if not num_failed:
             return row
@@ -97,22 +97,22 @@ class RunComparison:
 
     @property
     def randomized_rows(self) -> dict[CommTableRow, Bytes]:
-        """Measured rows whose volume is random, with their predicted mean bytes."""
-        run = self.predicted.run
-        if run is None:
+        """The measured messages whose volume is random, mapped to their predicted mean bytes."""
+        predicted_run = self.predicted.run
+        if predicted_run is None:
             return {}
-        sync = run.plan.synchronization
-        rows = (
+        sync = predicted_run.plan.synchronization
+        random_volume_rows = (
             row for row in self.measured.comm_table if row.op in sync.spec.variable_messages(sync)
         )
         steps = float(self.measured.period)
         if sync.portions:
-            steps *= sync.portions / run.workers.num_workers
-        return {row: run.bytes_per_step(row.op) * steps for row in rows}
+            steps *= sync.portions / predicted_run.workers.num_workers
+        return {row: predicted_run.bytes_per_step(row.op) * steps for row in random_volume_rows}
 
     @property
     def metrics(self) -> list[MetricComparison]:
-        """The compared metrics, step time first."""
+        """The predicted and measured step time, its breakdown and the throughput."""
         predicted, measured = self.predicted, self.measured
         compute, exposed, other = measured.breakdown or (None, None, None)
         breakdown = predicted.breakdown
@@ -143,25 +143,25 @@ class RunComparison:
 
 
 def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
-    """Return the communication of one step, or of one period of local updates.
+    """Return the predicted collectives of one step, or of one period of local updates.
 
     In the latter case, traffic inside a worker is predicted per worker and step.
     """
-    run = predicted.run
-    if run is None or not run.plan.synchronization.spec.has_independent_workers:
+    predicted_run = predicted.run
+    if predicted_run is None or not predicted_run.plan.synchronization.spec.has_independent_workers:
         return predicted.ledger
-    steps = run.plan.synchronization.portions or run.steps_per_period
-    rows_by_key = {(row.op, row.axis): row for row in run.exchanges_per_period}
+    steps = predicted_run.plan.synchronization.portions or predicted_run.steps_per_period
+    rows_by_op_and_axis = {(row.op, row.axis): row for row in predicted_run.exchanges_per_period}
     for row in predicted.ledger:
-        exchange_row = rows_by_key.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
+        exchange_row = rows_by_op_and_axis.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
         num_bytes = steps * row.bytes + exchange_row.bytes
         count = steps * row.count + exchange_row.count
-        rows_by_key[row.op, row.axis] = replace(row, bytes=num_bytes, count=count)
-    return rows_by_key.values()
+        rows_by_op_and_axis[row.op, row.axis] = replace(row, bytes=num_bytes, count=count)
+    return rows_by_op_and_axis.values()
 
 
 def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
-    """Predict a plan, then run it."""
+    """Simulate a plan, execute it for real, and return both results."""
     is_folded = not replays_messages(plan, options)
     predicted = simulate(plan_for_backend(plan, options), is_folded=is_folded, seed=options.seed)
     return RunComparison(name, predicted, run_resolved(plan, get_resolved_plan(predicted), options))
@@ -169,7 +169,7 @@ def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """The comparisons of several training plans."""
+    """The `simulate validate` results: each training plan's prediction and real run."""
 
     comparisons: Sequence[RunComparison]
 
@@ -202,22 +202,23 @@ class Validation:
 
 
 def validate(plans: Sequence[tuple[str, Plan]], options: RunOptions) -> Validation:
-    """Predict and run named plans in order."""
+    """Simulate and then execute each `(name, plan)` pair, and collect the comparisons."""
     return Validation([predict_and_run(name, plan, options) for name, plan in plans])
 
 
 def _format_summary_line(comparison: RunComparison, width: int) -> str:
     step_time = comparison.metrics[0]
     predicted, measured = _format_values(step_time)
-    columns = f"{predicted:>11}  {measured:>11}"
+    step_time_columns = f"{predicted:>11}  {measured:>11}"
     verdict = "equal" if comparison.is_comm_as_predicted else "UNEQUAL"
     return (
-        f"{comparison.name:<{width}}  {columns}  {_format_percent(step_time.error):>8}  {verdict}"
+        f"{comparison.name:<{width}}  {step_time_columns} "
+        f" {_format_percent(step_time.error):>8}  {verdict}"
     )
 
 
 def _format_comparison_table(comparison: RunComparison) -> str:
-    """Format one plan's metrics, intervals and communication."""
+    """Format one plan's predicted and measured times, throughput and communication."""
     header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
     lines = [comparison.name, "", header]
     for metric in comparison.metrics:
@@ -265,7 +266,7 @@ def _format_comm_comparison(comparison: RunComparison) -> list[str]:
 
 
 def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatches) -> list[str]:
-    """Format the measured communication, or only its mismatched rows."""
+    """Format the measured collectives, or only those that differ from the prediction."""
     if not mismatches:
         header = "communication: equal to the prediction in bytes and call counts"
         return [header, *map(format_comm_row, measured)]

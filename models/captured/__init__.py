@@ -1,1 +1,1 @@
-"""Models read from a capture file, which `simulate capture` writes. No torch needed."""
+"""Load, without torch, the PyTorch models that `simulate capture` traced to a file."""

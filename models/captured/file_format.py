@@ -1,4 +1,4 @@
-"""The capture file: JSON with a format version and a size limit.
+"""The JSON file that holds a traced PyTorch model: its format version and size limits.
 
 docs/capture.md describes its keys.
 """
@@ -10,7 +10,7 @@ import re
 from functools import lru_cache
 from typing import Any, Literal
 
-FORMAT = "rehearsal-capture"
+CAPTURE_FORMAT_NAME = "rehearsal-capture"
 VERSION = 1
 MAX_FILE_SIZE = "32 MB"
 MAX_LAYERS = 10_000
@@ -18,17 +18,17 @@ MAX_STEPS = 100_000
 """Limit on the steps of an RNN or a loop, because each step becomes a kernel."""
 
 Precision = Literal["bf16", "autocast", "fp32"]
-_FORMAT_PATTERN = re.compile(rf'"format"\s*:\s*"{FORMAT}"')
+_FORMAT_PATTERN = re.compile(rf'"format"\s*:\s*"{CAPTURE_FORMAT_NAME}"')
 
 
 def is_capture(text: str) -> bool:
-    """Return whether a model file is a capture rather than a Hugging Face config."""
+    """Return whether a model file holds a traced PyTorch model, not a Hugging Face config."""
     return _FORMAT_PATTERN.search(text) is not None
 
 
 @lru_cache(maxsize=8)
 def parse_capture(text: str) -> dict[str, Any]:
-    """Parse a capture file.
+    """Parse the JSON text of a traced-model file, and check its format version.
 
     Raises:
         ValueError: The text is not JSON, or has another format version.

@@ -1,4 +1,4 @@
-"""Build a `Model` from a capture file, for one precision and sequence length."""
+"""Build a `Model` from a traced PyTorch model's file, for one precision and length."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from math import prod
 from typing import Any, get_args
 
 from rehearsal.models.captured.file_format import MAX_LAYERS, MAX_STEPS, Precision, parse_capture
-from rehearsal.models.captured.kernels import Operand, RecordedCall
-from rehearsal.models.captured.measurements import CapturedGradient, LayerMeasurements, PeakKind
+from rehearsal.models.captured.layer_measurements import (
+    CapturedGradient,
+    LayerMeasurements,
+    PeakKind,
+)
 from rehearsal.models.captured.operators import (
     CapturedAttention,
     CapturedCalls,
@@ -22,6 +25,7 @@ from rehearsal.models.captured.operators import (
     MemoryTraffic,
     ParameterShapes,
 )
+from rehearsal.models.captured.recorded_calls import Operand, RecordedCall
 from rehearsal.models.captured.symbolic_size import SymbolicSize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
@@ -50,15 +54,20 @@ def load_captured_model(
         content = parse_capture(text)
     except ValueError as error:
         raise ValueError(f"file: {file_name} {error}") from None
-    captured_length, reason = content.get("sequence_length"), content.get("fixed_length")
+    captured_length, fixed_length_reason = (
+        content.get("sequence_length"),
+        content.get("fixed_length"),
+    )
     fixed_length = captured_length if isinstance(captured_length, int) else None
-    if reason and seq_len not in {None, fixed_length}:
+    if fixed_length_reason and seq_len not in {None, fixed_length}:
         raise ValueError(
-            f"sequence_length: {file_name} holds one length only, because {reason};"
+            f"sequence_length: {file_name} holds one length only, because {fixed_length_reason};"
             " capture the model again at this length"
         )
     try:
-        model = _build_model(content, precision, seq_len or _parse_count(captured_length or 1))
+        model = _build_model(
+            content, precision, seq_len or _parse_positive_int(captured_length or 1)
+        )
         # Every formula runs once, so that a damaged file fails here.
         if min(model.forward_flop(), model.backward_flop()) < 0:
             raise ValueError("negative FLOP")
@@ -82,7 +91,7 @@ def _build_model(content: Json, precision: Precision, seq_len: int) -> Model:
     trace = traces[precision]
     if not 3 <= len(trace["order"]) <= MAX_LAYERS:
         raise ValueError(f"it must have 3 to {MAX_LAYERS} layers")
-    reader = _LayerReader(seq_len, _parse_count(content["batch_size"]), precision)
+    reader = _LayerReader(seq_len, _parse_positive_int(content["batch_size"]), precision)
     distinct_layers = [reader.read_layer(record) for record in trace["layers"]]
     layers = tuple(distinct_layers[index] for index in trace["order"])
     roles = [role for role, _ in groupby(layer.role for layer in layers)]
@@ -104,18 +113,18 @@ def _build_model(content: Json, precision: Precision, seq_len: int) -> Model:
     )
 
 
-def _parse_count(value: object) -> int:
+def _parse_positive_int(value: object) -> int:
     if type(value) is not int or not 0 < value < _MAX_COUNT:
         raise ValueError(f"{value!r} is not a positive integer")
     return value
 
 
 def _parse_shape(values: Sequence[object]) -> tuple[int, ...]:
-    return tuple(0 if value == 0 else _parse_count(value) for value in values) or (1,)
+    return tuple(0 if value == 0 else _parse_positive_int(value) for value in values) or (1,)
 
 
 class _LayerReader:
-    """Reads layers at one sequence length."""
+    """Builds `Layer` objects from a traced model's JSON records, at one sequence length."""
 
     def __init__(self, seq_len: int, batch_size: int, precision: Precision) -> None:
         self._seq_len = seq_len
@@ -126,24 +135,24 @@ class _LayerReader:
         return SymbolicSize.parse(value).with_length(self._seq_len)
 
     def _parse_per_sample(self, value: object) -> Any:
-        """Return a count for one sample, which is fractional if samples share a row."""
+        """Evaluate a size from the file for one sample; it may be a fraction."""
         count = self._parse_size(value).evaluate(_ONE_SAMPLE)
         if count <= 0:
             raise ValueError(f"a dimension is {count:g} at this sequence length")
         return round(count) if abs(count - round(count)) < count / _MAX_COUNT else count
 
     def read_layer(self, layer: Json) -> Layer:
-        """Build one layer from its record."""
+        """Build one `Layer` from its JSON record in the traced-model file."""
         parameters = {parameter["name"]: parameter for parameter in layer["parameters"]}
         trainable = {name: param for name, param in parameters.items() if not param["is_frozen"]}
-        unclaimed = dict(trainable)
-        operators = [*self._read_operators(layer["operators"], unclaimed)]
+        unowned_parameters = dict(trainable)
+        operators = [*self._read_operators(layer["operators"], unowned_parameters)]
         if "tied_to" not in layer:  # only a tied head copies a weight that it shares
             operators = [
                 replace(op, owns_weight=True) if isinstance(op, CapturedLinear) else op
                 for op in operators
             ]
-        weights = [_read_parameter(parameter) for parameter in unclaimed.values()]
+        weights = [_read_parameter(parameter) for parameter in unowned_parameters.values()]
         frozen = [_read_frozen_parameter(p) for p in parameters.values() if p["is_frozen"]]
         shard = self._captured_shard
         output_bytes = self._parse_size(layer["output"]).evaluate(shard) / shard.samples
@@ -165,28 +174,34 @@ class _LayerReader:
                 self._parse_size(layer["input"]),
                 {kind: (*map(self._parse_size, peaks[kind]),) for kind in get_args(PeakKind)},
                 gradients,
-                {str(name): _parse_count(divisor) for name, divisor in layer["divisors"].items()},
-                _parse_count(layer["reused"]) if "reused" in layer else None,
+                {
+                    str(name): _parse_positive_int(divisor)
+                    for name, divisor in layer["divisors"].items()
+                },
+                _parse_positive_int(layer["reused"]) if "reused" in layer else None,
             ),
         )
 
     def _read_operators(
-        self, records: Sequence[Json], unclaimed: dict[str, Json]
+        self, records: Sequence[Json], unowned_parameters: dict[str, Json]
     ) -> Iterator[Operator]:
-        """Yield the operators in forward order, merging consecutive generic calls."""
+        """Yield a layer's operators in forward order, merging consecutive calls of one module."""
         for (name, split, is_core, _), consecutive in groupby(records, _merge_key):
             group = list(consecutive)
-            first = group[0]
+            first_record = group[0]
             tensors = (tensor for record in group for tensor in record["saved"])
             saved = sum((self._parse_size(tensor["bytes"]) for tensor in tensors), SymbolicSize())
             forward_records = [call for record in group for call in record["forward"]]
             backward_records = [call for record in reversed(group) for call in record["backward"]]
             parallel_operators: list[Operator] = []
-            if "as" in first:
-                owned = (unclaimed.pop(weight, None) for weight in first["as"].get("owns", ()))
+            if "as" in first_record:
+                owned = (
+                    unowned_parameters.pop(weight, None)
+                    for weight in first_record["as"].get("owns", ())
+                )
                 shapes = tuple(_parse_shape(param["shape"]) for param in owned if param)
-                parallel_operators = self._read_parallel_operators(
-                    first["as"], name, Split(split), shapes, saved
+                parallel_operators = self._read_shardable_operators(
+                    first_record["as"], name, Split(split), shapes, saved
                 )
                 # The parallel operator now accounts for the saved tensors.
                 saved = SymbolicSize()
@@ -203,25 +218,25 @@ class _LayerReader:
                 yield calls
             yield from parallel_operators
 
-    def _read_parallel_operators(
+    def _read_shardable_operators(
         self, record: Json, name: str, split: Split, shapes: ParameterShapes, saved: SymbolicSize
     ) -> list[Operator]:
-        """Build the operators for which parallelism has sharding rules."""
+        """Build the attention, embedding, linear or expert operators that a record describes."""
         rows = self._parse_per_sample(record["rows"])
         has_backward = bool(record["input_gradient"])
         if record["kind"] == "attention":
             heads = self._parse_per_sample(record["heads"])
-            head_args = _parse_count(record["width"]), bool(record["is_causal"])
+            head_args = _parse_positive_int(record["width"]), bool(record["is_causal"])
             return [
                 CapturedAttention(
-                    *(name, heads, rows, *head_args, _parse_count(record["value_width"])),
+                    *(name, heads, rows, *head_args, _parse_positive_int(record["value_width"])),
                     kv_heads=self._parse_per_sample(record["kv_heads"]),
                     saved=saved,
                     has_backward=has_backward,
                 )
             ]
-        in_features = _parse_count(record["inner"])
-        split_sizes = (*map(_parse_count, record["columns"]),)
+        in_features = _parse_positive_int(record["inner"])
+        split_sizes = (*map(_parse_positive_int, record["columns"]),)
         common_kwargs: dict[str, Any] = {
             "split": split,
             "is_frozen": not record["weight_gradient"],
@@ -242,7 +257,10 @@ class _LayerReader:
                     **common_kwargs,
                 )
             ]
-        num_experts, top_k = _parse_count(record["experts"]), _parse_count(record["top_k"])
+        num_experts, top_k = (
+            _parse_positive_int(record["experts"]),
+            _parse_positive_int(record["top_k"]),
+        )
         gemm = CapturedExperts(
             name, rows, in_features, split_sizes[0], num_experts, top_k, **common_kwargs
         )
@@ -256,7 +274,7 @@ class _LayerReader:
     def _read_calls(
         self, records: Sequence[Json], split: Split
     ) -> tuple[MemoryTraffic | RecordedCall, ...]:
-        """Return the calls with FLOP individually, and the others summed by kind."""
+        """Return recorded compute calls one by one, and memory-bound calls summed by kind."""
         calls: list[MemoryTraffic | RecordedCall] = []
         traffic_by_kind: dict[tuple[str, str], MemoryTraffic] = {}
         for call in map(self._read_call, records):
@@ -264,14 +282,15 @@ class _LayerReader:
                 calls.append(call)
             elif call.is_launched:
                 unmodelled_op = "" if call.has_cost_model else call.op
-                key = call.kind, unmodelled_op
-                total = traffic_by_kind.get(
-                    key, MemoryTraffic(SymbolicSize(), SymbolicSize(), call.kind, unmodelled_op)
+                traffic_kind = call.kind, unmodelled_op
+                traffic = traffic_by_kind.get(
+                    traffic_kind,
+                    MemoryTraffic(SymbolicSize(), SymbolicSize(), call.kind, unmodelled_op),
                 )
                 bytes_accessed = call.bytes_accessed.sharded(by_tensor=split is not Split.NONE)
-                traffic_by_kind[key] = total._replace(
-                    bytes_accessed=total.bytes_accessed + bytes_accessed,
-                    launches=total.launches + call.count,
+                traffic_by_kind[traffic_kind] = traffic._replace(
+                    bytes_accessed=traffic.bytes_accessed + bytes_accessed,
+                    launches=traffic.launches + call.count,
                 )
         return (*calls, *traffic_by_kind.values())
 
@@ -279,7 +298,7 @@ class _LayerReader:
         inputs, outputs = (
             tuple(
                 Operand(
-                    _parse_count(operand["element"]),
+                    _parse_positive_int(operand["element"]),
                     (*map(self._parse_size, operand["shape"]),),
                     tuple(operand.get("repeated", ())),
                 )

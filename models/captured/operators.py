@@ -1,4 +1,4 @@
-"""Operators of captured layers.
+"""The operators of a model that was traced from PyTorch code.
 
 Linear layers, attention, experts and embeddings subclass the built-in operators, so that tensor,
 context and expert parallelism apply to them. They omit the kernels that the capture recorded as
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.models.captured.kernels import RecordedCall
+from rehearsal.models.captured.recorded_calls import RecordedCall
 from rehearsal.models.captured.symbolic_size import SymbolicSize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
@@ -26,7 +26,7 @@ UNMODELLED_PREFIX = "unpriced "
 
 
 class MemoryTraffic(NamedTuple):
-    """The total of several memory-bound kernels of one kind on one GPU.
+    """The summed bytes and launches of memory-bound kernels of one kind on one GPU.
 
     Fields:
         unmodelled_op: PyTorch's name of the operator, if it has no cost model.
@@ -91,7 +91,7 @@ class CapturedCalls:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CapturedParameter(CapturedCalls):
-    """A parameter that no linear layer, expert or embedding owns, or a frozen one."""
+    """A frozen parameter, or one outside linear layers, experts and embeddings."""
 
     shapes: ParameterShapes = ()
 
@@ -104,7 +104,7 @@ class CapturedParameter(CapturedCalls):
 
 @dataclass(frozen=True, slots=True)
 class CapturedLinear(Linear):
-    """Linear layers that read the same input. `shapes` lists the owned weights."""
+    """Traced linear layers that read the same input; `shapes` lists their own weights."""
 
     shapes: ParameterShapes = ()
     saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
@@ -117,7 +117,7 @@ class CapturedLinear(Linear):
 
     @override
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return one GEMM per weight; the sum of their results is a recorded call."""
+        """Return one input-gradient GEMM per weight, without the kernel that sums the results."""
         kernels = Linear.backward_input(self, shard)
         return kernels[:-1] if len(self.split_sizes) > 1 and self.is_unfused else kernels
 
@@ -161,22 +161,22 @@ class CapturedExperts(ExpertLinear):
 
 @dataclass(frozen=True, slots=True)
 class CapturedExchange(TokenExchange):
-    """Marks a dispatch or combine. Its copies are separate recorded calls."""
+    """A traced MoE token dispatch or combine; it marks the all-to-all and has no kernels."""
 
     @override
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because the copies are recorded calls."""
+        """Return no kernels, because the token copies were traced as separate operators."""
         return ()
 
     @override
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because the copies are recorded calls."""
+        """Return no kernels, because the gradient copies were traced as separate operators."""
         return ()
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedAttention(FlashAttention):
-    """Fused self-attention within each sample."""
+    """A fused self-attention operator traced from PyTorch code."""
 
     saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
     has_backward: bool = True
@@ -188,7 +188,7 @@ class CapturedAttention(FlashAttention):
 
     @override
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the softmax statistics."""
+        """Return the bytes of the softmax statistics that are saved for backward."""
         return self.saved.evaluate(shard)
 
 

@@ -21,7 +21,7 @@ _MAX_COEFFICIENT = 1e24
 
 @dataclass(frozen=True, slots=True)
 class SymbolicSize:
-    """A sum of terms such as 4096 · b · s / tp.
+    """A size as a polynomial in micro-batch size b, sequence length s and parallel sizes.
 
     >>> size = SymbolicSize.parse({"b*s/tp": 6, "1": 2})
     >>> size.with_length(10).evaluate(ShardSpec(4, tp_size=2))
@@ -59,11 +59,11 @@ class SymbolicSize:
         return terms.get("1", 0) if set(terms) <= {"1"} else terms
 
     def __add__(self, other: SymbolicSize) -> SymbolicSize:
-        """Return the sum."""
+        """Return the sum of the two polynomials."""
         return SymbolicSize.from_terms(self.terms + other.terms)
 
     def __mul__(self, other: SymbolicSize | float) -> SymbolicSize:
-        """Return the product."""
+        """Return the product of this polynomial and another one or a number."""
         terms = other.terms if isinstance(other, SymbolicSize) else ((_CONSTANT, other),)
         return SymbolicSize.from_terms(
             ((b + b2, s + s2, tp + tp2, sp + sp2, ep + ep2), left * right)
@@ -82,20 +82,20 @@ class SymbolicSize:
         return all(powers[0] == 1 for powers, _ in self.terms)
 
     def sharded(self, *, by_tensor: bool, by_expert: bool = False) -> SymbolicSize:
-        """Return one rank's part: by TP, or else by SP for batch-dependent terms."""
+        """Return one rank's share of the size under tensor, sequence or expert parallelism."""
         return SymbolicSize.from_terms(
             ((b, s, int(by_tensor), int(b > 0 and not by_tensor), int(by_expert)), value)
             for (b, s, *_), value in self.terms
         )
 
     def with_length(self, length: int) -> SymbolicSize:
-        """Substitute the sequence length."""
+        """Return the size with the sequence-length variable replaced by `length`."""
         return SymbolicSize.from_terms(
             ((b, 0, tp, sp, ep), value * length**s) for (b, s, tp, sp, ep), value in self.terms
         )
 
     def evaluate(self, shard: ShardSpec) -> float:
-        """Return the value on one GPU, after `with_length`. Arrays broadcast."""
+        """Return the size's value for one GPU's batch and parallel sizes, after `with_length`."""
         total = 0.0
         for (b, _, tp, sp, ep), value in self.terms:
             num_shards = shard.tp_size**tp * shard.sp_size**sp * shard.experts.ep_size**ep
@@ -104,8 +104,8 @@ class SymbolicSize:
 
 
 ONE = SymbolicSize(((_CONSTANT, 1.0),))
-BATCH = SymbolicSize((((1, 0, 0, 0, 0), 1.0),))
-LENGTH = SymbolicSize((((0, 1, 0, 0, 0), 1.0),))
+SYMBOLIC_BATCH_SIZE = SymbolicSize((((1, 0, 0, 0, 0), 1.0),))
+SYMBOLIC_SEQ_LEN = SymbolicSize((((0, 1, 0, 0, 0), 1.0),))
 
 
 def size_product(sizes: Iterable[SymbolicSize]) -> SymbolicSize:

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
-from rehearsal.models.dataflow import LAYER_INPUT, skip_input
-from rehearsal.models.functions import Addition, Concatenation, Shift
+from rehearsal.models.dataflow import LAYER_INPUT, skip_input_name
+from rehearsal.models.elementwise_functions import Addition, Concatenation, Shift
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
 
@@ -46,7 +46,7 @@ POOLS = (MEAN_POOL, MAX_POOL)
 def _build_operation(
     name: str, feature_map: FeatureMapShape, kind: str, stride: int, *, saves_input: bool
 ) -> LayerBuilder:
-    """Build one operation of a cell, which preserves the number of channels.
+    """Build one convolution, pooling or identity branch of an AmoebaNet cell.
 
     `saves_input` applies to poolings. PyTorch saves the input even of an average pooling, which
     needs only its size.
@@ -121,7 +121,7 @@ def _build_shift(name: str, feature_map: FeatureMapShape) -> Elementwise:
 
 
 class Genotype(NamedTuple):
-    """The structure of a cell.
+    """The wiring of an AmoebaNet cell: which operation reads which hidden state.
 
     States 0 and 1 are the two projected inputs. Each pair of steps adds a state, the sum of their
     results.
@@ -137,12 +137,12 @@ class Genotype(NamedTuple):
     stride: int
 
     def num_readers(self, state: int) -> int:
-        """Return the number of operations that read `state`."""
+        """Return the number of operations in the cell that read the hidden state `state`."""
         num_steps = sum(input_state == state for input_state, _ in self.steps)
         return num_steps + (state in self.concatenated)
 
     def is_first_pool_of_state(self, step: int) -> bool:
-        """Return whether no pooling before `step` reads the same state."""
+        """Return whether no earlier pooling in the cell reads the input of operation `step`."""
         pooled_states = [state for state, kind in self.steps[:step] if kind in POOLS]
         return self.steps[step][0] not in pooled_states
 
@@ -203,10 +203,10 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
     cell_cache: dict[tuple[CellInputs, bool, int], tuple[Layer, CellInputs]] = {}
     for name, is_reduction in _list_cells(num_layers // 3):
         channels *= 2 if is_reduction else 1
-        key = (inputs, is_reduction, channels)
-        if key not in cell_cache:
-            cell_cache[key] = _build_cell(name, inputs, channels, is_reduction=is_reduction)
-        layer, inputs = cell_cache[key]
+        cell_key = (inputs, is_reduction, channels)
+        if cell_key not in cell_cache:
+            cell_cache[cell_key] = _build_cell(name, inputs, channels, is_reduction=is_reduction)
+        layer, inputs = cell_cache[cell_key]
         layers.append(layer)
     head = LayerBuilder(inputs.previous).average_pool(
         "average", inputs.previous.height, saves_input=True
@@ -234,7 +234,7 @@ def _build_cell(
     genotype = REDUCTION_CELL if is_reduction else NORMAL_CELL
     first_input = _relu_conv_norm(LayerBuilder(inputs.previous), "narrow 1", channels)
     second_input = _project_second_input(inputs, channels)
-    second_input_name = LAYER_INPUT if inputs.is_stem else skip_input(1)
+    second_input_name = LAYER_INPUT if inputs.is_stem else skip_input_name(1)
     builder = LayerBuilder(inputs.previous).append_branch(first_input, LAYER_INPUT)
     state_names = [builder.output_name]
     if second_input.operators:
@@ -288,7 +288,7 @@ def _build_cell(
 
 
 def _project_second_input(inputs: CellInputs, channels: int) -> LayerBuilder:
-    """Project the output of two cells back to the shape of the other input."""
+    """Project the second-to-last cell's output to the shape of the last cell's output."""
     builder = LayerBuilder(inputs.second_previous)
     if inputs.is_reduced:
         return _factorized_reduce(builder, "narrow 2", channels)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from rehearsal.models.functions import (
+from rehearsal.models.elementwise_functions import (
     Activation,
     Addition,
     Concatenation,
@@ -30,7 +30,7 @@ def to_pair(size: int | tuple[int, int]) -> tuple[int, int]:
 
 
 def scale_channels(channels: int, divisor: int) -> int:
-    """Return `channels // divisor`, but at least 1."""
+    """Return the channel count of a narrowed model: `channels // divisor`, at least 1."""
     return max(1, channels // divisor)
 
 

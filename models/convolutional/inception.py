@@ -48,8 +48,8 @@ STRIDED_MAX_POOL = "maximum"
 SAME_SIZE_MAX_POOL = "maximum of the same size"
 
 
-def module_a(pool_channels: int) -> tuple[Branch, ...]:
-    """Return the branches of a 35x35 module."""
+def inception_a_branches(pool_channels: int) -> tuple[Branch, ...]:
+    """Return the branches of Inception-v3's module A, which runs on 35x35 feature maps."""
     return (
         (ConvSpec(64),),
         (ConvSpec(48), ConvSpec(64, 5)),
@@ -58,8 +58,8 @@ def module_a(pool_channels: int) -> tuple[Branch, ...]:
     )
 
 
-def module_c(inner_channels: int) -> tuple[Branch, ...]:
-    """Return the branches of a 17x17 module with factorised 7x7 filters."""
+def inception_c_branches(inner_channels: int) -> tuple[Branch, ...]:
+    """Return the branches of Inception-v3's module C, with factorised 7x7 filters."""
     kernel_1x7, kernel_7x1 = (1, 7), (7, 1)
     return (
         (ConvSpec(192),),
@@ -75,17 +75,17 @@ def module_c(inner_channels: int) -> tuple[Branch, ...]:
     )
 
 
-MODULE_B: tuple[Branch, ...] = (
+INCEPTION_B_BRANCHES: tuple[Branch, ...] = (
     (ConvSpec(384, 3, 2),),
     (ConvSpec(64), ConvSpec(96, 3), ConvSpec(96, 3, 2)),
     (STRIDED_MAX_POOL,),
 )
-MODULE_D: tuple[Branch, ...] = (
+INCEPTION_D_BRANCHES: tuple[Branch, ...] = (
     (ConvSpec(192), ConvSpec(320, 3, 2)),
     (ConvSpec(192), ConvSpec(192, (1, 7)), ConvSpec(192, (7, 1)), ConvSpec(192, 3, 2)),
     (STRIDED_MAX_POOL,),
 )
-MODULE_E: tuple[Branch, ...] = (
+INCEPTION_E_BRANCHES: tuple[Branch, ...] = (
     (ConvSpec(320),),
     (ConvSpec(384), PARALLEL_CONVS),
     (ConvSpec(448), ConvSpec(384, 3), PARALLEL_CONVS),
@@ -94,7 +94,7 @@ MODULE_E: tuple[Branch, ...] = (
 
 
 def build_googlenet_stem(image: FeatureMapShape) -> tuple[list[Layer], FeatureMapShape]:
-    """Build three convolutions and two poolings, with one layer per convolution."""
+    """Build GoogLeNet's first three convolutions and two poolings, a layer per convolution."""
     layers: list[Layer] = []
     builder = LayerBuilder(image)
     # The last column says whether a pooling follows.
@@ -105,7 +105,7 @@ def build_googlenet_stem(image: FeatureMapShape) -> tuple[list[Layer], FeatureMa
     )
     for name, conv, is_pooled in stem_convs:
         is_first = builder.shape == image
-        builder = conv_norm_relu(
+        builder = append_conv_norm_relu(
             builder.start_next(), name, conv, needs_input_gradient=not is_first
         )
         if is_pooled:
@@ -117,7 +117,7 @@ def build_googlenet_stem(image: FeatureMapShape) -> tuple[list[Layer], FeatureMa
 def build_inception_module(
     feature_map: FeatureMapShape, branches: tuple[Branch, ...]
 ) -> LayerBuilder:
-    """Build the branches and their concatenation.
+    """Build an Inception module: parallel branches and the concatenation of their outputs.
 
     All branches read the same input, which the first operator of the first one saves.
     """
@@ -162,7 +162,7 @@ def _append_branch(
         elif step == PARALLEL_CONVS:
             builder = _append_parallel_convs(builder, conv_name)
         elif isinstance(step, ConvSpec):
-            builder = conv_norm_relu(builder, conv_name, step, saves_input=saves_input)
+            builder = append_conv_norm_relu(builder, conv_name, step, saves_input=saves_input)
         saves_input = True
     return builder
 
@@ -171,8 +171,8 @@ def _append_parallel_convs(builder: LayerBuilder, name: str) -> LayerBuilder:
     """Append the parallel 1x3 and 3x1 convolutions that end a branch of module E."""
     channels = builder.shape.channels
     branch_start = builder.start_next()
-    conv_1x3 = conv_norm_relu(branch_start, f"{name} 1x3", ConvSpec(channels, (1, 3)))
-    conv_3x1 = conv_norm_relu(
+    conv_1x3 = append_conv_norm_relu(branch_start, f"{name} 1x3", ConvSpec(channels, (1, 3)))
+    conv_3x1 = append_conv_norm_relu(
         branch_start, f"{name} 3x1", ConvSpec(channels, (3, 1)), saves_input=False
     )
     output_shape = _concatenate_shapes([conv_1x3.shape, conv_3x1.shape])
@@ -188,7 +188,7 @@ def _append_parallel_convs(builder: LayerBuilder, name: str) -> LayerBuilder:
     return builder.append(concatenation, output_shape, (conv_1x3.output_name, conv_3x1.output_name))
 
 
-def conv_norm_relu(
+def append_conv_norm_relu(
     builder: LayerBuilder,
     name: str,
     conv: ConvSpec,
@@ -221,7 +221,7 @@ _IMAGE_SHAPE = FeatureMapShape(3, 224, 224)
 
 
 class GoogLeNetModule(NamedTuple):
-    """One inception module, as in table 1 of the paper.
+    """The channels and pooling of one GoogLeNet module, as in table 1 of Szegedy et al.
 
     Fields:
         channels: Of the 1x1; of the 1x1 reduction and the 3x3, twice; and of the pool projection.
@@ -279,7 +279,7 @@ def _googlenet_branches(channels: tuple[int, int, int, int, int, int]) -> tuple[
 
 def _build_googlenet_auxiliary_head(feature_map: FeatureMapShape) -> tuple[Operator, ...]:
     builder = LayerBuilder(feature_map).average_pool("auxiliary average", 5, stride=3)
-    builder = conv_norm_relu(builder, "auxiliary conv", ConvSpec(128))
+    builder = append_conv_norm_relu(builder, "auxiliary conv", ConvSpec(128))
     builder = builder.linear("auxiliary fc1", 1024).relu("auxiliary relu")
     builder = builder.dropout("auxiliary dropout").linear("auxiliary fc2", 1000)
     builder = builder.loss("auxiliary cross entropy")
@@ -336,17 +336,17 @@ def bn_inception() -> Model:
 
 _V3_IMAGE_SHAPE = FeatureMapShape(3, 299, 299)
 _V3_MODULES: tuple[tuple[str, tuple[Branch, ...]], ...] = (
-    ("5b", module_a(32)),
-    ("5c", module_a(64)),
-    ("5d", module_a(64)),
-    ("6a", MODULE_B),
-    ("6b", module_c(128)),
-    ("6c", module_c(160)),
-    ("6d", module_c(160)),
-    ("6e", module_c(192)),
-    ("7a", MODULE_D),
-    ("7b", MODULE_E),
-    ("7c", MODULE_E),
+    ("5b", inception_a_branches(32)),
+    ("5c", inception_a_branches(64)),
+    ("5d", inception_a_branches(64)),
+    ("6a", INCEPTION_B_BRANCHES),
+    ("6b", inception_c_branches(128)),
+    ("6c", inception_c_branches(160)),
+    ("6d", inception_c_branches(160)),
+    ("6e", inception_c_branches(192)),
+    ("7a", INCEPTION_D_BRANCHES),
+    ("7b", INCEPTION_E_BRANCHES),
+    ("7c", INCEPTION_E_BRANCHES),
 )
 _AUXILIARY_INPUT_MODULE = "6e"
 
@@ -356,14 +356,14 @@ def inception_v3(*, has_auxiliary: bool = True) -> Model:
     layers, feature_map = _build_v3_stem()
     module_cache: dict[object, tuple[Layer, FeatureMapShape]] = {}
     for name, branches in _V3_MODULES:
-        key = (feature_map, branches)
-        if key not in module_cache:
+        module_key = (feature_map, branches)
+        if module_key not in module_cache:
             builder = build_inception_module(feature_map, branches)
             if name == _AUXILIARY_INPUT_MODULE and has_auxiliary:
                 auxiliary_head = _build_v3_auxiliary_head(builder.shape)
                 builder = replace(builder, operators=builder.operators + auxiliary_head)
-            module_cache[key] = builder.to_layer(f"mixed {name}"), builder.shape
-        layer, feature_map = module_cache[key]
+            module_cache[module_key] = builder.to_layer(f"mixed {name}"), builder.shape
+        layer, feature_map = module_cache[module_key]
         layers.append(layer)
     pooled = LayerBuilder(feature_map).average_pool("average", feature_map.height)
     head = pooled.dropout("dropout", saves_input=False).linear("fc", 1000).loss()
@@ -373,7 +373,7 @@ def inception_v3(*, has_auxiliary: bool = True) -> Model:
 
 
 def _build_v3_stem() -> tuple[list[Layer], FeatureMapShape]:
-    """Build five convolutions and two poolings, with one layer per convolution."""
+    """Build Inception-v3's first five convolutions and two poolings as five layers."""
     layers: list[Layer] = []
     builder = LayerBuilder(_V3_IMAGE_SHAPE)
     # The last column says whether a pooling follows.
@@ -385,7 +385,7 @@ def _build_v3_stem() -> tuple[list[Layer], FeatureMapShape]:
         ("4a", ConvSpec(192, 3, padding=0), True),
     )
     for name, conv, is_pooled in stem_convs:
-        builder = conv_norm_relu(
+        builder = append_conv_norm_relu(
             builder.start_next(),
             f"conv {name}",
             conv,
@@ -399,7 +399,7 @@ def _build_v3_stem() -> tuple[list[Layer], FeatureMapShape]:
 
 def _build_v3_auxiliary_head(feature_map: FeatureMapShape) -> tuple[Operator, ...]:
     builder = LayerBuilder(feature_map).average_pool("auxiliary average", 5, stride=3)
-    builder = conv_norm_relu(builder, "auxiliary conv1", ConvSpec(128))
-    builder = conv_norm_relu(builder, "auxiliary conv2", ConvSpec(768, 5, padding=0))
+    builder = append_conv_norm_relu(builder, "auxiliary conv1", ConvSpec(128))
+    builder = append_conv_norm_relu(builder, "auxiliary conv2", ConvSpec(768, 5, padding=0))
     builder = builder.linear("auxiliary fc", 1000).loss("auxiliary cross entropy")
     return (*builder.operators, build_auxiliary_gradient_sum(feature_map))

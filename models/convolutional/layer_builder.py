@@ -13,7 +13,7 @@ from rehearsal.models.convolutional import elementwise_ops
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
 from rehearsal.models.cross_entropy import build_cross_entropy
 from rehearsal.models.dataflow import LAYER_INPUT, SEQUENTIAL, OperatorInputs
-from rehearsal.models.functions import Pool
+from rehearsal.models.elementwise_functions import Pool
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution, Linear, Operator
 
@@ -22,7 +22,7 @@ IntOrPair = int | tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class LayerBuilder:
-    """A chain of operators and the shape of its output.
+    """An immutable builder that chains operators into a CNN layer and tracks their shape.
 
     Fields:
         operator_inputs: Inputs of the operators that do not read their predecessor.
@@ -38,7 +38,7 @@ class LayerBuilder:
         output_shape: FeatureMapShape | None = None,
         input_names: tuple[str, ...] | None = None,
     ) -> LayerBuilder:
-        """Append an operator, by default with the current output as input and shape."""
+        """Return a builder with `operator` added; by default it reads the current output."""
         new_inputs = {operator.name: input_names} if input_names else {}
         return LayerBuilder(
             output_shape or self.shape,
@@ -47,7 +47,7 @@ class LayerBuilder:
         )
 
     def append_branch(self, branch: LayerBuilder, input_name: str) -> LayerBuilder:
-        """Append a branch whose first operator reads `input_name`."""
+        """Return a builder with the operators of `branch` added; they start from `input_name`."""
         first_name, branch_inputs = branch.operators[0].name, branch.operator_inputs
         return LayerBuilder(
             branch.shape,
@@ -147,7 +147,7 @@ class LayerBuilder:
         return self.append(build_cross_entropy(name, self.shape.elements))
 
     def to_layer(self, name: str) -> Layer:
-        """Return the operators as one layer."""
+        """Return a `Layer` called `name` that holds the operators appended so far."""
         return Layer(
             name, self.operators, self.shape.elements, operator_inputs=self.operator_inputs
         )

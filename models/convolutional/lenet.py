@@ -14,7 +14,7 @@ from __future__ import annotations
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.dataflow import LAYER_INPUT
-from rehearsal.models.functions import Activation, Distances, Pool
+from rehearsal.models.elementwise_functions import Activation, Distances, Pool
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise
 
@@ -24,7 +24,7 @@ _C3_CONNECTIONS = ((6, 3), (9, 4), (1, 6))
 
 
 def lenet5() -> Model:
-    """Build LeNet-5 as four layers: C1 and S2, C3 and S4, C5, F6 and the output."""
+    """Build LeNet-5, with its convolutions, subsamplings and output grouped in four layers."""
     layers: list[Layer] = []
     builder = LayerBuilder(IMAGE_SHAPE).conv("C1", 6, 5, bias=True, needs_input_gradient=False)
     builder = _append_tanh(_append_subsampling(builder, "S2"), "S2 tanh")
@@ -39,7 +39,7 @@ def lenet5() -> Model:
 
 
 def _append_c3(builder: LayerBuilder) -> LayerBuilder:
-    """Append C3 as three convolutions, of which the first saves the input."""
+    """Append LeNet-5's sparsely connected layer C3 as three grouped convolutions."""
     input_shape = builder.shape
     output_shape = input_shape.after_window(5, 1, 0, 16)
     for index, (out_channels, channels_per_group) in enumerate(_C3_CONNECTIONS):
@@ -86,7 +86,7 @@ def _append_tanh(builder: LayerBuilder, name: str) -> LayerBuilder:
 
 
 def _append_rbf_output(builder: LayerBuilder, num_classes: int) -> LayerBuilder:
-    """Append the squared distances between the features and each class's code.
+    """Append LeNet-5's output: the squared distance to a fixed code vector for each class.
 
     Forward reads the features and codes. Backward also reads one gradient per class, and writes one
     per feature.

@@ -30,7 +30,7 @@ _STAGES = {
 
 
 class ResNetStage(NamedTuple):
-    """The channels of a stage's blocks. `width` and `groups` apply to the 3x3."""
+    """The channels of one ResNet stage; `width` and `groups` are of the 3x3 convolution."""
 
     width: int
     out_channels: int

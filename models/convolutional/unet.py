@@ -20,8 +20,8 @@ from itertools import chain
 
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, build_batch_norm
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
-from rehearsal.models.dataflow import LAYER_INPUT, skip_input
-from rehearsal.models.functions import (
+from rehearsal.models.dataflow import LAYER_INPUT, skip_input_name
+from rehearsal.models.elementwise_functions import (
     Activation,
     Concatenation,
     Doubling,
@@ -75,7 +75,7 @@ def _with_channels(feature_map: FeatureMapShape, channels: int) -> FeatureMapSha
 
 
 def _build_layer(builder: LayerBuilder, name: str, live_skip_elements: int) -> Layer:
-    """Build a layer that passes on its output and the live skip connections."""
+    """Build a U-Net layer whose output size includes the skip tensors still to be used."""
     output_elements = builder.shape.elements + live_skip_elements
     return replace(
         builder.to_layer(name),
@@ -87,14 +87,16 @@ def _build_layer(builder: LayerBuilder, name: str, live_skip_elements: int) -> L
 def _build_cell(
     name: str, feature_map: FeatureMapShape, widths: list[int], live_skip_elements: int
 ) -> Iterator[Layer]:
-    """Return the layers of stacked convolutions. Equal ones are the same object."""
+    """Return the layers of one U-Net level's convolutions; equal layers are one object."""
     layer_cache: dict[tuple[FeatureMapShape, int], tuple[Layer, ...]] = {}
     conv_blocks: list[tuple[Layer, ...]] = []
     for width in widths:
-        key = (feature_map, width)
-        if key not in layer_cache:
-            layer_cache[key] = (*_build_conv_block(name, feature_map, width, live_skip_elements),)
-        conv_blocks.append(layer_cache[key])
+        conv_key = (feature_map, width)
+        if conv_key not in layer_cache:
+            layer_cache[conv_key] = (
+                *_build_conv_block(name, feature_map, width, live_skip_elements),
+            )
+        conv_blocks.append(layer_cache[conv_key])
         feature_map = _with_channels(feature_map, width)
     return chain.from_iterable(conv_blocks)
 
@@ -166,7 +168,7 @@ def _build_upsampling(
         "concatenation", 4.0 * concatenated.elements, 0.0, launches=(1, 0), function=Concatenation()
     )
     builder = LayerBuilder(concatenated).append(
-        concatenation, input_names=(LAYER_INPUT, skip_input(1))
+        concatenation, input_names=(LAYER_INPUT, skip_input_name(1))
     )
     yield replace(_build_layer(builder, "concatenation", live_skip_elements), num_skip_inputs=1)
 

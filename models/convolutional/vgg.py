@@ -33,7 +33,7 @@ def vgg(depth: int, image: int = 224, thinning: int = 1) -> Model:
 def _build_conv_group(
     name: str, feature_map: FeatureMapShape, channels: int, num_convs: int
 ) -> tuple[list[Layer], FeatureMapShape]:
-    """Build the convolutions before one pooling. Equal ones are the same object."""
+    """Build one VGG group of convolutions and its max pooling; equal layers are one object."""
     layers: list[Layer] = []
     builder = LayerBuilder(feature_map)
     middle_layer: Layer | None = None

@@ -12,7 +12,7 @@ _MAX_LAYERS = 1_048_576
 
 
 class ParsedConfig(NamedTuple):
-    """A config's shape, with a placeholder sequence length of 1, and its limit."""
+    """A transformer's dimensions from its config.json, and its maximum sequence length."""
 
     shape: TransformerShape
     max_positions: int
@@ -30,7 +30,7 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
     extra_positions: int | None = None,
     window: int = 0,
 ) -> ParsedConfig:
-    """Parse the shared keys, given what is specific to the architecture.
+    """Read the layer count, sizes and weight tying that most config.json files share.
 
     Args:
         ffn_hidden: None to read `intermediate_size`.

@@ -9,7 +9,7 @@ from typing import Any
 
 from rehearsal.models.integer_parsing import coerce_integer
 
-MAX_VALUE = 1_073_741_824
+MAX_DIMENSION = 1_073_741_824
 """Upper limit for any dimension, equal to the limit of the corresponding plan keys."""
 
 
@@ -37,7 +37,12 @@ class HfConfig:
         return cls(content)
 
     def get_int(
-        self, key: str, default: int | None = None, *, minimum: int = 1, maximum: int = MAX_VALUE
+        self,
+        key: str,
+        default: int | None = None,
+        *,
+        minimum: int = 1,
+        maximum: int = MAX_DIMENSION,
     ) -> int:
         """Return an integer within bounds. Without a `default`, the key is required."""
         value = coerce_integer(self.content.get(key))
@@ -54,13 +59,13 @@ class HfConfig:
         return value
 
     def get_number(self, key: str) -> float:
-        """Return a required positive number."""
+        """Return the config value at `key`, which must be present and a positive number."""
         value = self.content.get(key)
         if value is None:
             raise ConfigError(f"{key}: is missing")
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise ConfigError(f"{key}: {_format_value(value)} is not a number")
-        if not 0 < value <= MAX_VALUE:
+        if not 0 < value <= MAX_DIMENSION:
             raise ConfigError(f"{key}: {_format_value(value)} is not positive, or too large")
         return value
 
@@ -79,11 +84,11 @@ class HfConfig:
         return value if isinstance(value, str) else ""
 
     def resolve_key(self, *keys: str) -> str:
-        """Return the first of `keys` that is present, or else the first."""
+        """Return the first of the alternative `keys` that the config sets, or else `keys[0]`."""
         return next((k for k in keys if self.content.get(k) is not None), keys[0])
 
     def get_str_list(self, *keys: str) -> list[str]:
-        """Return a list of strings, which is empty if the key is missing."""
+        """Return the list of strings at the first of `keys` that is set, or an empty list."""
         key = self.resolve_key(*keys)
         value = self.content.get(key)
         if value is None:
@@ -93,7 +98,7 @@ class HfConfig:
         return value
 
     def get_int_list(self, *keys: str) -> list[int]:
-        """Return a list of integers, which may be written as comma-separated text."""
+        """Return the integers at the first of `keys` set, from a list or comma-separated text."""
         key = self.resolve_key(*keys)
         value = self.content.get(key)
         if isinstance(value, str):
@@ -107,7 +112,7 @@ class HfConfig:
         return value
 
     def get_dict_list(self, key: str) -> list[Mapping[str, Any]]:
-        """Return a list of objects, which is empty if the key is missing."""
+        """Return the list of JSON objects at `key`, or an empty list if the key is missing."""
         value = self.content.get(key)
         if value is None:
             return []
@@ -130,7 +135,7 @@ class HfConfig:
         return HfConfig({**self.content, **values})
 
     def with_aliases(self, key_by_alias: Mapping[str, str]) -> HfConfig:
-        """Return the config with integer values copied to their standard keys."""
+        """Return the config with integers copied from model-specific to standard key names."""
         return self.with_values({alias: self.get_int(key) for alias, key in key_by_alias.items()})
 
     def check_supported(self, key: str, *supported: object) -> None:

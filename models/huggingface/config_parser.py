@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrids
+from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrid_models
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.gpt_like import GPT_VARIANTS, parse_gpt_variant
-from rehearsal.models.huggingface.implementations import apply_hf_implementation
+from rehearsal.models.huggingface.implementation_by_model_type import apply_hf_implementation
 from rehearsal.models.huggingface.llama_like import LLAMA_VARIANTS, parse_llama_variant
 from rehearsal.models.model import Model
-from rehearsal.models.non_transformers import NON_TRANSFORMERS
+from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.overrides import override_shape
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import TransformerShape
@@ -42,14 +42,14 @@ _PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     **{name: partial(parse_gpt_variant, name) for name in GPT_VARIANTS},
     **{name: partial(encoder_decoders.parse_bart, name) for name in encoder_decoders.BART_VARIANTS},
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.parse_t5),
-    "deepseek_v4": hybrids.parse_deepseek_v4,
-    "gemma4": hybrids.parse_gemma4,
-    "kimi_linear": hybrids.parse_kimi_linear,
-    "mamba": hybrids.parse_mamba,
-    "mamba2": hybrids.parse_mamba2,
-    "mimo_v2_flash": hybrids.parse_mimo_v2,
-    "nemotron-nas": hybrids.parse_nemotron_nas,
-    "nemotron_h": hybrids.parse_nemotron_h,
+    "deepseek_v4": hybrid_models.parse_deepseek_v4,
+    "gemma4": hybrid_models.parse_gemma4,
+    "kimi_linear": hybrid_models.parse_kimi_linear,
+    "mamba": hybrid_models.parse_mamba,
+    "mamba2": hybrid_models.parse_mamba2,
+    "mimo_v2_flash": hybrid_models.parse_mimo_v2,
+    "nemotron-nas": hybrid_models.parse_nemotron_nas,
+    "nemotron_h": hybrid_models.parse_nemotron_h,
 }
 MODEL_TYPES = tuple(sorted(_PARSERS))
 _CAPTURE_HINT = (
@@ -166,7 +166,7 @@ def _require_model_type(config: HfConfig) -> str:
 
 
 def _find_in_catalogue(config: HfConfig) -> str | None:
-    """Return the catalogue name of the non-transformer that the config describes."""
+    """Return the name of the built-in non-transformer model that the config describes."""
     names = config.get_str("architecture"), config.get_str("_name_or_path"), _resnet_name(config)
     return _first_match(names, NON_TRANSFORMERS)
 

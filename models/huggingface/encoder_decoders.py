@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.models.huggingface.common_keys import ParsedConfig, parse_common_keys
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.huggingface.layer_kinds import BlockOverrides, apply_block_overrides
+from rehearsal.models.huggingface.per_block_overrides import BlockOverrides, apply_block_overrides
 from rehearsal.models.transformer_shape import MoeShape
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
 
@@ -34,7 +34,7 @@ _BART_POSITION_OFFSET = 2
 
 
 def parse_bart(model_type: str, config: HfConfig) -> ParsedConfig:
-    """Parse the config of a BART variant, whose blocks are GPT's."""
+    """Read the dimensions of a BART-like encoder-decoder from its config.json."""
     variant, heads = BART_VARIANTS[model_type], config.get_int("encoder_attention_heads")
     encoder_layers = config.get_int("encoder_layers")
     decoder_layers = config.get_int("decoder_layers", encoder_layers)
@@ -134,7 +134,7 @@ def _encoder_decoder_overrides(
 
 
 def _dense_block_overrides(num_layers: int, num_moe_layers: int) -> list[BlockOverrides]:
-    """Return overrides that leave experts in only some evenly spaced blocks."""
+    """Return per-block settings that make all but `num_moe_layers` spaced blocks dense."""
     step = num_layers // num_moe_layers if num_moe_layers else num_layers
     return [
         {} if step == 1 or index % step == 1 else {"experts": None} for index in range(num_layers)

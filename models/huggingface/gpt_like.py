@@ -14,19 +14,19 @@ _GPT = TRAITS_BY_FAMILY["gpt"]
 
 
 def parse_bert(config: HfConfig) -> ParsedConfig:
-    """Parse a BERT with its pre-training heads."""
+    """Read a BERT config.json, including the pre-training heads."""
     return _parse_bert_like(config, has_pooler=True)
 
 
 def parse_roberta(config: HfConfig) -> ParsedConfig:
-    """Parse a RoBERTa, which has no pooler and reserves two positions."""
+    """Read a RoBERTa config.json; the model has no pooler and reserves two positions."""
     max_positions = config.get_int("max_position_embeddings", 512, minimum=3) - 2
     adjusted_config = config.with_values({"max_position_embeddings": max_positions})
     return _parse_bert_like(adjusted_config, extra_positions=2)
 
 
 def parse_distilbert(config: HfConfig) -> ParsedConfig:
-    """Parse a DistilBERT, which has its own key names."""
+    """Read a DistilBERT config.json, whose key names differ from BERT's."""
     key_names = {
         "num_hidden_layers": "n_layers",
         "hidden_size": "dim",
@@ -53,14 +53,14 @@ def _parse_bert_like(
 
 
 def parse_openai_gpt(config: HfConfig) -> ParsedConfig:
-    """Parse a GPT-1, which has no final norm."""
+    """Read a GPT-1 config.json; the model is GPT-2 without the final norm."""
     parsed = parse_gpt2(config)
     traits = replace(_GPT, has_final_norm=False)
     return parsed._replace(shape=replace(parsed.shape, variant=traits))
 
 
 def parse_phi(config: HfConfig) -> ParsedConfig:
-    """Parse a Phi, whose attention and MLP share a norm."""
+    """Read a Phi config.json; attention and MLP of a block share one norm."""
     config.check_supported("qk_layernorm", False)
     traits = replace(_GPT, label="phi", norms=1, is_rotary=True, has_dropout=False, head_bias=True)
     kv_heads = config.get_int("num_key_value_heads", num_heads(config))
@@ -68,7 +68,7 @@ def parse_phi(config: HfConfig) -> ParsedConfig:
 
 
 def parse_gpt2(config: HfConfig) -> ParsedConfig:
-    """Parse a GPT-2, which has its own key names."""
+    """Read a GPT-2 config.json, which uses key names such as `n_layer` and `n_embd`."""
     key_names = {
         "num_hidden_layers": "n_layer",
         "hidden_size": "n_embd",
@@ -87,7 +87,7 @@ def parse_gpt2(config: HfConfig) -> ParsedConfig:
 
 
 def parse_opt(config: HfConfig) -> ParsedConfig:
-    """Parse an OPT, whose position table has two extra rows."""
+    """Read an OPT config.json; its position embedding has two extra rows."""
     config.check_supported("word_embed_proj_dim", config.get_int("hidden_size"))
     config.check_supported("do_layer_norm_before", True)
     return parse_common_keys(
@@ -102,7 +102,7 @@ def parse_opt(config: HfConfig) -> ParsedConfig:
 
 
 def parse_gpt_neox(config: HfConfig) -> ParsedConfig:
-    """Parse a GPT-NeoX. Parallel attention and MLP cost the same as sequential."""
+    """Read a GPT-NeoX config.json; parallel attention and MLP cost the same as sequential."""
     has_bias = config.get_bool("attention_bias", default=True)
     traits = replace(
         _GPT,
@@ -116,7 +116,7 @@ def parse_gpt_neox(config: HfConfig) -> ParsedConfig:
 
 
 def parse_falcon(config: HfConfig) -> ParsedConfig:
-    """Parse a Falcon, which has multi-query attention or, in later versions, GQA.
+    """Read a Falcon config.json, with multi-query attention or, in later versions, GQA.
 
     Early configs use other names for some keys.
     """

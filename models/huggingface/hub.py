@@ -28,7 +28,7 @@ def fetch_config(repository: str) -> str:
 
 
 def _describe_error(error: Exception) -> str:
-    """Describe what went wrong and how to fix it."""
+    """Return an error message for a failed Hugging Face Hub download, with advice."""
     from huggingface_hub import constants, errors  # noqa: PLC0415 - as above
 
     if isinstance(error, errors.HFValidationError):

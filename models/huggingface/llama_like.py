@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.huggingface.layer_kinds import (
+from rehearsal.models.huggingface.per_block_overrides import (
     BlockOverrides,
     apply_block_overrides,
     dense_block_overrides,
     parse_layer_types,
     parse_moe_layers,
 )
-from rehearsal.models.state_space import ChunkedScanShape
+from rehearsal.models.state_space_scan import ChunkedScanShape
 from rehearsal.models.transformer_shape import IndexerShape, MlaShape, MoeShape, TransformerShape
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 
@@ -226,8 +226,8 @@ def parse_attention_pattern(
         ]
         return shape, [overrides]
     is_chunked = "attention_chunk_size" in config.content
-    key = "attention_chunk_size" if is_chunked else "sliding_window"
-    window = config.get_int(key, 0, minimum=0)
+    window_key = "attention_chunk_size" if is_chunked else "sliding_window"
+    window = config.get_int(window_key, 0, minimum=0)
     if not config.get_bool("use_sliding_window", default=True):
         window = 0
     local_flags = [name != "full_attention" for name in layer_types]
@@ -246,7 +246,7 @@ def parse_attention_pattern(
 def _parse_sparse_attention(
     shape: TransformerShape, config: HfConfig
 ) -> tuple[TransformerShape, list[list[BlockOverrides]]]:
-    """Return the shape and per-block overrides for sparse attention.
+    """Return the transformer dimensions and per-block settings for top-k sparse attention.
 
     If single keys are selected, all layers are sparse, and some reuse the previous selection. If
     blocks of keys are selected, some layers have full attention.
@@ -302,7 +302,7 @@ _SPARSE_CONFIG_KEYS = {
 
 
 def parse_gated_delta_rule(config: HfConfig) -> ChunkedScanShape:
-    """Parse the linear attention of a Qwen3-Next."""
+    """Read the dimensions of Qwen3-Next's gated-delta-rule linear attention from its config."""
     return ChunkedScanShape(
         rule="delta",
         heads=config.get_int("linear_num_value_heads"),
@@ -336,7 +336,7 @@ def parse_expert_ffn_hidden(config: HfConfig) -> int:
 
 
 def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
-    """Parse the MoE dimensions, and set `extra_fields` that no config key has."""
+    """Read the MoE dimensions from a config; `extra_fields` sets further `MoeShape` fields."""
     moe = MoeShape(
         experts=config.get_int(num_experts_key(config)),
         top_k=config.get_int(config.resolve_key(*_TOP_K_KEYS)),

@@ -11,9 +11,9 @@ from rehearsal.models.operators.convolution import Convolution
 from rehearsal.models.operators.elementwise import Elementwise
 from rehearsal.models.operators.embedding import Embedding, EmbeddingAllToAll, EmbeddingBag
 from rehearsal.models.operators.locally_connected import LocallyConnected
+from rehearsal.models.operators.lstm import Lstm
 from rehearsal.models.operators.matmul import BatchedMatmul, Linear
 from rehearsal.models.operators.operator import Operator, ParameterFree, Split, num_shards
-from rehearsal.models.operators.recurrent import Lstm
 from rehearsal.models.operators.spatial_sharding import (
     RankGrid,
     SlidingWindow,

@@ -63,8 +63,8 @@ class Convolution:
 
     def _gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
         pixels = self.output_size[0] * self.output_size[1] * shard.samples
-        inner = self.channels_in // self.groups * self.kernel_size[0] * self.kernel_size[1]
-        return pixels, self.channels_out / self.groups, inner
+        fan_in = self.channels_in // self.groups * self.kernel_size[0] * self.kernel_size[1]
+        return pixels, self.channels_out / self.groups, fan_in
 
     @property
     def stride(self) -> int:
@@ -133,6 +133,6 @@ class Convolution:
         return gemm, memory_kernel(name, bytes_accessed, kind="maps", function="bias weight")
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the input, unless another operator saves it."""
+        """Return the input bytes saved for backward; 0 if another operator saves that input."""
         saved_elements = self.input_elements if self.saves_input else 0
         return shard.dtype_bytes * shard.samples * saved_elements

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.models.functions import ElementwiseFunction, function_label
+from rehearsal.models.elementwise_functions import ElementwiseFunction, function_label
 from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators.operator import Split, num_shards
 from rehearsal.models.operators.spatial_sharding import SlidingWindow
@@ -86,7 +86,7 @@ class Elementwise:
         return (self._kernel("I", "backward", num_bytes, launches),)
 
     def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because `backward_input` covers the parameters."""
+        """Return no kernels, because `backward_input` also computes the parameter gradients."""
         del shard
         return ()
 

@@ -40,7 +40,7 @@ class Embedding:
         return 2.0 * shard.dtype_bytes * shard.samples * self.rows_per_sample * self.embedding_dim
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the gather kernels.
+        """Return the kernels that look up the embedding rows.
 
         A vocabulary-parallel table also masks and clamps the indices, and zeroes the rows of other
         ranks.
@@ -64,7 +64,7 @@ class Embedding:
         return (memory_kernel(f"{self.name} W", bytes_accessed, function="embedding weight"),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the int64 indices."""
+        """Return the bytes of the int64 lookup indices that are saved for backward."""
         return 8.0 * shard.samples * self.rows_per_sample
 
 
@@ -94,7 +94,7 @@ class EmbeddingBag:
         return self.num_embeddings * self.embedding_dim
 
     def _bytes_accessed(self, shard: ShardSpec) -> float:
-        """Return the bytes of one row per lookup and one vector per sample."""
+        """Return the memory traffic: one table row per lookup and one summed vector per sample."""
         row_bytes = _SPARSE_TABLE_DTYPE_BYTES * self.rows_per_sample + shard.dtype_bytes
         return shard.samples * self.num_replicas * self.embedding_dim * row_bytes
 
@@ -112,7 +112,7 @@ class EmbeddingBag:
         return (memory_kernel(f"{self.name} W", self._bytes_accessed(shard)),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the int64 indices."""
+        """Return the bytes of the int64 lookup indices that are saved for backward."""
         return 8.0 * shard.samples * self.num_replicas * self.rows_per_sample
 
 

@@ -28,7 +28,7 @@ from rehearsal.models.operators.operator import Split
 
 
 def forward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...]:
-    """Return the cast of a high-precision input: one read and two FP8 writes."""
+    """Return the kernel that casts a linear layer's input to FP8, plain and transposed."""
     if not shard.has_fused_casts or not linear.casts_input:
         return ()
     bytes_per_element = shard.dtype_bytes + 2 * shard.gemm_input_dtype_bytes
@@ -37,7 +37,7 @@ def forward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, 
 
 
 def backward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...]:
-    """Return the output gradient's cast, fused with a transpose unless gathered."""
+    """Return the kernel that casts a linear layer's output gradient to FP8."""
     if not shard.has_fused_casts or not linear.casts_gradient:
         return ()
     is_gathered = _is_gathered(linear, shard)

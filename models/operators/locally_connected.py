@@ -55,16 +55,16 @@ class LocallyConnected:
 
     @property
     def sliding_window(self) -> SlidingWindow:
-        """The geometry of the windows on the input."""
+        """The window size, stride, and input and output sizes of this layer."""
         height, width = (int(self.window.input_extent(side)) for side in self.output_size)
         return SlidingWindow(self.window, self.channels_in, (height, width), self.output_size)
 
     def local_parameters(self, tp_size: float) -> float:
-        """Return the number of weights on the rank with the largest patch."""
+        """Return the number of weights on the TP rank with the largest part of the output."""
         return self.parameters * self.sliding_window.max_patch_fraction(tp_size)
 
     def _local_input_elements(self, shard: ShardSpec) -> float:
-        """Return the input elements per sample that the largest patch reads."""
+        """Return the input elements per sample that the TP rank with the largest output reads."""
         if shard.tp_size == 1:
             return self.input_elements
         return self.sliding_window.patch_input_elements(shard.tp_size)
@@ -96,5 +96,5 @@ class LocallyConnected:
         return (self._kernel(f"{self.name} W", shard, dims),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the input that the local patch reads."""
+        """Return the input bytes that this TP rank saves for backward."""
         return shard.dtype_bytes * shard.samples * self._local_input_elements(shard)

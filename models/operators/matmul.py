@@ -54,7 +54,7 @@ class Linear:
         weights = self.in_features * self.out_features if self.owns_weight else 0
         return weights + (self.out_features if self.bias else 0)
 
-    def _local_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+    def _local_gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
         # A replicated weight sees only its own rows under sequence parallelism.
@@ -63,16 +63,16 @@ class Linear:
 
     def _gemm_shapes(self, shard: ShardSpec) -> list[tuple[float, float, float]]:
         """Return `(rows, columns, inner)` for each GEMM of the forward pass."""
-        rows, columns, inner = self._local_dims(shard)
+        rows, columns, inner = self._local_gemm_dims(shard)
         split_sizes = self.split_sizes if self.is_unfused else ()
         widths = [columns * split_size / self.out_features for split_size in split_sizes]
         return [(rows, width, inner) for width in widths or [columns]]
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernels of Y = X A."""
+        """Return the kernels of the forward pass, output = input @ weight."""
         gemm_shapes = self._gemm_shapes(shard)
         is_gathered = self.split is Split.COLUMN
-        return _linear_kernels(
+        return _build_linear_kernels(
             f"{self.name} F", "forward", shard, gemm_shapes, is_gathered=is_gathered
         )
 
@@ -85,7 +85,7 @@ class Linear:
             return ()
         gemm_shapes = [(rows, inner, columns) for rows, columns, inner in self._gemm_shapes(shard)]
         is_gathered = self.split is Split.ROW
-        kernels = _linear_kernels(
+        kernels = _build_linear_kernels(
             f"{self.name} I", "input", shard, gemm_shapes, is_gathered=is_gathered
         )
         if len(gemm_shapes) == 1:
@@ -103,10 +103,10 @@ class Linear:
         if self.is_frozen:
             return ()
         gemm_shapes = [(inner, columns, rows) for rows, columns, inner in self._gemm_shapes(shard)]
-        gemms = _linear_kernels(f"{self.name} W", "weight", shard, gemm_shapes)
+        gemms = _build_linear_kernels(f"{self.name} W", "weight", shard, gemm_shapes)
         if not self.bias or (shard.has_fused_casts and self.split is not Split.ROW):
             return gemms
-        rows, columns, _ = self._local_dims(shard)
+        rows, columns, _ = self._local_gemm_dims(shard)
         reduced_bytes = shard.dtype_bytes * rows * columns
         if shard.has_fused_casts:
             reduced_bytes = reduced_bytes / shard.sp_size
@@ -114,7 +114,7 @@ class Linear:
         return (*gemms, memory_kernel(name, reduced_bytes, function="bias weight"))
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the input, unless another operator saves it."""
+        """Return the input bytes saved for backward; 0 if frozen or saved by another operator."""
         if not self.saves_input or self.is_frozen:
             return 0.0
         # A column-parallel layer saves only its sequence shard of the input.
@@ -125,18 +125,19 @@ class Linear:
         return bytes_per_element * shard.samples * self.rows_per_sample * self.in_features / divisor
 
 
-def _linear_kernels(
+def _build_linear_kernels(
     name: str,
     direction: str,
     shard: ShardSpec,
-    shapes: Sequence[tuple[float, float, float]],
+    gemm_shapes: Sequence[tuple[float, float, float]],
     *,
     is_gathered: bool = False,
 ) -> tuple[KernelWork, ...]:
     """Return a linear layer's GEMMs, preceded by any casts of their operands.
 
     Args:
-        shapes: `(rows, columns, inner)` of each GEMM. They share their left operand, except in the
+        gemm_shapes: `(rows, columns, inner)` of each GEMM. They share their left operand, except in
+            the
             input-gradient pass.
         is_gathered: Whether the left operand was all-gathered over the TP group.
     """
@@ -151,18 +152,20 @@ def _linear_kernels(
             operand_bytes=shard.quantized_dtype_bytes,
             function=f"product {direction}",
         )
-        for rows, columns, inner in shapes
+        for rows, columns, inner in gemm_shapes
     )
     # Fused casts (no extra reads) are added by `fp8_casts` instead.
     if shard.quantization is None or not shard.quantization.num_reads:
         return gemms
     if shard.quantization.is_block_scaled:
-        return *_block_scaled_cast_kernels(name, direction, shard, shapes), *gemms
-    return _dynamic_cast_kernel(name, direction, shard, shapes, is_gathered=is_gathered), *gemms
+        return *_block_scaled_cast_kernels(name, direction, shard, gemm_shapes), *gemms
+    return _dynamic_cast_kernel(
+        name, direction, shard, gemm_shapes, is_gathered=is_gathered
+    ), *gemms
 
 
 def _block_scaled_cast_kernels(
-    name: str, direction: str, shard: ShardSpec, shapes: Sequence[tuple[float, float, float]]
+    name: str, direction: str, shard: ShardSpec, gemm_shapes: Sequence[tuple[float, float, float]]
 ) -> tuple[KernelWork, ...]:
     """Return the kernels that quantize GEMM operands with block scaling.
 
@@ -174,10 +177,10 @@ def _block_scaled_cast_kernels(
     quantization = shard.quantization
     assert quantization is not None, "only quantized GEMMs have casts"
     read_bytes = quantization.num_reads * shard.dtype_bytes
-    lhs_elements = [rows * inner for rows, _, inner in shapes]
+    lhs_elements = [rows * inner for rows, _, inner in gemm_shapes]
     num_elements: float = sum(lhs_elements) if direction == "input" else lhs_elements[0]
     if not quantization.is_cached:
-        num_elements = num_elements + sum(inner * columns for _, columns, inner in shapes)
+        num_elements = num_elements + sum(inner * columns for _, columns, inner in gemm_shapes)
         bytes_accessed = (read_bytes + quantization.operand_bytes) * num_elements
         launches = 2 * quantization.num_reads
     # Both layouts were already written by the forward and dgrad casts.
@@ -193,7 +196,7 @@ def _dynamic_cast_kernel(
     name: str,
     direction: str,
     shard: ShardSpec,
-    shapes: Sequence[tuple[float, float, float]],
+    gemm_shapes: Sequence[tuple[float, float, float]],
     *,
     is_gathered: bool,
 ) -> KernelWork:
@@ -208,8 +211,8 @@ def _dynamic_cast_kernel(
     """
     quantization = shard.quantization
     assert quantization is not None, "only quantized GEMMs have casts"
-    rhs_elements: float = sum(inner * columns for _, columns, inner in shapes)
-    lhs_elements = [rows * inner for rows, _, inner in shapes]
+    rhs_elements: float = sum(inner * columns for _, columns, inner in gemm_shapes)
+    lhs_elements = [rows * inner for rows, _, inner in gemm_shapes]
     cast_bytes = quantization.num_reads * shard.dtype_bytes + quantization.operand_bytes
     transpose_bytes = 2.0 * quantization.operand_bytes
     num_shards = quantization.num_shards if is_gathered else 1
@@ -266,7 +269,7 @@ class BatchedMatmul(ParameterFree):
         )
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernel of C = A B."""
+        """Return the forward kernel, the batched matmul C = A @ B."""
         dims = (self.rows, self.columns, self.inner)
         return self._maybe_fuse("F", shard, self._gemm_kernel("F", shard, dims))
 
@@ -297,6 +300,6 @@ class BatchedMatmul(ParameterFree):
         )
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return the bytes of the saved operands."""
+        """Return the bytes of the matmul operands that are saved for backward."""
         elements = self.saved_elements * shard.samples / num_shards(self.split, shard)
         return shard.dtype_bytes * elements

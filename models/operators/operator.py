@@ -1,6 +1,6 @@
-"""The operator protocol, and the ways in which TP shards an operator.
+"""The interface of all operators, and the ways tensor parallelism shards one.
 
-Lowering derives the collectives from each operator's `Split`.
+The tensor-parallel collectives are derived from each operator's `Split`.
 
 Source of the splits: Megatron-LM, arXiv:1909.08053, section 3.
 """
@@ -31,7 +31,7 @@ class Split(Enum):
 
 
 def num_shards(split: Split, shard: ShardSpec) -> float:
-    """Return the number of shards into which `split` cuts an operator's elements."""
+    """Return the number of GPUs that share an operator's elements: the TP or SP size."""
     return shard.sp_size if split is Split.NONE else shard.tp_size
 
 

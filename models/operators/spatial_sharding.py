@@ -21,12 +21,12 @@ class Window(NamedTuple):
     stride: int = 1
 
     def input_extent(self, num_outputs: float) -> float:
-        """Return the number of input positions that consecutive outputs read."""
+        """Return the number of input positions that `num_outputs` consecutive outputs read."""
         return (num_outputs - 1) * self.stride + self.size
 
 
 class RankGrid(NamedTuple):
-    """A 2-D arrangement of ranks."""
+    """The 2-D grid of TP ranks over which a feature map's height and width are split."""
 
     rows: int
     columns: int
@@ -53,7 +53,7 @@ class RankGrid(NamedTuple):
 
 
 def build_rank_grid(num_ranks: float) -> RankGrid:
-    """Return the grid that is closest to a square, with rows <= columns.
+    """Arrange `num_ranks` in the 2-D grid closest to a square, with rows <= columns.
 
     >>> build_rank_grid(8)
     RankGrid(rows=2, columns=4)
@@ -87,17 +87,17 @@ class SlidingWindow(NamedTuple):
     num_passes: int = 1
 
     def max_patch_size(self, num_ranks: float) -> tuple[int, int]:
-        """Return the height and width of the largest output patch."""
+        """Return the height and width of the largest part of the output that one rank holds."""
         rows, columns = build_rank_grid(num_ranks)
         return -(-self.output_size[0] // rows), -(-self.output_size[1] // columns)
 
     def max_patch_fraction(self, num_ranks: float) -> float:
-        """Return the largest patch as a fraction of the output."""
+        """Return the largest fraction of the output feature map that one rank holds."""
         height, width = self.max_patch_size(num_ranks)
         return height * width / (self.output_size[0] * self.output_size[1])
 
     def patch_input_elements(self, num_ranks: float) -> float:
-        """Return the number of input elements that the largest patch reads."""
+        """Return the number of input elements that the rank with the largest output reads."""
         sides = zip(self.max_patch_size(num_ranks), self.input_size, strict=True)
         height, width = (
             min(self.window.input_extent(patch_side), input_side)
@@ -111,8 +111,10 @@ class SlidingWindow(NamedTuple):
         rank_by_cell = grid.rank_by_cell()
         overlaps = (
             (rank_by_cell[owner_row, owner_column], rank_by_cell[row, column], height * width)
-            for (owner_row, row), height in self._overlaps(0, grid.rows).items()
-            for (owner_column, column), width in self._overlaps(1, grid.columns).items()
+            for (owner_row, row), height in self._count_overlapping_positions(0, grid.rows).items()
+            for (owner_column, column), width in self._count_overlapping_positions(
+                1, grid.columns
+            ).items()
         )
         return tuple(
             (owner, reader, self.channels * num_positions)
@@ -129,8 +131,10 @@ class SlidingWindow(NamedTuple):
         stop = (outputs.stop - 1) * stride - padding + size
         return range(outputs.start * stride - padding, stop)
 
-    def _overlaps(self, dimension: int, num_ranks: int) -> dict[tuple[int, int], int]:
-        """Count the positions along a dimension for each (owner, reader) pair."""
+    def _count_overlapping_positions(
+        self, dimension: int, num_ranks: int
+    ) -> dict[tuple[int, int], int]:
+        """Count the input positions along a dimension that each rank reads from each owner."""
         overlaps: dict[tuple[int, int], int] = {}
         for reader, outputs in enumerate(shard_ranges(self.output_size[dimension], num_ranks)):
             read = self.input_range(dimension, outputs)

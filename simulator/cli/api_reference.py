@@ -38,16 +38,19 @@ _LINE_WIDTH = 88
 
 def api_reference() -> str:
     """Return a Markdown page of the public functions, then the public classes."""
-    public = [*(getattr(rehearsal, name) for name in rehearsal.__all__), *_RETURN_ONLY_CLASSES]
-    public.sort(key=lambda member: (inspect.isclass(member), member.__name__))
-    links = [f"[`{member.__name__}`](#{member.__name__.lower()})" for member in public]
-    blocks = [_INTRODUCTION.strip(), ", ".join(links)]
-    for member in public:
-        blocks.append(f"## {member.__name__}")
-        blocks += (
+    public_members = [
+        *(getattr(rehearsal, name) for name in rehearsal.__all__),
+        *_RETURN_ONLY_CLASSES,
+    ]
+    public_members.sort(key=lambda member: (inspect.isclass(member), member.__name__))
+    links = [f"[`{member.__name__}`](#{member.__name__.lower()})" for member in public_members]
+    markdown_blocks = [_INTRODUCTION.strip(), ", ".join(links)]
+    for member in public_members:
+        markdown_blocks.append(f"## {member.__name__}")
+        markdown_blocks += (
             _iter_class_blocks(member) if inspect.isclass(member) else _iter_function_blocks(member)
         )
-    return "\n\n".join(blocks) + "\n"
+    return "\n\n".join(markdown_blocks) + "\n"
 
 
 def _iter_class_blocks(cls: type) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""`simulate calibrate`: a profile from benchmarks, nccl-tests logs or measured runs."""
+"""`simulate calibrate`: fit a calibration profile to benchmarks, NCCL logs or measured runs."""
 
 # ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
@@ -14,16 +14,21 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import OUTPUT_FILE, AliasedOption, check_outputs, debug_option
-from rehearsal.simulator.cli.plan_io import (
+from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     print_result,
     print_stderr,
     report_write,
 )
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    AliasedOption,
+    check_output_paths,
+    debug_option,
+)
 from rehearsal.simulator.errors import MissingOptional
 
-_RUN_CALIBRATION_MODULE = "rehearsal.calibration.from_run.calibrating"
+_RUN_CALIBRATION_MODULE = "rehearsal.calibration.from_run.calibrate_runs"
 _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
 
 
@@ -149,7 +154,7 @@ def _calibrate_from_runs(
 ) -> None:
     from rehearsal.simulator.process.progress import Heartbeat
 
-    check_outputs([name for run in runs for name in run] + [target or ""], out)
+    check_output_paths([name for run in runs for name in run] + [target or ""], out)
     measured_runs = [
         (load_training_plan(plan, changes, "calibrate"), measurement) for plan, measurement in runs
     ]
@@ -164,10 +169,10 @@ def _calibrate_from_runs(
 def _calibrate_from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out: Path) -> None:
     from rehearsal.simulator.planning.text.overrides import parse_override
 
-    check_outputs(logs, out)
+    check_output_paths(logs, out)
     overrides = {override.key: override.value for override in map(parse_override, changes)}
     base_profile = Path(str(overrides.get("cluster.profile")))
-    if _contains_any(base_profile, _RUNS_HEADER):
+    if _file_contains_any(base_profile, _RUNS_HEADER):
         calibration = import_module(_RUN_CALIBRATION_MODULE).refit_with_links(
             base_profile, logs, changes
         )
@@ -180,7 +185,7 @@ def _calibrate_from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out
 
 
 def _save_calibration(calibration: Any, out: Path, base_profile: str | None) -> None:
-    """Print a calibration and write its profile, which includes `base_profile`."""
+    """Print a calibration and write its profile file, which incorporates `base_profile`."""
     print_result(calibration.text())
     with report_write(out):
         if out.resolve() != Path(base_profile or "").resolve():
@@ -189,13 +194,13 @@ def _save_calibration(calibration: Any, out: Path, base_profile: str | None) -> 
 
 
 def _back_up_measurements(out: Path, *headers: bytes) -> None:
-    """Back up a profile that has measurements which its replacement will lack."""
+    """Back up the calibration profile at `out` if it has any of the given TOML headers."""
     from rehearsal.simulator.process.atomic_write import back_up
 
-    if _contains_any(out, *headers):
+    if _file_contains_any(out, *headers):
         back_up(out, print_stderr)
 
 
-def _contains_any(profile: Path, *headers: bytes) -> bool:
+def _file_contains_any(profile: Path, *headers: bytes) -> bool:
     content = profile.read_bytes() if profile.is_file() else b""
     return any(header in content for header in headers)

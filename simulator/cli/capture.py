@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import OUTPUT_FILE, check_outputs, debug_option
-from rehearsal.simulator.cli.plan_io import output_file, print_result
+from rehearsal.simulator.cli.command_io import output_file, print_result
+from rehearsal.simulator.cli.options import OUTPUT_FILE, check_output_paths, debug_option
 
 _PRECISIONS = ("bf16", "autocast", "fp32")
 
@@ -67,7 +67,7 @@ def capture(source: str, out: Path, **options: Any) -> None:
     repository id of a transformers or diffusers model. Neither a GPU nor the weights
     are needed.
     """
-    check_outputs([source.partition(".py:")[0] + ".py" * (".py:" in source)], out)
+    check_output_paths([source.partition(".py:")[0] + ".py" * (".py:" in source)], out)
     # Imported by name, because `calibration` is a layer above `simulator`.
     capturing = import_module("rehearsal.calibration.capture.capturing")
     captured = capturing.capture(source, **options)

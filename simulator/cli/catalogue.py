@@ -1,4 +1,4 @@
-"""The `check`, `schema` and `list` commands."""
+"""The `simulate check`, `simulate schema` and `simulate list` commands."""
 
 # ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from rehearsal.simulator.cli.command_io import load_plan, print_json
 from rehearsal.simulator.cli.options import debug_option, json_option, set_option
-from rehearsal.simulator.cli.plan_io import load_plan, print_json
 from rehearsal.simulator.errors import PlanError
 
 if TYPE_CHECKING:
@@ -77,13 +77,13 @@ def _summarize_plan(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
 def schema(markdown: bool) -> None:
     """Print the JSON Schema of plan files, for editor completion."""
     if markdown:
-        from rehearsal.simulator.cli.key_reference import key_reference
+        from rehearsal.simulator.cli.plan_key_reference import key_reference
 
         click.echo(key_reference(), nl=False)
         return
     import json
 
-    from rehearsal.simulator.cli.schema import json_schema
+    from rehearsal.simulator.cli.plan_json_schema import json_schema
 
     click.echo(json.dumps(json_schema(), indent=2, allow_nan=False))
 
@@ -96,7 +96,10 @@ def list_(kind: str | None, as_json: bool) -> None:
 
     Without an argument, list the categories.
     """
-    from rehearsal.simulator.output.reporting.listing import format_catalogue, get_catalogue_rows
+    from rehearsal.simulator.output.reporting.catalogue_listing import (
+        format_catalogue,
+        get_catalogue_rows,
+    )
 
     rows = get_catalogue_rows(kind) if kind else _category_rows()
     kind = kind or "kinds"
@@ -115,10 +118,10 @@ def _with_parameter_count(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _category_rows() -> list[dict[str, Any]]:
-    """Return one row for each category that can be listed."""
+    """Return the name, entry count and description of each `simulate list` category."""
     from typing import get_args
 
-    from rehearsal.simulator.output.reporting.listing import get_catalogue_rows
+    from rehearsal.simulator.output.reporting.catalogue_listing import get_catalogue_rows
     from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
 
     # Count topologies by name, since building their rows takes a second.

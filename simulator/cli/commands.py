@@ -11,8 +11,8 @@ from rehearsal.simulator.cli.calibrate import calibrate
 from rehearsal.simulator.cli.capture import capture
 from rehearsal.simulator.cli.catalogue import check, list_, schema
 from rehearsal.simulator.cli.compare import compare
+from rehearsal.simulator.cli.default_command_group import DefaultCommandGroup
 from rehearsal.simulator.cli.export import export
-from rehearsal.simulator.cli.group import DefaultCommandGroup
 from rehearsal.simulator.cli.import_ import import_
 from rehearsal.simulator.cli.init import init
 from rehearsal.simulator.cli.learn import learn

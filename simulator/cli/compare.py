@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rehearsal.simulator.cli.command_io import load_training_plan, print_json, print_result
 from rehearsal.simulator.cli.options import debug_option, engine_option, json_option, set_option
-from rehearsal.simulator.cli.plan_io import load_training_plan, print_json, print_result
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.prediction import Engine

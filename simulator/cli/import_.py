@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 import click
 
+from rehearsal.simulator.cli.command_io import print_result
 from rehearsal.simulator.cli.options import debug_option
-from rehearsal.simulator.cli.plan_io import print_result
 from rehearsal.simulator.errors import PlanError
 
 

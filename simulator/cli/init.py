@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from rehearsal.simulator.cli.plan_io import report_write
+from rehearsal.simulator.cli.command_io import report_write
 
 _EXAMPLES_DIR = Path(__file__).parents[2] / "plans"
 _DEFAULT_EXAMPLE = "llama3-70b-64gpu"  # the job of the README and the tutorial
@@ -47,7 +47,7 @@ def _format_example_list(examples: dict[str, Path]) -> str:
     """List the name and title of each example."""
     import tomllib
 
-    from rehearsal.simulator.output.reporting.columns import align_columns
+    from rehearsal.simulator.output.reporting.table_formatting import align_columns
 
     rows = [
         (name, tomllib.loads(path.read_text("utf-8"))["title"]) for name, path in examples.items()
@@ -56,7 +56,7 @@ def _format_example_list(examples: dict[str, Path]) -> str:
 
 
 def _referenced_files(plan: Path) -> list[Path]:
-    """Return the bundled files that a plan refers to, such as profiles and schema."""
+    """Return the bundled files that an example plan refers to, such as calibration profiles."""
     text = plan.read_text("utf-8")
     return [
         path
@@ -67,15 +67,16 @@ def _referenced_files(plan: Path) -> list[Path]:
 
 def _copy_example_file(source: Path) -> None:
     """Copy a bundled file to the current directory, never overwriting a file."""
-    target = source.relative_to(_EXAMPLES_DIR)
+    target_path = source.relative_to(_EXAMPLES_DIR)
     content = source.read_bytes()
-    if target.is_file():
-        if target.read_bytes() != content:
+    if target_path.is_file():
+        if target_path.read_bytes() != content:
             click.echo(
-                (f"kept the existing {target}, which differs from the example's version"), err=True
+                (f"kept the existing {target_path}, which differs from the example's version"),
+                err=True,
             )
         return
-    with report_write(target):
-        target.parent.mkdir(exist_ok=True)
-        with target.open("xb") as file:  # fails if the file appeared in the meantime
+    with report_write(target_path):
+        target_path.parent.mkdir(exist_ok=True)
+        with target_path.open("xb") as file:  # fails if the file appeared in the meantime
             file.write(content)

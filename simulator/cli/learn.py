@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rehearsal.simulator.cli.command_io import (
+    check_plot_path,
+    load_training_plan,
+    output_file,
+    print_json,
+    print_result,
+)
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
     AliasedOption,
     debug_option,
     json_option,
     set_option,
-)
-from rehearsal.simulator.cli.plan_io import (
-    check_plot_path,
-    load_training_plan,
-    output_file,
-    print_json,
-    print_result,
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import PlanError

@@ -37,7 +37,7 @@ class AliasedOption(click.Option):
     def get_help_record(  # type: ignore[explicit-override]  # as above
         self, ctx: click.Context
     ) -> tuple[str, str] | None:
-        """Keep one flag in the first column, so that the column stays narrow."""
+        """Show only the first flag in `--help`'s left column, and the aliases after the text."""
         record = super().get_help_record(ctx)
         if record is None:
             return None
@@ -46,7 +46,7 @@ class AliasedOption(click.Option):
         return f"{flag} {metavar}", f"{record[1]}  [alias: {', '.join(aliases)}]"
 
 
-def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
+def check_output_paths(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
     """Reject an output path that would overwrite an input or another output."""
     role_by_path = {os.path.realpath(path): "an input" for path in inputs}
     for path in outputs:

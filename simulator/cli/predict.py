@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rehearsal.simulator.cli.group import DEFAULT_COMMAND
-from rehearsal.simulator.cli.options import (
-    OUTPUT_FILE,
-    AliasedOption,
-    check_outputs,
-    json_option,
-    plan_options,
-)
-from rehearsal.simulator.cli.plan_io import (
+from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_plan,
     output_file,
     print_json,
     print_notes,
     print_result,
+)
+from rehearsal.simulator.cli.default_command_group import DEFAULT_COMMAND
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    AliasedOption,
+    check_output_paths,
+    json_option,
+    plan_options,
 )
 from rehearsal.simulator.errors import ExpectationFailed, Infeasible, TooExpensive
 
@@ -71,28 +71,30 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
         return
     _check_plots(loaded_plan, plot, plot_network)
     _check_simulation_cost(loaded_plan, replicas or 1)
-    from rehearsal.simulator.output.reporting.notes import plan_notes
+    from rehearsal.simulator.output.reporting.plan_notes import plan_notes
     from rehearsal.simulator.prediction.resolve import resolve_plan
 
     resolved = resolve_plan(loaded_plan)
     notes = plan_notes(resolved, engine, seed)
     print_notes(notes)
     from rehearsal.simulator.api import wrap_prediction
-    from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+    from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
     from rehearsal.simulator.prediction.predict import predict as predict_resolved
 
     options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
     result = wrap_prediction(predict_resolved(resolved, seed=seed, **options))
-    spread = _run_trials(resolved, result, replicas, seed, options) if replicas else None
+    trial_statistics = (
+        _run_monte_carlo_trials(resolved, result, replicas, seed, options) if replicas else None
+    )
     needs_json = as_json or loaded_plan.expect.model_fields_set  # building it takes time
     result_json: dict[str, Any] = result.to_json() if needs_json else {"status": result.status}
-    extra_texts = _extra_texts(result, explain=explain, sources=sources)
-    if spread:
+    extra_texts = _format_optional_sections(result, explain=explain, sources=sources)
+    if trial_statistics:
         from rehearsal.simulator.prediction.results.trial_statistics import format_trial_summary
 
-        result_json["replicas"] = spread
+        result_json["replicas"] = trial_statistics
         if not as_json:
-            extra_texts["replicas"] = format_trial_summary(spread)
+            extra_texts["replicas"] = format_trial_summary(trial_statistics)
     if as_json:
         notes_json = {"notes": [*notes, *plausibility_warnings(result)]}
         print_json({**result_json, **notes_json, **extra_texts})
@@ -108,9 +110,9 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
 
 
 def _check_simulation_cost(plan: Plan, num_trials: int) -> None:
-    """Reject a plan or a number of trials that would take too long to simulate."""
+    """Reject a plan, or a number of Monte Carlo trials, that would take too long to simulate."""
     from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-    from rehearsal.simulator.process.limits import SimulationCost, check_limits
+    from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 
     check_simulation_cost(plan)
     trial_time = (
@@ -122,7 +124,7 @@ def _check_simulation_cost(plan: Plan, num_trials: int) -> None:
 
 @contextmanager
 def locate_limit_errors(path: str, changes: Sequence[str]) -> Iterator[None]:
-    """Add the responsible line or override to a `TooExpensive` error."""
+    """Re-raise `TooExpensive` with the plan file line or `--set` option that caused it."""
     try:
         yield
     except TooExpensive as error:
@@ -141,38 +143,40 @@ def locate_limit_errors(path: str, changes: Sequence[str]) -> Iterator[None]:
         raise TooExpensive(locate_issues(issues, read_text(path)), path) from None
 
 
-def _run_trials(
+def _run_monte_carlo_trials(
     plan: ResolvedPlan, first_result: Result, num_trials: int, seed: int, options: dict[str, Any]
 ) -> dict[str, object]:
-    """Repeat a prediction with further seeds, and return the spread of all trials."""
+    """Repeat a prediction with further random seeds, and return statistics over all trials."""
     from rehearsal.simulator.prediction.results.trial_statistics import (
         get_trial_metrics,
         percentiles,
         summarize_trials,
     )
-    from rehearsal.simulator.prediction.sweeping.trials import run_trials
+    from rehearsal.simulator.prediction.sweeping.monte_carlo_trials import run_trials
 
     first_metrics = get_trial_metrics(first_result)
     if plan.is_run or plan.cluster.has_graph:
         other_metrics = run_trials(plan, range(seed + 1, seed + num_trials), options)
     else:  # no part of the step is random
         other_metrics = [first_metrics] * (num_trials - 1)
-    spread = summarize_trials([first_metrics, *other_metrics])
+    trial_statistics = summarize_trials([first_metrics, *other_metrics])
     if plan.run is not None:
-        from rehearsal.simulator.prediction.budget.cost import sample_run_duration
+        from rehearsal.simulator.prediction.budget.run_cost import sample_run_duration
 
         run_times = [
             sample_run_duration(plan, step_time, seed + index)
             for index, (step_time, *_) in enumerate([first_metrics, *other_metrics])
         ]
-        spread["run_time_s"] = percentiles(run_times)
+        trial_statistics["run_time_s"] = percentiles(run_times)
         if first_result.cost and first_result.cost.money is not None:
             cost_per_second = first_result.cost.money / first_result.cost.time_s
-            spread["run_money"] = percentiles([cost_per_second * time for time in run_times])
-    return spread
+            trial_statistics["run_money"] = percentiles(
+                [cost_per_second * time for time in run_times]
+            )
+    return trial_statistics
 
 
-def _extra_texts(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:
+def _format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:
     """Return the texts for `--explain` and `--sources`, by option name."""
     texts = {}
     if explain:
@@ -180,7 +184,7 @@ def _extra_texts(result: Result, *, explain: bool, sources: bool) -> dict[str, s
 
         texts["explain"] = format_critical_path(result)
     if sources:
-        from rehearsal.simulator.output.reporting.sources import format_sources
+        from rehearsal.simulator.output.reporting.citations import format_sources
 
         texts["sources"] = format_sources(result)
     return texts
@@ -218,7 +222,7 @@ def _predict_collective(
     )
     print_notes(notes)
     if as_json:
-        from rehearsal.simulator.output.reporting.plausibility import collective_warnings
+        from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 
         print_json({**result.to_json(), "notes": [*notes, *collective_warnings(result)]})
     else:
@@ -233,7 +237,7 @@ def _predict_similarity_search(plan: SimilaritySearchPlan, *, as_json: bool) -> 
     from rehearsal.simulator.output.reporting.similarity_search import (
         format_similarity_search_report,
     )
-    from rehearsal.simulator.prediction.similarity_search.result import predict_search
+    from rehearsal.simulator.prediction.similarity_search.search_prediction import predict_search
 
     result = predict_search(plan)
     notes = _unused_key_notes(plan, lambda variant: predict_search(variant).to_json())
@@ -249,14 +253,14 @@ def _predict_similarity_search(plan: SimilaritySearchPlan, *, as_json: bool) -> 
 def _unused_key_notes(
     plan: _NonTrainingPlan, to_json: Callable[[_NonTrainingPlan], dict[str, Any]]
 ) -> list[str]:
-    from rehearsal.simulator.output.reporting.notes import unused_key_notes
+    from rehearsal.simulator.output.reporting.plan_notes import unused_key_notes
     from rehearsal.simulator.prediction.unused_keys import find_unused_keys_with
 
     return unused_key_notes(find_unused_keys_with(plan, to_json))
 
 
 def _check_plots(plan: Plan | CollectivePlan, plot: Path | None, network: Path | None) -> None:
-    """Reject plots that cannot be drawn, before any work starts."""
+    """Reject an unsupported image format or a missing network before predicting."""
     check_plot_path(plot)
     check_plot_path(network)
     if network:
@@ -365,6 +369,6 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
 def predict(**options: Any) -> None:
     """Predict one plan and print a report (the default command)."""
     outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
-    check_outputs([options["plan"]], *outputs)
+    check_output_paths([options["plan"]], *outputs)
     with locate_limit_errors(options["plan"], options["changes"]):
         predict_plan(**options)

@@ -21,8 +21,8 @@ from typing import NoReturn
 
 from click import ClickException
 
+from rehearsal.simulator.cli.command_io import print_stderr
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.cli.plan_io import print_stderr
 from rehearsal.simulator.errors import RehearsalError, TooExpensive
 from rehearsal.simulator.output.reporting.text_encoding import register_ascii_fallback
 from rehearsal.simulator.version import VERSION
@@ -77,7 +77,7 @@ def _redirect_closed_terminal() -> None:
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:
-    """Run the command line and exit with its code."""
+    """Run `simulate` with `arguments` and exit the process with the command's exit code."""
     args = list(arguments)
     # Pydantic would scan all installed packages for plugins, which takes 20 ms.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
@@ -89,7 +89,7 @@ def run_program(arguments: Sequence[str]) -> NoReturn:
         if isinstance(stream, io.TextIOWrapper) and "utf" not in stream.encoding:
             stream.reconfigure(errors=register_ascii_fallback())
     with handle_termination_signals() as termination:
-        exit_code = _run(args, termination)
+        exit_code = _run_and_handle_errors(args, termination)
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None:  # a shell may have closed it
@@ -103,7 +103,7 @@ def run_program(arguments: Sequence[str]) -> NoReturn:
     sys.exit(exit_code)
 
 
-def _run(args: Sequence[str], termination: TerminationHandler) -> int:
+def _run_and_handle_errors(args: Sequence[str], termination: TerminationHandler) -> int:
     try:
         return run_command(args)
     except SystemExit:

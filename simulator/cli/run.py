@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from rehearsal.simulator.cli.command_io import load_plan, output_file, print_json, print_stderr
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
-    check_outputs,
+    check_output_paths,
     debug_option,
     json_option,
     set_option,
 )
-from rehearsal.simulator.cli.plan_io import load_plan, output_file, print_json, print_stderr
 from rehearsal.simulator.errors import ExpectationFailed
 
 if TYPE_CHECKING:
@@ -111,16 +111,16 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     Training and collective plans run on torch.distributed; similarity search plans run
     on Faiss.
     """
-    check_outputs([plan], options["checkpoint"])
+    check_output_paths([plan], options["checkpoint"])
     loaded_plan = load_plan(plan, changes)
-    runner = _import_engine("runner")
+    runner = _import_torch_engine("runner")
 
     run_options = runner.RunOptions(**options)
     if _is_training(loaded_plan):
         measurement = runner.run(loaded_plan, run_options)
-        text = _import_engine("run_report").format_run_report(measurement)
+        text = _import_torch_engine("run_report").format_run_report(measurement)
     else:
-        measurement = _import_engine("benchmarks").run_benchmark(loaded_plan, run_options)
+        measurement = _import_torch_engine("benchmarks").run_benchmark(loaded_plan, run_options)
         text = measurement.text()
     if not _is_first_process():
         return
@@ -176,19 +176,19 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     _check_shrink(shrink, profile, options["network"])
     if dry_run:
         _reject_with_dry_run(["trace", "shrink", *options])
-    check_outputs(plans, trace)
+    check_output_paths(plans, trace)
     loaded_plans = [load_plan(path, changes) for path in plans]
     is_training = all(map(_is_training, loaded_plans))
     if not is_training and (dry_run or trace):
         raise click.UsageError("--dry-run and --trace apply only to training plans")
-    validation = _import_engine("validation")
-    run_options = _import_engine("runner").RunOptions(**options)
+    validation = _import_torch_engine("validation")
+    run_options = _import_torch_engine("runner").RunOptions(**options)
 
     named_plans = list(zip(plans, loaded_plans, strict=True))
     if dry_run:
-        report = _import_engine("dry_run").dry_run_plans(named_plans)
+        report = _import_torch_engine("dry_run").dry_run_plans(named_plans)
     elif shrink:
-        report = _import_engine("shrinking.report").validate_shrunk(
+        report = _import_torch_engine("shrinking.report").validate_shrunk(
             named_plans,
             run_options,
             device=options["device"] if _is_explicit_option("device") else None,
@@ -198,7 +198,7 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     elif is_training:
         report = validation.validate(named_plans, run_options)
     else:
-        report = _import_engine("benchmarks").validate_benchmarks(named_plans, run_options)
+        report = _import_torch_engine("benchmarks").validate_benchmarks(named_plans, run_options)
     if not _is_first_process():
         return
     if as_json:
@@ -206,7 +206,7 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     else:
         click.echo(report.text())
     if trace:
-        overlay = _import_engine("trace_overlay")
+        overlay = _import_torch_engine("trace_overlay")
         with output_file(trace) as file:
             overlay.write_overlay(report.comparisons[0], file)
     _require_success(report.is_comm_as_predicted, is_finite=not shrink or report.is_finite)
@@ -219,8 +219,8 @@ def _require_success(is_communication_equal: bool, *, is_finite: bool) -> None:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
 
 
-def _import_engine(module: str) -> ModuleType:
-    """Import a module of the engine by name, because `calibration` is a layer above `simulator`."""
+def _import_torch_engine(module: str) -> ModuleType:
+    """Import a `torch_engine` module by name, as `calibration` is a layer above `simulator`."""
     return import_module(f"{_ENGINE_PACKAGE}.{module}")
 
 
@@ -233,17 +233,17 @@ def _check_shrink(shrink: bool, profile: Path | None, network: str) -> None:
 
 def _is_explicit_option(name: str) -> bool:
     """Whether an option was given on the command line."""
-    source = click.get_current_context().get_parameter_source(name)
-    return source is click.core.ParameterSource.COMMANDLINE
+    parameter_source = click.get_current_context().get_parameter_source(name)
+    return parameter_source is click.core.ParameterSource.COMMANDLINE
 
 
 def _is_first_process() -> bool:
-    """Whether this process reports; under torchrun or srun, only rank 0 does."""
-    return bool(_import_engine("processes.launch").is_first_process())
+    """Whether this process prints the results; under torchrun or srun, only rank 0 does."""
+    return bool(_import_torch_engine("processes.launch").is_first_process())
 
 
 def _reject_with_dry_run(names: Sequence[str]) -> None:
-    """Reject options of real runs, which a dry run would ignore."""
+    """Raise a usage error if any of the named options is combined with `--dry-run`."""
     for option in click.get_current_context().command.params:
         if option.name in names and _is_explicit_option(option.name):
             raise click.UsageError(f"{option.opts[0]} has no effect with --dry-run")

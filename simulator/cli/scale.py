@@ -10,23 +10,23 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.options import (
-    OUTPUT_FILE,
-    check_outputs,
-    debug_option,
-    engine_option,
-    fresh_option,
-    json_option,
-    on_option,
-    set_option,
-)
-from rehearsal.simulator.cli.plan_io import (
+from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
     output_file,
     print_json,
     print_result,
     report_write,
+)
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    check_output_paths,
+    debug_option,
+    engine_option,
+    fresh_option,
+    json_option,
+    on_option,
+    set_option,
 )
 from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_over_options
 from rehearsal.simulator.errors import Infeasible
@@ -78,7 +78,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
         [load_training_plan(plan, changes, "scale") for plan in plans],
     )
     check_plot_path(plot)
-    check_outputs(plans, csv, plot)
+    check_output_paths(plans, csv, plot)
     from rehearsal.simulator.analyses.scaling import run_study
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
     from rehearsal.simulator.process.atomic_write import AutosavedFile

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
+from rehearsal.simulator.cli.command_io import print_json
 from rehearsal.simulator.cli.options import debug_option, json_option, on_option
-from rehearsal.simulator.cli.plan_io import print_json
 
 _PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
 
@@ -49,14 +49,14 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
 
 
 def _score_files(files: Sequence[Path] | Path, rows: bool) -> Any:
-    """Score one file or several."""
+    """Compare predictions with the measured runs in one or several score files."""
     # Imported by name, because `calibration` is a layer above `simulator`.
     scoring = import_module("rehearsal.calibration.scoring.score")
     return scoring.score_files([files] if isinstance(files, Path) else files, rows=rows)
 
 
 def _score_bundled_files(rows: bool, on: str | None) -> Any:
-    """Score all bundled files in parallel.
+    """Compare predictions with all bundled published measurements, in parallel.
 
     Each result is printed to stderr as it completes, so an interrupt loses nothing.
     """
@@ -77,25 +77,25 @@ def _score_bundled_files(rows: bool, on: str | None) -> Any:
         is_interrupted = False
     if not reports:
         raise KeyboardInterrupt
-    files = tuple(reports[path].files[0] for path in paths if path in reports)
+    file_scores = tuple(reports[path].files[0] for path in paths if path in reports)
     report = reports[next(iter(reports))]
-    return replace(report, files=files, is_interrupted=is_interrupted)
+    return replace(report, files=file_scores, is_interrupted=is_interrupted)
 
 
 def _format_medians(report: Any) -> str:
-    """Format the median error of each file, and say where the files are."""
-    from rehearsal.simulator.output.reporting.columns import align_columns
+    """Format the median prediction error of each score file, and where the files are."""
+    from rehearsal.simulator.output.reporting.table_formatting import align_columns
 
     heading = ("file", "median", "rows", "measurements")
-    cells = [heading, *map(_summary_cells, report.files)]
+    table_rows = [heading, *map(_summary_cells, report.files)]
     # The last column is left-aligned, like the first.
-    table = align_columns([row[:3] for row in cells], num_left=1)
-    lines = [f"{line}  {row[3]}" for line, row in zip(table, cells, strict=True)]
+    table_lines = align_columns([row[:3] for row in table_rows], num_left=1)
+    lines = [f"{line}  {row[3]}" for line, row in zip(table_lines, table_rows, strict=True)]
     return "\n".join(
         [
             *lines,
             "",
-            *([regimes, ""] if (regimes := report.regimes_text()) else []),
+            *([accuracy_text, ""] if (accuracy_text := report.regimes_text()) else []),
             report.coverage_text(),
             "",
             ("median: median of |predicted / measured - 1| over rows not used for fitting."),
@@ -107,5 +107,5 @@ def _format_medians(report: Any) -> str:
 def _summary_cells(file: Any) -> tuple[str, str, str, str]:
     """Return the name, median error, row count and title of a scored file."""
     errors = file.errors
-    median, rows = (f"{errors.median:.1%}", errors.rows) if errors else ("-", 0)
-    return Path(file.file.path).stem, median, str(rows), file.file.title
+    median, num_rows = (f"{errors.median:.1%}", errors.rows) if errors else ("-", 0)
+    return Path(file.file.path).stem, median, str(num_rows), file.file.title

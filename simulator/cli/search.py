@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from rehearsal.simulator.cli.command_io import (
+    load_training_plan,
+    output_file,
+    print_json,
+    print_result,
+)
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
-    check_outputs,
+    check_output_paths,
     debug_option,
     fresh_option,
     json_option,
     on_option,
     set_option,
-)
-from rehearsal.simulator.cli.plan_io import (
-    load_training_plan,
-    output_file,
-    print_json,
-    print_result,
 )
 from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_int_range, parse_over_options
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
@@ -111,8 +111,8 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     size, activation checkpointing and ZeRO sharding. The model, global batch and
     hardware stay the same. The plan needs no valid layout to start from.
     """
-    check_outputs([plan], csv)
-    check_outputs([], csv, write)  # --write may update the plan itself
+    check_output_paths([plan], csv)
+    check_output_paths([], csv, write)  # --write may update the plan itself
     node_counts = None if nodes is None else _parse_node_counts(nodes)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search

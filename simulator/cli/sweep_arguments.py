@@ -28,7 +28,7 @@ def parse_over_options(
     Raises:
         PlanError: lists every invalid option.
     """
-    from rehearsal.simulator.planning.tables.aliases import canonical_key
+    from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 
     values_by_key: dict[Any, list[Any]] = {}
     issues: list[PlanIssue] = []
@@ -50,7 +50,7 @@ def parse_over_options(
 def _iter_key_issues(
     keys: tuple[str, ...], values_by_key: dict[Any, list[Any]], option_text: str
 ) -> Iterator[PlanIssue]:
-    from rehearsal.simulator.planning.tables.index import plan_keys
+    from rehearsal.simulator.planning.tables.section_registry import plan_keys
     from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 
     earlier_keys = [
@@ -66,32 +66,35 @@ def _iter_key_issues(
 
 
 def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> Iterator[PlanIssue]:
-    key, items = "+".join(keys), values.split(",")
-    if not all(item.strip() for item in items):
+    key, value_texts = "+".join(keys), values.split(",")
+    if not all(value_text.strip() for value_text in value_texts):
         example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))
         yield PlanIssue(key, "has no values", f"write --over {key}={example}", override=option_text)
-    for item in items:
-        num_values = item.count("+") + 1
+    for value_text in value_texts:
+        num_values = value_text.count("+") + 1
         if len(keys) > 1 and num_values != len(keys):
-            problem = f"needs {len(keys)} values per point, got '{item}'"
+            problem = f"needs {len(keys)} values per point, got '{value_text}'"
             yield PlanIssue(key, problem, "separate them with +", override=option_text)
-        if len(keys) == 1 and _is_range(item) and parse_int_range(item) is None:
+        if len(keys) == 1 and _is_range(value_text) and parse_int_range(value_text) is None:
             yield PlanIssue(
-                key, f"'{item}' is an empty or too long range", RANGE_HELP, override=option_text
+                key,
+                f"'{value_text}' is an empty or too long range",
+                RANGE_HELP,
+                override=option_text,
             )
 
 
 def _iter_values(text: str, num_keys: int) -> Iterator[Any]:
-    """Yield the comma-separated values, expanding ranges."""
+    """Yield the comma-separated values of an `--over` option, expanding ranges like `4..64`."""
     from rehearsal.simulator.planning.text.overrides import parse_value
 
-    for item in map(str.strip, text.split(",")):
+    for value_text in map(str.strip, text.split(",")):
         if num_keys > 1:
-            yield tuple(parse_value(value.strip()) for value in item.split("+"))
-        elif _is_range(item):
-            yield from parse_int_range(item) or ()
+            yield tuple(parse_value(value.strip()) for value in value_text.split("+"))
+        elif _is_range(value_text):
+            yield from parse_int_range(value_text) or ()
         else:
-            yield parse_value(item)
+            yield parse_value(value_text)
 
 
 def _is_range(text: str) -> bool:

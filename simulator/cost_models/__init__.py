@@ -1,1 +1,1 @@
-"""Closed-form costs of kernels and collectives. Nothing here reads a plan."""
+"""Closed-form times of kernels and collectives, independent of the training plan."""

@@ -1,4 +1,4 @@
-"""A SimPy environment with callbacks that need no process."""
+"""A SimPy environment that can schedule plain callbacks without a SimPy process."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Clock(simpy.Environment):
 
     def call_at(self, time: Seconds, callback: Callable[[Any], None], value: Any) -> None:
         """Call `callback(value)` at `time`, after other events due at that time."""
-        event = _allocate(_CallbackEvent)
+        event = _new_uninitialized(_CallbackEvent)
         event.callbacks, event.function, event.argument = _CALLBACKS, callback, value
         # `schedule` takes a delay, and now + (time - now) can differ from time in the last bit. The
         # engines compare the clock with the exact times that they requested.
@@ -46,5 +46,5 @@ class _CallbackEvent(simpy.Event):
     argument: Any
 
 
-_allocate = object.__new__  # `Event.__init__` would make a list of callbacks for each call
+_new_uninitialized = object.__new__  # `Event.__init__` would make a list of callbacks for each call
 _CALLBACKS: Any = (lambda event: event.function(event.argument),)

@@ -1,9 +1,9 @@
-"""The event engine, which simulates the op graph on a SimPy clock.
+"""The discrete-event engine, which simulates the op graph on a SimPy clock.
 
 An op starts once its predecessors have ended and its host has launched it, and ends one event
 later. Times are read from the clock instead of being computed ahead, so shared resources can act
-between start and end. A routed message ends when the network delivers it (`shared_network.py`).
-Kernels slow down while their rank communicates or others use their cores (`slowdown.py`).
+between start and end. A routed message ends when the network delivers it. Kernels slow down while
+their rank communicates or others use their cores.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from operator import not_
 from typing import Any
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.kernel_slowdown import OverlapTracker, SharedCoreTracker
 from rehearsal.simulator.engines.longest_path import has_overlap
-from rehearsal.simulator.engines.slowdown import OverlapTracker, SharedCoreTracker
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.topologies.units import Seconds
 
 SendFn = Callable[[], Any]  # starts a message and returns the event of its arrival
 
 
 def simulate_events(graph: OpGraph) -> OpTimes:
-    """Return the ready and end time of every op; a deadlocked op ends at -1.
+    """Simulate an op graph and return each op's ready and end time; -1 if deadlocked.
 
     If the kernels and messages of each rank are serialized, the step is first simulated without
     overlap slowdown. That result is exact unless some overlap after all.
@@ -45,7 +45,7 @@ def _simulate(graph: OpGraph) -> OpTimes:
 
 
 class StepSimulation:
-    """The mutable state of one training step, on a clock that may be shared.
+    """The discrete-event simulation of one training step, on a possibly shared clock.
 
     The graph's lists are also stored as attributes, which saves a lookup per event.
     """
@@ -114,7 +114,7 @@ class StepSimulation:
             self.launch_ops(rank)
 
     def to_times(self) -> OpTimes:
-        """Return the times recorded so far."""
+        """Return the ready, launch and end times of all ops, as recorded so far."""
         tracker = self.overlap_tracker
         return OpTimes(
             self.ready,
@@ -128,10 +128,10 @@ class StepSimulation:
     def launch_ops(self, rank: int) -> None:
         """Let a rank's host launch ops until it reaches one that blocks it."""
         graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
-        program = graph.ops_by_rank[rank]
+        rank_ops = graph.ops_by_rank[rank]
         position, free_time = self.program_counter[rank], self.host_free[rank]
-        while position < len(program):
-            op_index = program[position]
+        while position < len(rank_ops):
+            op_index = rank_ops[position]
             num_pending[op_index] -= 1
             if graph.blocks_host[op_index]:
                 self.program_counter[rank], self.host_free[rank] = position, free_time
@@ -183,8 +183,8 @@ class StepSimulation:
         start_time = self.clock.now
         if self.overlap_tracker is not None:
             self.overlap_tracker.start_message(op_index)
-        arrived = self.send_fns[op_index]()
-        arrived.callbacks.append(lambda _: self.on_arrival(op_index, start_time))
+        arrival_event = self.send_fns[op_index]()
+        arrival_event.callbacks.append(lambda _: self.on_arrival(op_index, start_time))
 
     def on_arrival(self, op_index: int, start_time: Seconds) -> None:
         """End an op whose message has arrived."""
@@ -195,7 +195,7 @@ class StepSimulation:
             self.end_op(op_index)
 
     def record_end_and_count(self, op_index: int) -> None:
-        """End an op, and complete the step if it was the last sink."""
+        """End an op, and complete the step if it was the last op without successors."""
         self.record_end(op_index)
         # Every other op precedes a sink, so counting sinks is enough.
         if not self.successors[op_index]:
@@ -204,7 +204,7 @@ class StepSimulation:
                 self.on_complete()
 
     def launch_blocking_op(self, op_index: int) -> float:
-        """Advance the hosts that waited for an op, and return its launch time."""
+        """Return a host-blocking op's launch time, and mark its hosts busy launching it."""
         graph, host_free, program_counter = self.graph, self.host_free, self.program_counter
         ranks = graph.ranks[op_index]
         launch_time = self.ready[op_index]
@@ -224,7 +224,7 @@ class StepSimulation:
         for successor in self.successors[op_index]:
             # The clock only advances, so the last predecessor to end is also the latest.
             ready[successor] = now
-            remaining = num_pending[successor] - 1
-            num_pending[successor] = remaining
-            if remaining == 0:
+            num_remaining = num_pending[successor] - 1
+            num_pending[successor] = num_remaining
+            if num_remaining == 0:
                 self.start_op(successor)

@@ -16,8 +16,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from math import inf
 
-from rehearsal.simulator.engines.dependencies import MessageBurst
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes, OverlapModel
+from rehearsal.simulator.engines.op_dependencies import MessageBurst
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, OverlapModel
 from rehearsal.topologies.units import Ratio, Seconds
 
 _TIME_TOLERANCE: Ratio = 1e-13  # relative to the step time
@@ -26,7 +26,7 @@ TimeInterval = tuple[Seconds, Seconds]
 
 
 class MessageIntervals:
-    """The intervals in which each rank communicates, and the delay that they cause.
+    """The time intervals in which each rank communicates, and the kernel delay they cause.
 
     A kernel's end is first computed from the messages known at its start, and is final once no
     other message has started before it. Work w that starts at t and is slowed by x = κ · compute
@@ -47,7 +47,7 @@ class MessageIntervals:
         self.changed_ranks: set[int] = set()
 
     def add_message(self, op_index: int, end: Seconds) -> None:
-        """Record the interval of an op that ends at `end`, if it is a message."""
+        """Record when an op that ends at `end` is in flight, if it is a message."""
         device_time = self._graph.device_time[op_index]
         if device_time > 0 and self._overlap.is_message[op_index]:
             for rank in self._graph.ranks[op_index]:
@@ -55,7 +55,7 @@ class MessageIntervals:
                 self.changed_ranks.add(rank)
 
     def overlap_delay(self, op_index: int, start_time: Seconds) -> Seconds:
-        """Return the extra device time of an op, given the messages so far.
+        """Return how much the messages recorded so far delay an op's kernels by overlapping.
 
         Intervals before `start_time` are dropped, so calls for a rank must be in time order.
         """
@@ -78,20 +78,20 @@ class MessageIntervals:
 def _delay_from_intervals(
     start_time: Seconds, duration: Seconds, slowdown: Ratio, intervals: Sequence[TimeInterval]
 ) -> Seconds:
-    """Return the delay of work that runs through sorted, disjoint intervals."""
-    now, remaining, delay = start_time, duration, 0.0
+    """Return the delay of work that is slowed during sorted, disjoint time intervals."""
+    now, remaining_work, delay = start_time, duration, 0.0
     lost_fraction = slowdown / (1.0 + slowdown)
     for interval_start, interval_end in intervals:
         if interval_end <= now:
             continue
         if interval_start > now:
-            remaining -= interval_start - now
+            remaining_work -= interval_start - now
             now = interval_start
-        if remaining <= 0:
+        if remaining_work <= 0:
             break
-        overlap_time = min(interval_end - now, remaining * (1.0 + slowdown))
+        overlap_time = min(interval_end - now, remaining_work * (1.0 + slowdown))
         delay += lost_fraction * overlap_time
-        remaining -= overlap_time - lost_fraction * overlap_time
+        remaining_work -= overlap_time - lost_fraction * overlap_time
         now = interval_end
     return delay
 
@@ -106,8 +106,8 @@ def _merge_intervals(intervals: Iterable[TimeInterval]) -> list[TimeInterval]:
     return merged
 
 
-def longest_path(graph: OpGraph) -> OpTimes:
-    """Return the ready and end time of every op; a deadlocked op ends at -1."""
+def compute_longest_path(graph: OpGraph) -> OpTimes:
+    """Compute each op's ready and end time along the longest path; -1 if deadlocked."""
     overlap, num_ops = graph.overlap, len(graph.device_time)
     if overlap is None or overlap.is_serialized:
         if not graph.topological_order:
@@ -118,10 +118,15 @@ def longest_path(graph: OpGraph) -> OpTimes:
                 graph, times.ready, times.host_start, times.end, overlap
             ):
                 return times
-    walk = _OverlapWalk(graph, overlap or OverlapModel(0.0, [0.0] * num_ops, [False] * num_ops))
-    walk.run()
+    traversal = _TimeOrderedTraversal(
+        graph, overlap or OverlapModel(0.0, [0.0] * num_ops, [False] * num_ops)
+    )
+    traversal.run()
     return OpTimes(
-        walk.ready, walk.end, overlap_delay=walk.overlap_delay, host_start=walk.host_start
+        traversal.ready,
+        traversal.end,
+        overlap_delay=traversal.overlap_delay,
+        host_start=traversal.host_start,
     )
 
 
@@ -129,22 +134,22 @@ def _topological_order(graph: OpGraph) -> list[int]:
     """Order ops after their predecessors and after the ops launched before them."""
     num_pending, order = graph.count_dependencies(), list[int]()
     successors, ranks = graph.successors, graph.ranks
-    programs = [iter(program) for program in graph.ops_by_rank]
-    for program in programs:
-        for first_op in islice(program, 1):
+    op_iterators = [iter(rank_ops) for rank_ops in graph.ops_by_rank]
+    for rank_ops in op_iterators:
+        for first_op in islice(rank_ops, 1):
             num_pending[first_op] -= 1
             if not num_pending[first_op]:
                 order.append(first_op)
     for op_index in order:  # the list grows during the iteration
         for next_op in successors[op_index]:
-            num_pending[next_op] = remaining = num_pending[next_op] - 1
-            if not remaining:
+            num_pending[next_op] = num_remaining = num_pending[next_op] - 1
+            if not num_remaining:
                 order.append(next_op)
         for rank in ranks[op_index]:
             # Take only the next op from the rank's iterator, if there is one.
-            for next_op in programs[rank]:
-                num_pending[next_op] = remaining = num_pending[next_op] - 1
-                if not remaining:
+            for next_op in op_iterators[rank]:
+                num_pending[next_op] = num_remaining = num_pending[next_op] - 1
+                if not num_remaining:
                     order.append(next_op)
                 break
     return order
@@ -182,7 +187,7 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
 def _launch_on_all_ranks(
     graph: OpGraph, op_index: int, ready: Seconds, host_free: list[Seconds]
 ) -> Seconds:
-    """Advance the hosts of a multi-rank op; return when the last one launches it."""
+    """Return a multi-rank op's launch time on its last host, and update `host_free`."""
     ranks, blocks_host = graph.ranks[op_index], graph.blocks_host[op_index]
     launch_time = max(ready if blocks_host else 0.0, *(host_free[rank] for rank in ranks))
     for rank in ranks:
@@ -208,11 +213,11 @@ def has_overlap(
         return False
     device_time = graph.device_time
     tolerance = _TIME_TOLERANCE * max(end, default=0.0)
-    for program in graph.ops_by_rank:
+    for rank_ops in graph.ops_by_rank:
         # Shrink the intervals, so that a message that merely touches a kernel is no overlap.
         message_intervals = sorted(
             (end[i] - device_time[i] + tolerance, end[i] - tolerance)
-            for i in program
+            for i in rank_ops
             if overlap.is_message[i] and device_time[i] > 0
         )
         if not message_intervals:
@@ -220,7 +225,7 @@ def has_overlap(
         message_intervals.append((inf, inf))  # a sentinel, so that `next` never fails
         remaining_intervals = iter(message_intervals)
         message_start, message_end = next(remaining_intervals)
-        for op_index in program:
+        for op_index in rank_ops:
             if overlap.compute_fraction[op_index]:
                 start_time = max(ready[op_index], host_start[op_index])
                 while message_end <= start_time:
@@ -233,14 +238,16 @@ def has_overlap(
 def _is_burst_exposed(
     burst: MessageBurst, ready: Sequence[Seconds], end: Sequence[Seconds]
 ) -> bool:
-    """Return whether a burst of messages lies entirely between its two kernels."""
-    earliest = 0.0 if burst.previous_kernel is None else end[burst.previous_kernel]
-    latest = inf if burst.next_kernel is None else ready[burst.next_kernel]
-    return all(ready[i] >= earliest and end[i] <= latest for i in burst.messages)
+    """Return whether consecutive messages overlap neither the kernel before nor after."""
+    previous_kernel_end = 0.0 if burst.previous_kernel is None else end[burst.previous_kernel]
+    next_kernel_ready = inf if burst.next_kernel is None else ready[burst.next_kernel]
+    return all(
+        ready[i] >= previous_kernel_end and end[i] <= next_kernel_ready for i in burst.messages
+    )
 
 
-class _OverlapWalk:
-    """A traversal in time order that applies the overlap slowdown."""
+class _TimeOrderedTraversal:
+    """A traversal of the op graph in time order that slows kernels overlapping messages."""
 
     def __init__(self, graph: OpGraph, overlap: OverlapModel) -> None:
         self.graph = graph
@@ -266,11 +273,11 @@ class _OverlapWalk:
     def launch_ops(self, rank: int) -> None:
         """Let a rank's host launch ops until it reaches one that blocks it."""
         graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
-        program = graph.ops_by_rank[rank]
+        rank_ops = graph.ops_by_rank[rank]
         blocks_host, host_time = graph.blocks_host, graph.host_time
         position, free_time = self.program_counter[rank], self.host_free[rank]
-        while position < len(program):
-            op_index = program[position]
+        while position < len(rank_ops):
+            op_index = rank_ops[position]
             num_pending[op_index] -= 1
             if num_pending[op_index] == 0:
                 self.startable.append(op_index)
@@ -283,7 +290,7 @@ class _OverlapWalk:
         self.program_counter[rank], self.host_free[rank] = position, free_time
 
     def visit_all(self) -> None:
-        """Start ready ops and end the earliest one, until none is left."""
+        """Repeatedly start all ready ops and finish the earliest-ending, until none is left."""
         graph, startable, end_heap = self.graph, self.startable, self.end_heap
         num_pending = self.num_pending
         ready, successors, started = self.ready, graph.successors, self.started
@@ -307,13 +314,13 @@ class _OverlapWalk:
             for successor in successors[op_index]:
                 if end_time > ready[successor]:  # noqa: PLR1730 - faster than max
                     ready[successor] = end_time
-                remaining = num_pending[successor] - 1
-                num_pending[successor] = remaining
-                if remaining == 0:
+                num_remaining = num_pending[successor] - 1
+                num_pending[successor] = num_remaining
+                if num_remaining == 0:
                     startable.append(successor)
 
     def launch_blocking_op(self, op_index: int) -> float:
-        """Advance the hosts that waited for an op, and return its launch time."""
+        """Return a host-blocking op's launch time, and mark its hosts busy launching it."""
         host_free, ranks = self.host_free, self.graph.ranks[op_index]
         launch_time = self.ready[op_index]
         for rank in ranks:
@@ -346,10 +353,12 @@ class _OverlapWalk:
                 self.launch_ops(rank)
 
     def slowed_end(self, op_index: int) -> Seconds:
-        """Return the end of a compute op, given the messages known so far."""
-        graph, ready, launch_time = self.graph, self.ready[op_index], self.host_start[op_index]
-        delay = self.intervals.overlap_delay(op_index, max(ready, launch_time))
+        """Return a compute op's end time, delayed by the overlapping messages known so far."""
+        graph, ready_time, launch_time = self.graph, self.ready[op_index], self.host_start[op_index]
+        delay = self.intervals.overlap_delay(op_index, max(ready_time, launch_time))
         if not delay:
             return self.overlap_delay[op_index]
         device_time = graph.device_time[op_index] + delay
-        return max(ready + device_time, launch_time + max(graph.end_if_idle[op_index], device_time))
+        return max(
+            ready_time + device_time, launch_time + max(graph.end_if_idle[op_index], device_time)
+        )

@@ -15,11 +15,11 @@ from typing import Any, Protocol
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import SendFn, StepSimulation
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.kernel_slowdown import SharedCoreTracker
 from rehearsal.simulator.engines.network import FluidNetwork
-from rehearsal.simulator.engines.network.binding_links import BindingLinks
+from rehearsal.simulator.engines.network.bottleneck_links import BottleneckLinks
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.slowdown import SharedCoreTracker
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -33,15 +33,15 @@ class NetworkTraffic(Protocol):
         """
 
     def flows(self, *, expanded: bool = False) -> Iterable[Flows]:
-        """Return each distinct set of flows that `run` starts."""
+        """Return each distinct set of network flows that sending the message starts."""
 
     def is_sequential(self, *, expanded: bool = False) -> bool:
-        """Return whether only one of these flow sets is active at a time."""
+        """Return whether the message's sets of flows are active only one at a time."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NetworkTenant:
-    """One job's step, with the traffic of the ops that use the network.
+    """A job that uses the shared network: its op graph and the traffic of its ops.
 
     Fields:
         is_exact: If false, only the links with the worst collisions are simulated.
@@ -77,42 +77,49 @@ def simulate_on_shared_network(
         other_tenants: Jobs that start with it and repeat their steps until it ends.
     """
     clock = Clock()
-    binding = _find_binding_links((tenant, *other_tenants), sources, bandwidth)
-    network = FluidNetwork(clock, bandwidth, binding)
-    shared = _SharedSimulation(clock, network)
-    for source in sources:
-        source.start(network, shared.is_running)
+    binding_links = _find_binding_links((tenant, *other_tenants), sources, bandwidth)
+    network = FluidNetwork(clock, bandwidth, binding_links)
+    shared_simulation = _SharedSimulation(clock, network)
+    for background_source in sources:
+        background_source.start(network, shared_simulation.is_running)
     for other_tenant in other_tenants:
-        shared.repeat(other_tenant)
-    simulation = shared.prepare_step(tenant, shared.stop)
+        shared_simulation.repeat(other_tenant)
+    simulation = shared_simulation.prepare_step(tenant, shared_simulation.stop)
     if isinstance(simulation.overlap_tracker, SharedCoreTracker):
         network.on_cpu_demand = simulation.overlap_tracker.set_cpu_demand
     simulation.start()
-    clock.run(until=shared.done)
+    clock.run(until=shared_simulation.done)
     return simulation.to_times()
 
 
 def _find_binding_links(
-    tenants: Sequence[NetworkTenant], sources: Sequence[BackgroundSource], bandwidth: FloatArray
-) -> BindingLinks | None:
-    """Return the links that can limit a flow; None if every link costs CPU time."""
+    tenants: Sequence[NetworkTenant],
+    background_sources: Sequence[BackgroundSource],
+    bandwidth: FloatArray,
+) -> BottleneckLinks | None:
+    """Return the links that can be a bottleneck; None if every link costs CPU time."""
     overlap = tenants[0].graph.overlap
     if overlap is not None and overlap.shared_cores < inf:
         return None
-    concurrent, sequential = [source.flow for source in sources], []
+    concurrent_flows, sequential_flows = (
+        [background_source.flow for background_source in background_sources],
+        [],
+    )
     all_traffic = [traffic for tenant in tenants for traffic in tenant.traffic_by_op.values()]
     use_counts = Counter(map(id, all_traffic))
     for traffic in {id(traffic): traffic for traffic in all_traffic}.values():
         # Traffic that several ops share can overlap with itself.
         if use_counts[id(traffic)] == 1 and traffic.is_sequential():
-            sequential.append(list(traffic.flows()))
+            sequential_flows.append(list(traffic.flows()))
         else:
-            concurrent += traffic.flows()
-    return BindingLinks(concurrent, sequential, bandwidth, is_exact=tenants[0].is_exact)
+            concurrent_flows += traffic.flows()
+    return BottleneckLinks(
+        concurrent_flows, sequential_flows, bandwidth, is_exact=tenants[0].is_exact
+    )
 
 
 class _SharedSimulation:
-    """The clock, the network, and the event that ends the step of interest."""
+    """A simulation of several jobs on one clock and network, until the main step ends."""
 
     def __init__(self, clock: Clock, network: FluidNetwork) -> None:
         self.clock = clock
@@ -144,7 +151,7 @@ class _SharedSimulation:
 
 
 def _launch_only_graph(tenant: NetworkTenant) -> OpGraph:
-    """Return the graph with only the launch time left for routed ops."""
+    """Return a job's op graph in which ops that use the network take only launch time."""
     graph = tenant.graph
     device_time, end_if_idle = list(graph.device_time), list(graph.end_if_idle)
     for op_index in tenant.traffic_by_op:

@@ -1,9 +1,9 @@
-"""Each library's names for plan keys and values, shared by import and export.
+"""Each training library's names for plan keys and values, shared by import and export.
 
 Where a key has several names, export writes the first and import accepts all.
 
-Source: the versions in `planning/libraries/supported.py`, and older releases for the
-names that follow the first.
+Source: the library versions whose supported layouts were checked, and older releases for the names
+that follow the first.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ MEGATRON_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "run.steps": ("train-iters",),
 }
 """Megatron-LM's options, without the leading dashes."""
-MEGATRON_SHARDING: Mapping[int, tuple[str, ...]] = {
+MEGATRON_SHARDING_BY_ZERO_STAGE: Mapping[int, tuple[str, ...]] = {
     0: ("no_shard",),
     1: ("optim",),
     2: ("optim_grads",),
@@ -152,14 +152,14 @@ DEEPSPEED_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
     "adagrad": ("Adagrad", "DeepSpeedCPUAdagrad"),
     "muon": ("Muon",),
 }
-DEEPSPEED_COMMENT = "_comment"
+DEEPSPEED_COMMENT_KEY = "_comment"
 """JSON has no comments, and DeepSpeed ignores unknown top-level keys."""
 
 
-def plan_value(names: Mapping[_Value, tuple[str, ...]], name: str) -> _Value | None:
-    """Return the plan value for a library's name, ignoring case; None if unknown.
+def to_plan_value(names: Mapping[_Value, tuple[str, ...]], name: str) -> _Value | None:
+    """Translate a library's name for a setting's value to the plan's; None if unknown.
 
-    >>> plan_value(TORCHTITAN_SCHEDULES, "interleaved1f1b")
+    >>> to_plan_value(TORCHTITAN_SCHEDULES, "interleaved1f1b")
     'interleaved'
     """
     matches = (value for value in names if name.lower() in map(str.lower, names[value]))

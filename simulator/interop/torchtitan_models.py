@@ -12,7 +12,7 @@ from typing import Any
 from rehearsal.models import catalogue
 from rehearsal.models.transformer_shape import TransformerShape
 
-_ModelTable = Mapping[str, Any]
+_ModelConfig = Mapping[str, Any]
 CATALOGUE_FLAVORS: Mapping[str, tuple[str, int]] = {
     "llama2 7b": ("llama2-7b", 32),
     "llama2 13b": ("llama2-13b", 40),
@@ -35,9 +35,9 @@ CATALOGUE_FLAVORS: Mapping[str, tuple[str, int]] = {
 """Names in the catalogue, and their layer counts."""
 
 
-def _llama_table(
+def _llama_config(
     num_layers: int, hidden_size: int, num_heads: int, num_kv_heads: int, ffn_hidden_size: int
-) -> _ModelTable:
+) -> _ModelConfig:
     return {
         "family": "llama",
         "layers": num_layers,
@@ -49,50 +49,52 @@ def _llama_table(
     }
 
 
-def _moe_table(
-    dense_table: _ModelTable,
+def _moe_config(
+    dense_config: _ModelConfig,
     num_experts: int,
     top_k: int,
     expert_hidden_size: int,
     num_shared_experts: int,
-) -> _ModelTable:
+) -> _ModelConfig:
     moe_keys = {"experts": num_experts, "top_k": top_k, "expert_feed_forward": expert_hidden_size}
-    return {**dense_table, **moe_keys, "shared_experts": num_shared_experts}
+    return {**dense_config, **moe_keys, "shared_experts": num_shared_experts}
 
 
-DEBUG_MODEL = {**_llama_table(6, 256, 16, 16, 768), "vocabulary": 2048}
-DEBUG_MOE_MODEL = _moe_table(DEBUG_MODEL, 8, 2, 256, 1)
-_LLAMA4 = {**_llama_table(48, 5120, 40, 8, 16384), "vocabulary": 202048}
-_GPT_OSS = {**_llama_table(24, 2880, 64, 8, 2880), "head_width": 64, "vocabulary": 201088}
-CUSTOM_FLAVORS: Mapping[str, _ModelTable] = {
-    "llama2 271m": {**_llama_table(16, 1024, 8, 8, 2816), "vocabulary": 32000},
-    "llama2 1b": {**_llama_table(18, 2048, 16, 16, 5632), "vocabulary": 32000},
-    "llama2 26b": {**_llama_table(80, 5120, 40, 40, 13824), "vocabulary": 32000},
-    "llama4 17bx16e": _moe_table(_LLAMA4, 16, 1, 8192, 1),
-    "llama4 17bx128e": _moe_table(_LLAMA4, 128, 1, 8192, 1),
-    "gpt_oss 20b": _moe_table(_GPT_OSS, 32, 4, 2880, 0),
-    "gpt_oss 120b": _moe_table({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
+DEBUG_MODEL = {**_llama_config(6, 256, 16, 16, 768), "vocabulary": 2048}
+DEBUG_MOE_MODEL = _moe_config(DEBUG_MODEL, 8, 2, 256, 1)
+_LLAMA4 = {**_llama_config(48, 5120, 40, 8, 16384), "vocabulary": 202048}
+_GPT_OSS = {**_llama_config(24, 2880, 64, 8, 2880), "head_width": 64, "vocabulary": 201088}
+CUSTOM_FLAVORS: Mapping[str, _ModelConfig] = {
+    "llama2 271m": {**_llama_config(16, 1024, 8, 8, 2816), "vocabulary": 32000},
+    "llama2 1b": {**_llama_config(18, 2048, 16, 16, 5632), "vocabulary": 32000},
+    "llama2 26b": {**_llama_config(80, 5120, 40, 40, 13824), "vocabulary": 32000},
+    "llama4 17bx16e": _moe_config(_LLAMA4, 16, 1, 8192, 1),
+    "llama4 17bx128e": _moe_config(_LLAMA4, 128, 1, 8192, 1),
+    "gpt_oss 20b": _moe_config(_GPT_OSS, 32, 4, 2880, 0),
+    "gpt_oss 120b": _moe_config({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
 }
 
 
 def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
     """Return the name and flavor of the torchtitan 0.2.2 model with this shape."""
-    for key in (*CATALOGUE_FLAVORS, *CUSTOM_FLAVORS):
-        name, flavor = key.split()
+    for name_and_flavor in (*CATALOGUE_FLAVORS, *CUSTOM_FLAVORS):
+        name, flavor = name_and_flavor.split()
         if name == "llama2":  # removed before that release
             continue
-        if key in CATALOGUE_FLAVORS:
-            flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[key][0]).shape
+        if name_and_flavor in CATALOGUE_FLAVORS:
+            flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[name_and_flavor][0]).shape
         else:
             flavor_shape = catalogue.create_model(
-                name, {**CUSTOM_FLAVORS[key], "sequence_length": 1}
+                name, {**CUSTOM_FLAVORS[name_and_flavor], "sequence_length": 1}
             ).shape
-        if flavor_shape is not None and _dimensions(flavor_shape) == _dimensions(shape):
+        if flavor_shape is not None and _architecture_dimensions(
+            flavor_shape
+        ) == _architecture_dimensions(shape):
             return name, flavor if name in {"llama4", "gpt_oss"} else flavor.upper()
     return None
 
 
-def _dimensions(shape: TransformerShape) -> tuple[object, ...]:
+def _architecture_dimensions(shape: TransformerShape) -> tuple[object, ...]:
     moe = shape.experts
     mlp_size = (moe.experts, moe.top_k, moe.expert_feed_forward) if moe else shape.feed_forward
     sizes = (shape.layers, shape.hidden, shape.heads, shape.kv_heads, shape.vocabulary)

@@ -1,1 +1,1 @@
-"""Lower a plan to a workload: schedules, collectives and gradient synchronization."""
+"""Lower a training plan to the compute and communication ops of one step."""

@@ -1,8 +1,7 @@
 """Cache lowering results across plans that differ only in hardware.
 
-Lowering reads no device or link data, so a different network, profile or price gives the same
-workload. Recent results are keyed by the plan sections that define them, and sweeps, searches and
-HTML reports reuse them.
+Lowering reads no device or link data, so a different network, calibration profile or price gives
+the same workload. The cache keys are the plan sections that define the workload.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
-from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 
 _MAX_CACHED_PASSES = 20_000  # a longer step is not cached
 # Lower bounds on the simulator's own CPU time [s] and memory [B].
@@ -56,10 +55,7 @@ class _WorkloadKey:
 def get_lowered_stages(
     plan: ResolvedPlan, blocks_per_stage: tuple[int, ...] | None
 ) -> tuple[LoweredStage, ...]:
-    """Return the cached result of `lower_stages`.
-
-    The rank order does not affect lowering, so the key ignores it.
-    """
+    """Return the plan's lowered stages from a cache that ignores the rank order."""
     parallelism = plan.parallelism
     if parallelism.order != RANK_ORDERS[0]:
         parallelism = parallelism.model_copy(update={"order": RANK_ORDERS[0]})
@@ -80,7 +76,7 @@ def get_lowered_stages(
 def get_workload(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
 ) -> Workload:
-    """Return the cached result of `lower`."""
+    """Return the ops of one training step, lowering the plan only on a cache miss."""
     key = _WorkloadKey(stages, schedule, plan)
     is_too_large = sum(map(len, schedule)) > _MAX_CACHED_PASSES
     check_limits([_estimate_simulation_cost(plan, stages, schedule)])
@@ -91,7 +87,7 @@ def get_workload(
 def _estimate_simulation_cost(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
 ) -> SimulationCost:
-    """Return a lower bound on the cost of simulating a step pass by pass."""
+    """Return a lower bound on the simulator's own CPU time and memory for one step."""
     parallelism, count = plan.parallelism, sum(map(len, schedule))
     time, memory = _COST_PER_PIPELINED_PASS if len(schedule) > 1 else _COST_PER_PASS
     cause = f"all {count:,} passes of the step must be simulated"

@@ -36,7 +36,7 @@ from __future__ import annotations
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.topologies.units import Bytes
 
-NORM_BYTES: Bytes = 4
+GRAD_NORM_BYTES: Bytes = 4
 """The all-reduce of the gradient norm carries one fp32 value."""
 
 _DTYPE_BYTES: dict[str, int] = {
@@ -74,7 +74,7 @@ def get_dtype_bytes(precision: str) -> int:
 
 
 def dispatch_dtype_bytes(precision: str) -> Bytes | None:
-    """Return the bytes per element sent to experts, or None for the compute dtype.
+    """Return the bytes per element in MoE token dispatch, or None if it is not in fp8.
 
     In fp8, each 128 elements share a four-byte scale.
 

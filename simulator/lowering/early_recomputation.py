@@ -1,4 +1,4 @@
-"""GPipe-style recomputation, which starts early and skips one micro-batch.
+"""GPipe-style activation recomputation: start it early, or skip it for one micro-batch.
 
 Recomputation has no dependency on other ranks, so a stage can run it while it waits for its output
 gradient. One micro-batch may keep its activations. In GPipe, which runs the backward passes in
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_timing_shard_spec,
@@ -29,7 +29,7 @@ from rehearsal.simulator.primitives.workload import KernelSequence, Repeat, Sequ
 
 
 class BackwardWork(NamedTuple):
-    """The work of one backward pass.
+    """The kernels of one backward pass and of its optional early recomputation.
 
     Fields:
         sequence: Runs once the output gradient has arrived.
@@ -44,7 +44,7 @@ def build_backward(
     emitter: OpEmitter, plan: ResolvedPlan, lowered: LoweredStage, action: Action
 ) -> BackwardWork:
     """Build a backward pass that may recompute early or skip recomputation."""
-    if not has_special_recompute(plan, action):
+    if not has_early_or_skipped_recompute(plan, action):
         return BackwardWork(lowered.sequences[action.kind])
     stage = lowered.stage.index
     backward = emitter.get_or_build_sequence(
@@ -64,25 +64,25 @@ def build_backward(
 
 
 def _build_recompute(lowered: LoweredStage) -> KernelSequence:
-    """Build the recomputation of a stage's blocks."""
-    runs = lowered.layer_passes, lowered.stage.layer_runs()
+    """Build the forward kernels that recompute the activations of a stage's blocks."""
+    passes_and_layers = lowered.layer_passes, lowered.stage.layer_runs()
     items = (
         Repeat(passes.forward, count)
-        for (passes, count), (layer, _) in zip(*runs, strict=True)
+        for (passes, count), (layer, _) in zip(*passes_and_layers, strict=True)
         if layer.role == "block"
     )
     name = f"recomputation of stage {lowered.stage.index}"
     return KernelSequence(name, "forward", tuple(items))
 
 
-def has_special_recompute(plan: ResolvedPlan, action: Action) -> bool:
+def has_early_or_skipped_recompute(plan: ResolvedPlan, action: Action) -> bool:
     """Return whether a pass recomputes early or skips recomputation."""
-    if action.kind not in {"B", "I"} or not uses_special_recompute(plan):
+    if action.kind not in {"B", "I"} or not uses_early_or_skipped_recompute(plan):
         return False
     return plan.parallelism.recompute_early or _skips_recompute(plan, action)
 
 
-def uses_special_recompute(plan: ResolvedPlan) -> bool:
+def uses_early_or_skipped_recompute(plan: ResolvedPlan) -> bool:
     """Return whether any pass of the plan recomputes early or skips it."""
     parallelism = plan.parallelism
     if parallelism.recompute != "full" or plan.stage_times:
@@ -103,7 +103,6 @@ def first_microbatch_skips_recompute(plan: ResolvedPlan) -> bool:
 def _backward_without_recompute(
     plan: ResolvedPlan, lowered: LoweredStage, action: Action
 ) -> tuple[SequenceItem, ...]:
-    """Return the items of a backward pass whose activations are in memory."""
     shard, is_full_backward = build_timing_shard_spec(plan), action.kind == "B"
     items: list[SequenceItem] = [*lowered.backward_prologue]
     for layer, count in reversed(lowered.stage.layer_runs()):

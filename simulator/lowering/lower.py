@@ -18,9 +18,9 @@ from rehearsal.simulator.lowering.data_parallel.optimizer_step import (
     emit_optimizer_steps,
     emit_tied_embedding_all_reduce,
 )
-from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
-from rehearsal.simulator.lowering.emitter import OpEmitter
-from rehearsal.simulator.lowering.pipeline import build_step_context, emit_passes
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline_passes import build_step_context, emit_passes
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -37,15 +37,15 @@ def lower(
     """
     if schedule is None:
         schedule = build_plan_schedule(plan)
-    step = build_step_context(plan, stages, schedule)
+    step_context = build_step_context(plan, stages, schedule)
     emitter = OpEmitter()
     scheme = select_scheme(plan)
     for rank in range(len(schedule)):
-        pass_emitter = scheme.build_pass_emitter(step, rank)
-        emit_passes(emitter, step, rank, pass_emitter)
-        emit_gradient_sync(emitter, scheme, step, rank, pass_emitter.final_reduction_keys)
+        pass_emitter = scheme.build_pass_emitter(step_context, rank)
+        emit_passes(emitter, step_context, rank, pass_emitter)
+        emit_gradient_sync(emitter, scheme, step_context, rank, pass_emitter.final_reduction_keys)
     if scheme.updates_on_devices:  # otherwise the servers sum these
-        emit_mirrored_stage_all_reduces(emitter, scheme, step)
+        emit_mirrored_stage_all_reduces(emitter, scheme, step_context)
         emit_tied_embedding_all_reduce(emitter, scheme, plan, stages)
     if not plan.training.post_validation:
         emit_gradient_norm(emitter, scheme, plan)

@@ -1,8 +1,7 @@
 """Split messages out of kernel sequences into separate ops, for network routing.
 
 On shared links it matters which rank sends, and when. Each message op gets a kernel sequence that
-is unique to its ranks, so it can have its own timing and route. Ranks stay folded or unfolded as
-they were.
+is unique to its ranks, so it can have its own timing and route. The simulated ranks do not change.
 
 Repeats, such as the identical layers of a pass, are either unrolled or merged. Merging turns n ×
 (kernels, message) into n × kernels followed by n × message. These two ops replace 2 n ops and keep
@@ -47,7 +46,7 @@ class SentMessage(NamedTuple):
 
 
 class MergedSequence(NamedTuple):
-    """A kernel sequence whose repeats are merged, on one set of ranks.
+    """A kernel sequence in which each repeated message became one op of several calls.
 
     Fields:
         sequence: The sequence as lowered.
@@ -73,7 +72,7 @@ class SplitWorkload(NamedTuple):
 
 
 class _FlatItem(NamedTuple):
-    """An indivisible item and its number of back-to-back calls."""
+    """A kernel, message or message-free `Repeat`, and its number of back-to-back calls."""
 
     is_routed: bool
     phase: Phase
@@ -82,7 +81,7 @@ class _FlatItem(NamedTuple):
 
 
 class _OpPart(NamedTuple):
-    """The content of one new op; a `stream` of None means the original op's."""
+    """The kernels or message of one new op; `stream=None` keeps the original op's stream."""
 
     sequence: KernelSequence
     stream: Stream | None = None
@@ -102,10 +101,10 @@ def split_message_ops(
 
     Messages on `inline_axes` share no link, so they stay between the kernels.
     """
-    cache, key = _SPLIT_CACHE.setdefault(workload, {}), (inline_axes, merge_repeats)
-    if key not in cache:
-        cache[key] = _split_workload(workload, _MessageSplitter(inline_axes, merge_repeats))
-    return cache[key]
+    cache, cache_key = _SPLIT_CACHE.setdefault(workload, {}), (inline_axes, merge_repeats)
+    if cache_key not in cache:
+        cache[cache_key] = _split_workload(workload, _MessageSplitter(inline_axes, merge_repeats))
+    return cache[cache_key]
 
 
 def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWorkload:
@@ -130,13 +129,13 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
                 deps += tuple(index for index in stream_tail if index not in deps)
             stream_tails[rank, op.stream] = final_indices
         host_waits = op.blocks_host
-        key = (op.sequence, op.ranks)
-        if key not in placed_steps:
+        sequence_and_ranks = (op.sequence, op.ranks)
+        if sequence_and_ranks not in placed_steps:
             steps = steps_by_sequence[op.sequence]
-            placed_steps[key] = splitter.bind_to_ranks(op.sequence, steps, op.ranks)
-        for step in placed_steps[key]:
+            placed_steps[sequence_and_ranks] = splitter.bind_to_ranks(op.sequence, steps, op.ranks)
+        for concurrent_parts in placed_steps[sequence_and_ranks]:
             first_index = len(ops)
-            for sequence, stream in step:
+            for sequence, stream in concurrent_parts:
                 ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
             # Each step waits for all concurrent parts of the previous one.
             deps, host_waits = tuple(range(first_index, len(ops))), False
@@ -149,7 +148,7 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
 
 @dataclass(slots=True)
 class _MessageSplitter:
-    """Splits messages out of kernel sequences and deduplicates the parts."""
+    """Splits messages out of kernel sequences, reusing identical sub-sequences."""
 
     inline_axes: tuple[Axis, ...]
     merge_repeats: bool
@@ -162,14 +161,16 @@ class _MessageSplitter:
     merged: list[MergedSequence] = field(default_factory=list)
 
     def split(self, sequence: KernelSequence) -> list[_ConcurrentParts]:
-        """Split a sequence into kernel runs, messages and overlapped messages."""
+        """Split a kernel sequence into consecutive kernels, messages and overlapped messages."""
         steps: list[_ConcurrentParts] = []
         flat_items = list(self._flatten(sequence.items, sequence.phase))
-        for (is_routed, phase), run in groupby(flat_items, lambda flat_item: flat_item[:2]):
+        for (is_routed, phase), item_group in groupby(flat_items, lambda flat_item: flat_item[:2]):
             if is_routed:
-                steps += (self._build_message_step(flat_item, sequence.name) for flat_item in run)
+                steps += (
+                    self._build_message_step(flat_item, sequence.name) for flat_item in item_group
+                )
             else:
-                items = [(flat_item.item, flat_item.num_calls) for flat_item in run]
+                items = [(flat_item.item, flat_item.num_calls) for flat_item in item_group]
                 steps.append((_OpPart(self._get_sequence(sequence.name, phase, items)),))
         if any(flat_item.num_calls > 1 for flat_item in flat_items):
             self._merged_sequences.add(sequence)
@@ -193,7 +194,7 @@ class _MessageSplitter:
         return copied_steps
 
     def _bind_part(self, part: _OpPart, ranks: tuple[int, ...]) -> _OpPart:
-        """Return a message's sequence for `ranks`, or any other part unchanged."""
+        """Give a message its own kernel sequence for `ranks`; return kernels unchanged."""
         sequence = part.sequence
         if len(sequence.items) != 1 or not self._is_routed(sequence.items[0]):
             return part
@@ -204,7 +205,7 @@ class _MessageSplitter:
         return _OpPart(self._placed_messages[key], part.stream)
 
     def _copy_sequence(self, sequence: KernelSequence, ranks: tuple[int, ...]) -> KernelSequence:
-        """Copy a sequence so that it can have its own timing and route."""
+        """Copy a kernel sequence so that the copy can be timed and routed separately."""
         copy = KernelSequence(sequence.name, sequence.phase, sequence.items)
         leaves = iter_leaf_items(sequence.items, sequence.phase)
         if any(self._is_routed(item) for item, _, _ in leaves):
@@ -214,7 +215,7 @@ class _MessageSplitter:
     def _flatten(
         self, items: tuple[SequenceItem, ...], phase: Phase, num_calls: int = 1
     ) -> Iterator[_FlatItem]:
-        """Yield items in order, unrolling or merging repeats that contain messages."""
+        """Yield kernels and messages in order, unrolling or merging repeats with messages."""
         for item in items:
             if not (isinstance(item, Repeat) and self._contains_routed_message(item)):
                 yield _FlatItem(self._is_routed(item), phase, num_calls, item)
@@ -225,12 +226,12 @@ class _MessageSplitter:
             for _ in range(num_unrolled):
                 yield from self._flatten(item.items, item.phase or phase, inner_calls)
 
-    def _contains_routed_message(self, item: Repeat) -> bool:
+    def _contains_routed_message(self, repeat: Repeat) -> bool:
         return any(
-            self._contains_routed_message(inner)
-            if isinstance(inner, Repeat)
-            else self._is_routed(inner)
-            for inner in item.items
+            self._contains_routed_message(inner_item)
+            if isinstance(inner_item, Repeat)
+            else self._is_routed(inner_item)
+            for inner_item in repeat.items
         )
 
     def _is_routed(self, item: SequenceItem) -> bool:
@@ -239,7 +240,7 @@ class _MessageSplitter:
         return isinstance(message, Message) and message.axis not in self.inline_axes
 
     def _build_message_step(self, flat_item: _FlatItem, name: str) -> _ConcurrentParts:
-        """Build the step of a message and of any kernels that overlap with it."""
+        """Build the concurrent ops of a message and of any kernels that overlap with it."""
         _, phase, num_calls, item = flat_item
         if isinstance(item, OverlappedMessage):
             kernels = self._get_sequence(
@@ -253,15 +254,15 @@ class _MessageSplitter:
     def _get_sequence(
         self, name: str, phase: Phase, items: Sequence[tuple[SequenceItem, int]]
     ) -> KernelSequence:
-        """Return the sequence of `items`; identical layers share it and its timing."""
-        key = (name, phase, *((id(item), num_calls) for item, num_calls in items))
-        if key not in self._sequence_cache:
-            parts: list[SequenceItem] = []
-            for num_calls, run in groupby(items, itemgetter(1)):
-                run_items = tuple(item for item, _ in run)
-                parts += run_items if num_calls == 1 else [Repeat(run_items, num_calls)]
-            self._sequence_cache[key] = KernelSequence(name, phase, tuple(parts))
-        return self._sequence_cache[key]
+        """Return the cached kernel sequence of `(item, num_calls)` pairs."""
+        cache_key = (name, phase, *((id(item), num_calls) for item, num_calls in items))
+        if cache_key not in self._sequence_cache:
+            sequence_items: list[SequenceItem] = []
+            for num_calls, item_group in groupby(items, itemgetter(1)):
+                run_items = tuple(item for item, _ in item_group)
+                sequence_items += run_items if num_calls == 1 else [Repeat(run_items, num_calls)]
+            self._sequence_cache[cache_key] = KernelSequence(name, phase, tuple(sequence_items))
+        return self._sequence_cache[cache_key]
 
 
 def _to_sent_message(sequence: KernelSequence, sim_ranks: tuple[SimulatedRank, ...]) -> SentMessage:

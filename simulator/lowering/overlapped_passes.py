@@ -35,9 +35,9 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.layers.fp8_scales import build_amax_all_reduces
+from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import OperatorBackward
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -55,7 +55,7 @@ PhasedKernels = tuple[tuple[SequenceItem, Phase], ...]
 
 
 class PassChunk(NamedTuple):
-    """The part of a pass up to and including its next messages.
+    """Consecutive kernels of a forward or backward pass, and the messages that follow them.
 
     Fields:
         messages: Depend on `kernels`. The last chunk of a pass has none.
@@ -69,7 +69,7 @@ class PassChunk(NamedTuple):
 
 @dataclass(slots=True)
 class PassChunker:
-    """Splits the items of a pass into chunks, in execution order.
+    """Splits a forward or backward pass into chunks that each end with communication.
 
     Fields:
         kernels, messages: Contents of the open chunk.
@@ -83,7 +83,7 @@ class PassChunker:
     deferred_kernels: list[tuple[SequenceItem, Phase]] = field(default_factory=list)
 
     def add(self, items: Iterable[SequenceItem], phase: Phase | None = None) -> None:
-        """Add items that the rest of the pass depends on."""
+        """Append kernels and messages that the rest of the pass depends on."""
         current_phase = phase or self.phase
         for item in items:
             if isinstance(item, Repeat) and _contains_message(item):
@@ -134,17 +134,17 @@ def iter_phased_items(kernels: PhasedKernels, phase: Phase) -> Iterator[Sequence
             yield Repeat(items, 1, run_phase)
 
 
-def _contains_message(item: Repeat) -> bool:
+def _contains_message(repeat: Repeat) -> bool:
     return any(
-        _contains_message(inner)
-        if isinstance(inner, Repeat)
-        else isinstance(inner, Message | OverlappedMessage)
-        for inner in item.items
+        _contains_message(inner_item)
+        if isinstance(inner_item, Repeat)
+        else isinstance(inner_item, Message | OverlappedMessage)
+        for inner_item in repeat.items
     )
 
 
 class OverlappedPass(NamedTuple):
-    """One pass of an overlapped pair; `deps` are those of its first chunk."""
+    """A forward or backward pass that overlaps another; `deps` apply to its first chunk."""
 
     action: Action
     deps: tuple[Hashable, ...]
@@ -152,13 +152,13 @@ class OverlappedPass(NamedTuple):
 
     @property
     def phase(self) -> Phase:
-        """The phase that selects the host overheads."""
+        """The phase, forward or backward, that determines the CPU launch overheads."""
         return "forward" if self.action.kind == "F" else "backward"
 
 
 @dataclass(frozen=True, slots=True)
 class PassChunkCache:
-    """Splits passes into chunks, once per stage and direction."""
+    """Caches each stage's forward and backward pass, split into chunks at its messages."""
 
     plan: ResolvedPlan
     stages: tuple[LoweredStage, ...]
@@ -228,7 +228,7 @@ def emit_overlapped_pair(
 def _emit_chunk(
     emitter: OpEmitter, rank: int, overlapped: OverlappedPass, chunk_index: int, *, host_waits: bool
 ) -> None:
-    """Emit one chunk. The last chunk takes the key of its pass."""
+    """Emit the ops of one chunk of a pass; the last chunk takes the pass's dependency key."""
     action, chunk, ranks = overlapped.action, overlapped.chunks[chunk_index], (rank,)
     is_last = chunk_index == len(overlapped.chunks) - 1
     key: Hashable = action if is_last else (action, chunk_index)
@@ -252,12 +252,12 @@ def _emit_chunk(
 def _get_kernel_sequence(
     emitter: OpEmitter, kernels: PhasedKernels, phase: Phase
 ) -> KernelSequence:
-    """Return the sequence of `kernels`; identical layers share it and its timing.
+    """Return the cached kernel sequence of `kernels`, which identical layers share.
 
     Keying by `id` is safe because the cached sequence keeps the items alive.
     """
-    key = ("kernels", phase, *((id(item), item_phase) for item, item_phase in kernels))
-    if key not in emitter.sequences:
+    cache_key = ("kernels", phase, *((id(item), item_phase) for item, item_phase in kernels))
+    if cache_key not in emitter.sequences:
         items = tuple(iter_phased_items(kernels, phase))
-        emitter.sequences[key] = KernelSequence(f"part of a {phase} pass", phase, items)
-    return emitter.sequences[key]
+        emitter.sequences[cache_key] = KernelSequence(f"part of a {phase} pass", phase, items)
+    return emitter.sequences[cache_key]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
@@ -13,7 +13,7 @@ from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
-from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
+from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, build_schedule
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
 from rehearsal.topologies.units import Ratio
@@ -52,10 +52,10 @@ def find_overlapped_pairs(plan: ResolvedPlan, pipeline_schedule: Schedule) -> Ov
 
 
 def wgrad_activation_fraction(plan: ResolvedPlan) -> Ratio:
-    """Return the fraction of a block's activations that stays from I to W."""
+    """Return the fraction of a block's activations kept for its weight-gradient pass."""
     block = next(layer for layer in plan.built_model.layers if layer.role == "block")
     parallelism = plan.parallelism
     recompute = resolve_layer_settings(parallelism, block).recompute
-    shard = layer_shard_spec(parallelism, block, build_timing_shard_spec(plan))
+    shard = apply_layer_overrides(parallelism, block, build_timing_shard_spec(plan))
     saved_bytes = saved_activation_bytes(block, shard, recompute)
     return min(wgrad_saved_bytes(block, shard) / saved_bytes, 1.0) if saved_bytes else 1.0

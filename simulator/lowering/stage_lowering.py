@@ -21,12 +21,12 @@ from rehearsal.simulator.lowering.dtype_sizes import (
     num_cast_reads,
 )
 from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
-from rehearsal.simulator.lowering.layers.early_stop import uses_early_stop
-from rehearsal.simulator.lowering.layers.fp8_scales import build_amax_all_reduces
+from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses, build_layer_passes
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.offload import add_offload_copies
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
+from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
 from rehearsal.simulator.lowering.quantized_weights import caches_quantized_weights
 from rehearsal.simulator.lowering.stage_partition import (
@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sample_lengths import computed_fill
+from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.planning.tables.value_types import Recompute
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.actions import PassKind
@@ -75,12 +75,12 @@ def build_profiled_pass(plan: ResolvedPlan, stage: PipelineStage, kind: PassKind
         "W": stage_times.backward_weight,
     }
     parallelism = plan.parallelism
-    time = time_by_kind[kind] * parallelism.pipeline / parallelism.num_stages
+    pass_time = time_by_kind[kind] * parallelism.pipeline / parallelism.num_stages
     if parallelism.pipeline // 2 in parallelism.placement[stage.index]:
-        time *= stage_times.slowest
+        pass_time *= stage_times.slowest
     name = f"{_PASS_NAMES[kind]} of stage {stage.index}"
     phase: Phase = "forward" if kind == "F" else "backward"
-    return KernelSequence(name, phase, (MeasuredKernels(name, time),))
+    return KernelSequence(name, phase, (MeasuredKernels(name, pass_time),))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -139,16 +139,16 @@ def lower_stages(
     )
     for stage, ranks in zip(stages, placement, strict=True):
         is_first, is_last = stage is stages[0], stage is stages[-1]
-        key = (stage.layers, is_first, is_last)
+        cache_key = (stage.layers, is_first, is_last)
         # A profiled pass is not cloned, because its time depends on the stage's rank.
-        if key in stage_cache and plan.stage_times is None:
-            lowered_stages.append(_clone_stage(stage_cache[key], stage, ranks))
+        if cache_key in stage_cache and plan.stage_times is None:
+            lowered_stages.append(_clone_stage(stage_cache[cache_key], stage, ranks))
             continue
-        runs = stage.layer_runs()
-        passes = tuple((passes_by_layer[layer], count) for layer, count in runs)
+        layer_runs = stage.layer_runs()
+        passes = tuple((passes_by_layer[layer], count) for layer, count in layer_runs)
         params_by_zero_stage = sum_by_zero_stage(
             (params_by_layer[layer][0], params_by_layer[layer][1].times(count))
-            for layer, count in runs
+            for layer, count in layer_runs
         )
         replicated_params = reduce(ParamCounts.plus, params_by_zero_stage.values(), ParamCounts())
         dense_params = ParamCounts(dense_chunks.num_params if dense_chunks else 0.0)
@@ -156,7 +156,7 @@ def lower_stages(
         if not is_first:
             forward_prologue = (*forward_prologue, *receive_items)
         backward_prologue = () if is_last else receive_items
-        stage_cache[key] = LoweredStage(
+        stage_cache[cache_key] = LoweredStage(
             stage,
             ranks,
             _build_pass_sequences(plan, stage, passes, forward_prologue, backward_prologue),
@@ -170,16 +170,18 @@ def lower_stages(
             sum_by_zero_stage([*params_by_zero_stage.items(), (parallelism.zero, dense_params)]),
             dense_chunks,
         )
-        lowered_stages.append(stage_cache[key])
+        lowered_stages.append(stage_cache[cache_key])
     return tuple(lowered_stages)
 
 
 def _clone_stage(
     lowered: LoweredStage, stage: PipelineStage, ranks: tuple[int, ...]
 ) -> LoweredStage:
-    """Copy a stage with the same layers, sharing its items and their timings."""
+    """Copy `lowered` for another pipeline stage with the same layers, sharing its kernels."""
     items = [sequence.items for sequence in lowered.sequences.values()]
-    return replace(lowered, stage=stage, ranks=ranks, sequences=_name_sequences(stage, *items))
+    return replace(
+        lowered, stage=stage, ranks=ranks, sequences=_build_named_sequences(stage, *items)
+    )
 
 
 def _count_layer_params(
@@ -195,7 +197,7 @@ def _count_layer_params(
 
 
 def has_tied_embedding_copy(plan: ResolvedPlan) -> bool:
-    """Return whether the first and last stage are on different ranks."""
+    """Return whether tied embeddings need a copy: the end stages are on different ranks."""
     placement = plan.parallelism.placement
     return set(placement[0]) != set(placement[-1])
 
@@ -224,7 +226,7 @@ def _build_pass_sequences(
     backward = [Repeat(layer.backward, count) for layer, count in reversed(passes)]
     dgrad = [Repeat(layer.backward_input, count) for layer, count in reversed(passes)]
     wgrad = [Repeat(layer.backward_weight, count) for layer, count in reversed(passes)]
-    return _name_sequences(
+    return _build_named_sequences(
         stage,
         (*forward_prologue, *forward, *forward_amax),
         (*backward_prologue, *backward, *backward_amax),
@@ -233,10 +235,10 @@ def _build_pass_sequences(
     )
 
 
-def _name_sequences(
+def _build_named_sequences(
     stage: PipelineStage, *items: tuple[SequenceItem, ...]
 ) -> dict[PassKind, KernelSequence]:
-    """Wrap the items of F, B, I and W in named kernel sequences."""
+    """Wrap the forward, backward, dgrad and wgrad kernels in named kernel sequences."""
     forward, backward, dgrad, wgrad = items
     suffix = f"of stage {stage.index}"
     return {
@@ -250,7 +252,7 @@ def _name_sequences(
 def lower_layer(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
 ) -> LayerPasses:
-    """Build a layer's passes under the plan; `recompute` overrides its mode."""
+    """Build a layer's forward and backward kernels; `recompute` overrides the plan's mode."""
     parallelism, settings = plan.parallelism, resolve_layer_settings(plan.parallelism, layer)
     is_torch = plan.training.framework == "torch"
     context_options = ContextParallelOptions(
@@ -265,7 +267,7 @@ def lower_layer(
         parallelism.recompute_divided,
     )
     recompute_mode = recompute or settings.recompute
-    shard = layer_shard_spec(parallelism, layer, shard)
+    shard = apply_layer_overrides(parallelism, layer, shard)
     passes = build_layer_passes(layer, shard, recompute_mode, options)
     return add_offload_copies(plan, layer, shard, passes)
 
@@ -288,16 +290,16 @@ def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:
 
 
 def build_shard_spec(plan: ResolvedPlan) -> ShardSpec:
-    """Build the shard spec of one GPU for one full-length micro-batch."""
+    """Describe one GPU's share of a micro-batch of full-length samples as a `ShardSpec`."""
     return build_shard_spec_for_dims(plan, plan.parallelism.parallel_dims, plan.batch.micro)
 
 
 def build_timing_shard_spec(plan: ResolvedPlan) -> ShardSpec:
-    """Build the shard spec at the mean sample length, for time but not memory."""
+    """Build the `ShardSpec` at the mean sample length, used for time but not for memory."""
     shard = build_shard_spec(plan)
     if plan.batch.mean_length is None:
         return shard
-    token_fraction, attended_fraction = computed_fill(plan)
+    token_fraction, attended_fraction = computed_work_fractions(plan)
     return replace(
         shard, samples=token_fraction * shard.samples, attended_fraction=attended_fraction
     )
@@ -306,7 +308,7 @@ def build_timing_shard_spec(plan: ResolvedPlan) -> ShardSpec:
 def build_shard_spec_for_dims(
     plan: ResolvedPlan, dims: ParallelDims, microbatch_size: Count
 ) -> ShardSpec:
-    """Build a shard spec for `dims` instead of the plan's own parallel sizes."""
+    """Build one GPU's `ShardSpec` for the parallel sizes `dims` instead of the plan's."""
     parallelism, tp_size = plan.parallelism, dims.tensor
     has_unsharded_experts = dims.has_unsharded_experts
     ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
@@ -331,7 +333,7 @@ def build_shard_spec_for_dims(
 
 
 def build_quantization_spec(plan: ResolvedPlan, tp_size: Count) -> QuantizationSpec | None:
-    """Build the quantization spec of weight GEMMs, or None if there is none."""
+    """Describe how weight GEMMs are quantized, or return None if they are not."""
     quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
     if quant_format is None:
         return None
@@ -361,7 +363,7 @@ def get_rank_stages(stages: tuple[LoweredStage, ...], rank: int) -> tuple[Lowere
 
 
 def get_stage_layers(stages: tuple[LoweredStage, ...]) -> tuple[tuple[Layer, ...], ...]:
-    """Return each stage's layers, a cache key for a rank's states and updates."""
+    """Return each stage's layers as a hashable tuple, for use as a cache key."""
     return tuple([lowered.stage.layers for lowered in stages])
 
 

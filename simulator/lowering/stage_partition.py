@@ -91,10 +91,10 @@ def count_layer_params(
     table.
     """
     operators = layer.operators
-    total = sum(count_operator_params(operator, tp_size, ep_size) for operator in operators)
+    num_params = sum(count_operator_params(operator, tp_size, ep_size) for operator in operators)
     if is_tied_copy and layer.tied_to is not None:
-        total += count_tied_params(layer, tp_size)
-    return total
+        num_params += count_tied_params(layer, tp_size)
+    return num_params
 
 
 def count_expert_params(layer: Layer, tp_size: float, ep_size: float) -> float:
@@ -116,19 +116,19 @@ def frozen_weight_bytes(
     """
     if not layer.frozen_operators:
         return 0.0, 0.0
-    sizes = [
+    operator_bytes = [
         (op, dtype_bytes * count_operator_params(op, tp_size, ep_size))
         for op in layer.frozen_operators
     ]
     # Correct quantized weights, which were counted at `dtype_bytes` above.
-    sizes += [
+    operator_bytes += [
         (op.linear, (op.stored_bytes - dtype_bytes) * op.local_weights(tp_size, ep_size))
         for op in layer.operators
         if isinstance(op, Dequantize)
     ]
     tied_bytes = include_tied * dtype_bytes * count_tied_params(layer, tp_size)
-    expert_bytes = sum(size for op, size in sizes if isinstance(op, ExpertLinear))
-    return tied_bytes + sum(size for _, size in sizes), expert_bytes * (ep_size > 1)
+    expert_bytes = sum(size for op, size in operator_bytes if isinstance(op, ExpertLinear))
+    return tied_bytes + sum(size for _, size in operator_bytes), expert_bytes * (ep_size > 1)
 
 
 def count_tied_params(layer: Layer, tp_size: float) -> float:
@@ -145,12 +145,12 @@ def count_tp_replicated_params(layer: Layer) -> float:
 
     Under sequence parallelism their gradients are partial sums on each rank.
     """
-    total = 0.0
+    num_params = 0.0
     for operator in layer.operators:
         if isinstance(operator, Embedding | EmbeddingBag):
             continue  # every rank looks up all tokens and has the full gradient
         if operator.split is Split.NONE:
-            total += operator.parameters
+            num_params += operator.parameters
         elif isinstance(operator, Linear) and operator.split is Split.ROW:
-            total += operator.out_features if operator.bias else 0
-    return total
+            num_params += operator.out_features if operator.bias else 0
+    return num_params

@@ -1,1 +1,1 @@
-"""Plans: their tables, parsing, validation, error messages and serialization."""
+"""Plans (TOML job configs): their sections, parsing, validation and serialization."""

@@ -1,4 +1,4 @@
-"""Select transformer blocks by index, since they all share one name.
+"""Select the transformer blocks that a `[[parallelism.layers]]` rule applies to, by index.
 
     [[parallelism.layers]]
     match = "block"
@@ -23,7 +23,7 @@ from dataclasses import replace
 from itertools import accumulate, chain, pairwise
 
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import LayerSection, ParallelismSection
 
 _INDEX = r"(-?\d{1,7})"
 _INDEX_OR_SLICE = re.compile(rf"{_INDEX}|{_INDEX}?:{_INDEX}?(?::([1-9]\d{{0,6}})?)?")
@@ -88,10 +88,10 @@ def _tag_blocks(
         if layer.role != "block":
             layers.append(layer)
             continue
-        indices = tuple(i for i, blocks in enumerate(blocks_by_rule) if block_index in blocks)
-        tagged_layer = replace(layer, rule_indices=indices) if indices else layer
+        rule_indices = tuple(i for i, blocks in enumerate(blocks_by_rule) if block_index in blocks)
+        tagged_layer = replace(layer, rule_indices=rule_indices) if rule_indices else layer
         # Blocks with the same rules must stay one object, so that they are timed once.
-        layers.append(tagged_layers.setdefault((layer, indices), tagged_layer))
+        layers.append(tagged_layers.setdefault((layer, rule_indices), tagged_layer))
         block_index += 1
     return replace(model, layers=tuple(layers))
 

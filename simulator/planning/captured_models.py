@@ -1,4 +1,4 @@
-"""Build a plan's model from a file written by `simulate capture`."""
+"""Build a plan's model from a PyTorch module trace written by `simulate capture`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.loader import load_captured_model
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.model_source import ModelSource
-from rehearsal.simulator.planning.tables.index import ModelSection, TrainingSection
+from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
 
 KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metrics")
 """Keys that libraries set, and that have no effect: a capture fixes its kernels."""
@@ -14,7 +14,7 @@ _SUPPORTED_KEYS = ("name", "family", "file", "sequence_length")
 
 
 def build_captured_model(section: ModelSection, source: ModelSource, precision: Precision) -> Model:
-    """Build the model of a capture file.
+    """Build the model from a traced PyTorch module that `simulate capture` saved.
 
     Raises:
         ValueError: If the section changes the architecture or the file is corrupt. The message
@@ -30,8 +30,8 @@ def build_captured_model(section: ModelSection, source: ModelSource, precision: 
     return load_captured_model(source.config, source.name, precision, section.sequence_length)
 
 
-def traced_precision(training: TrainingSection) -> Precision:
-    """Return the precision of the captured trace that matches the plan."""
+def select_trace_precision(training: TrainingSection) -> Precision:
+    """Return which of a captured model's traces (fp32, autocast, bf16) the plan needs."""
     if training.precision in {"fp32", "tf32"}:
         return "fp32"
     return "autocast" if training.autocast else "bf16"

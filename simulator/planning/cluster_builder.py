@@ -6,12 +6,12 @@ from dataclasses import replace
 from functools import lru_cache
 from math import ceil
 
-from rehearsal.simulator.planning.host_memory import build_host_memory_link, uses_host_memory
 from rehearsal.simulator.planning.nvlink_domains import GPUS_PER_TRAY, with_domains_as_nodes
-from rehearsal.simulator.planning.tables.index import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.shm_transport import build_host_memory_link, uses_host_memory
+from rehearsal.simulator.planning.tables.section_registry import ClusterSection, NetworkSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster, Device, Link
-from rehearsal.topologies.profile_file import is_file_name
+from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import parse_quantity
 
 _MAX_GPUS_PER_HOST = 8
@@ -52,7 +52,7 @@ def build_cluster(
         UnknownHardwareError: If a device or link is not in the catalogue.
     """
     # Bypass the cache for a device file, which may change between calls.
-    is_file = is_file_name(section.device)
+    is_file = is_toml_path(section.device)
     return (_build_cluster_cached.__wrapped__ if is_file else _build_cluster_cached)(
         section, has_grpc, by_host
     )
@@ -85,8 +85,8 @@ def _with_cores(device: Device, num_cores: int | None) -> Device:
     if num_cores is None or num_cores >= device.num_units:
         return device
     core_fraction = num_cores / device.num_units
-    peak = {name: rate * core_fraction for name, rate in device.peak.items()}
-    return replace(device, peak=peak, num_units=num_cores)
+    peak_flops_by_dtype = {name: rate * core_fraction for name, rate in device.peak.items()}
+    return replace(device, peak=peak_flops_by_dtype, num_units=num_cores)
 
 
 def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSection) -> Link:

@@ -1,6 +1,6 @@
-"""Build the cluster's graph: inter-node network, node topology and routes.
+"""Build the cluster's topology graph: inter-node network, intra-node links and routes.
 
-This module imports NumPy, so it is loaded only for plans that name a graph.
+This module imports NumPy, so it is loaded only for plans that set a topology.
 
 Limits: graph links add only `hop_latency`. The per-message latency, software included, belongs to
 the link type and is added by the cost model.
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.host_memory import HOST_MEMORY, build_host_memory_link
+from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME, build_host_memory_link
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection, NodeSection
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -27,11 +27,11 @@ from rehearsal.simulator.planning.topology_defaults import (
 from rehearsal.simulator.planning.topology_file import TopologyFile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
-from rehearsal.topologies.graphs.families import build_node, build_topology
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
 from rehearsal.topologies.units import BytesPerSecond
 
 _RAIL_OPTIMIZED = "rail-optimized"
@@ -60,14 +60,14 @@ def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
     )
 
 
-def build_machine(
+def build_cluster_graph(
     cluster: ClusterSection,
     bandwidths: LinkBandwidths | None = None,
     *,
     seed: int = 0,
     include_unused_hosts: bool = False,
 ) -> ClusterGraph | RoutedNetwork | None:
-    """Build the graph of all GPUs, or return None if the plan names no graph.
+    """Build the topology graph of all GPUs, or return None if the plan sets no topology.
 
     The endpoints are GPUs, numbered node by node. If each node has one GPU, or the topology is
     rail-optimized, the inter-node network is the whole graph. Any unused hosts follow the plan's
@@ -105,8 +105,8 @@ def build_routed_network(
 ) -> RoutedNetwork:
     """Build the inter-node network and its routes.
 
-    A plan without an inter-node graph gets a star, or a single host. The arguments are those of
-    `build_machine`.
+    A plan without an inter-node topology gets a star, or a single host. The arguments are those of
+    `build_cluster_graph`.
 
     Raises:
         GraphError: If the network is invalid, or lacks a named link or a path.
@@ -140,7 +140,7 @@ def _route_network_cached(network: Network, section: NetworkSection, seed: int) 
 def build_network(
     cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths
 ) -> Network:
-    """Build the inter-node graph, before any links fail or degrade.
+    """Build the inter-node topology graph, before any links fail or degrade.
 
     Raises:
         GraphError: If the topology parameters are invalid.
@@ -220,7 +220,7 @@ def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: 
         nic_bandwidth = bandwidths.network * num_ports
         return _build_node_from_file(cluster, topology_file, bandwidths, nic_bandwidth)
     nic_bandwidth = bandwidths.network * num_ports if num_nics else _fabric_bandwidth(bandwidths)
-    parameters = node_parameters(section)
+    parameters = get_node_topology_parameters(section)
     if "pcie_bandwidth" in parameters:
         parameters["pcie_bandwidth"] = _effective_pcie_bandwidth(
             cluster, parameters["pcie_bandwidth"]
@@ -237,7 +237,6 @@ def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: 
 
 @lru_cache(maxsize=8)
 def _build_node_cached(topology: str, **parameters: Any) -> NodeGraph:
-    """Build a generated intra-node graph once, so that its routes are reused."""
     return build_node(topology, latency=0.0, **parameters)
 
 
@@ -248,10 +247,10 @@ def _build_node_from_file(
     nic_bandwidth: BytesPerSecond,
 ) -> NodeGraph:
     """Build the intra-node graph of a topology file, with the plan's PCIe overrides."""
-    parameters = node_parameters(cluster.node or NodeSection())
+    parameters = get_node_topology_parameters(cluster.node or NodeSection())
     host_link_name = catalogue.get_device(cluster.device).pcie_link_name or topology_file.fabric
     host_link = catalogue.get_link(host_link_name)
-    via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY
+    via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME
     use_datasheet = topology_file.max_nvlinks or via_host_memory
     slot_bandwidth = (
         host_link.efficiency * host_link.bandwidth
@@ -306,8 +305,8 @@ def _fabric_bandwidth(bandwidths: LinkBandwidths) -> BytesPerSecond:
     return _NO_FABRIC_BANDWIDTH_FACTOR * nic_bandwidth
 
 
-def node_parameters(section: NodeSection) -> dict[str, Any]:
-    """Return the node generator's parameters that the plan sets."""
+def get_node_topology_parameters(section: NodeSection) -> dict[str, Any]:
+    """Return the keyword arguments that `[cluster.node]` gives the intra-node graph builder."""
     parameters: dict[str, Any] = {}
     for name in ("switches", "links", "adapters_on"):
         if getattr(section, name) is not None:

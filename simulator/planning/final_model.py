@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal
 
-from rehearsal.models.convolutional.norm_fusion import (
+from rehearsal.models.convolutional.batch_norm_fusion import (
     fuse_batch_norms,
     fuse_norms_into_convolutions,
 )
@@ -14,10 +14,10 @@ from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Model
 from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.planning.block_selection import with_block_selection
-from rehearsal.simulator.planning.captured_models import traced_precision
+from rehearsal.simulator.planning.captured_models import select_trace_precision
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     ModelSection,
     ParallelismSection,
     TrainingSection,
@@ -28,12 +28,8 @@ _Fusion = Literal["cudnn-lstm", "cudnn-norms", "compiled-norms", "norms-into-con
 
 
 @dataclass(frozen=True, slots=True)
-class _ModelKey:
-    """Everything that determines the final model.
-
-    Fields:
-        layer_settings: The parts of `parallelism` that matter to this model.
-    """
+class _ModelCacheKey:
+    """The cache key of a model with its kernel fusions and per-layer settings applied."""
 
     base_model: Model
     fusions: tuple[_Fusion, ...]
@@ -41,22 +37,24 @@ class _ModelKey:
     parallelism: ParallelismSection = field(compare=False)
 
 
-def build_final_model(
+def build_customized_model(
     section: ModelSection, training: TrainingSection, parallelism: ParallelismSection, device: str
 ) -> Model:
-    """Return the model that a plan trains.
+    """Build a plan's model with its default kernel fusions and per-layer settings applied.
 
     Plans that train the same model get the same object, because lowering is cached by its identity.
     """
     model = build_model(section)
     if model.is_captured:
-        model = build_model(section, traced_precision(training))
+        model = build_model(section, select_trace_precision(training))
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers
-    counts_stages = "cudnn-lstm" in fusions or any(rule.stage_blocks is not None for rule in rules)
-    partition = (parallelism.num_stages, parallelism.stages) if counts_stages else None
+    depends_on_stages = "cudnn-lstm" in fusions or any(
+        rule.stage_blocks is not None for rule in rules
+    )
+    partition = (parallelism.num_stages, parallelism.stages) if depends_on_stages else None
     layer_settings = (parallelism.recompute_modules, rules, partition)
-    return _customize_model(_ModelKey(model, fusions, layer_settings, parallelism))
+    return _customize_model(_ModelCacheKey(model, fusions, layer_settings, parallelism))
 
 
 def _default_fusions(
@@ -83,7 +81,7 @@ def _default_fusions(
 
 
 @lru_cache(maxsize=256)
-def _customize_model(key: _ModelKey) -> Model:
+def _customize_model(key: _ModelCacheKey) -> Model:
     model, parallelism = key.base_model, key.parallelism
     if "cudnn-lstm" in key.fusions:
         model = apply_lstm_kernels(model, None, parallelism.num_stages)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ParallelismSection,
     TrainingSection,

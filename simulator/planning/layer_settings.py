@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
-from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import LayerSection, ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import ContextMethod, Recompute
 
 T = TypeVar("T")
@@ -62,17 +62,17 @@ def _apply_overrides(rules: list[LayerSection], defaults: LayerSettings) -> Laye
     split_rule = next((rule for rule in rules if rule.split is not None), None)
     is_neuron_split = split_rule is not None and split_rule.split == "neurons"
     return LayerSettings(
-        ep_size=_first_value(rules, "expert", defaults.ep_size),
-        cp_size=_first_value(rules, "context", defaults.cp_size),
-        context_method=_first_value(rules, "context_method", defaults.context_method),
-        zero_stage=_first_value(rules, "zero", defaults.zero_stage),
-        reshard=_first_value(rules, "reshard", defaults.reshard),
-        recompute=_first_value(rules, "recompute", defaults.recompute),
+        ep_size=_first_rule_value(rules, "expert", defaults.ep_size),
+        cp_size=_first_rule_value(rules, "context", defaults.cp_size),
+        context_method=_first_rule_value(rules, "context_method", defaults.context_method),
+        zero_stage=_first_rule_value(rules, "zero", defaults.zero_stage),
+        reshard=_first_rule_value(rules, "reshard", defaults.reshard),
+        recompute=_first_rule_value(rules, "recompute", defaults.recompute),
         neuron_split_rule=split_rule if is_neuron_split else None,
     )
 
 
-def _first_value(rules: Iterable[LayerSection], name: str, default: T) -> T:
+def _first_rule_value(rules: Iterable[LayerSection], name: str, default: T) -> T:
     """Return the value of key `name` in the first rule that sets it."""
     for rule in rules:
         value: T | None = getattr(rule, name)
@@ -94,7 +94,7 @@ def rule_matches(rule: LayerSection, rule_index: int, layer: Layer) -> bool:
 
 
 def neuron_split_layers(parallelism: ParallelismSection, model: Model) -> tuple[Layer, ...]:
-    """Return the layers whose neurons are sharded across DP ranks, in forward order."""
+    """Return the dense layers whose output features are sharded across data-parallel ranks."""
     if not parallelism.layers:
         return ()
     return tuple(
@@ -105,7 +105,7 @@ def neuron_split_layers(parallelism: ParallelismSection, model: Model) -> tuple[
 
 
 def first_neuron_split_rule(parallelism: ParallelismSection, model: Model) -> LayerSection | None:
-    """Return the rule that sets how neuron-split layers exchange samples, if any."""
+    """Return the layer rule of the first layer with `split = "neurons"`, if there is one."""
     layers = neuron_split_layers(parallelism, model)
     return resolve_layer_settings(parallelism, layers[0]).neuron_split_rule if layers else None
 

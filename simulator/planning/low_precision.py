@@ -46,7 +46,7 @@ LOW_PRECISION_FORMATS: Mapping[str, LowPrecisionFormat] = {
 
 
 def high_precision_dtype(precision: str) -> str:
-    """Return the dtype of everything except the quantized GEMMs."""
+    """Return the dtype of everything except FP8 or FP4 GEMMs: bf16, or `precision` itself."""
     return "bf16" if precision in LOW_PRECISION_FORMATS else precision
 
 
@@ -57,7 +57,7 @@ def peak_dtype_for(precision: str) -> str:
 
 
 def peak_flops(device: Device, precision: str) -> FlopPerSecond:
-    """Return a device's peak in a precision that it supports [FLOP/s]."""
+    """Return a device's peak compute throughput in a precision that it supports [FLOP/s]."""
     return device.peak[peak_dtype_for(precision)]
 
 

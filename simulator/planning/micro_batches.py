@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
 from rehearsal.simulator.planning.rules.pipeline import check_batch
-from rehearsal.simulator.planning.tables.index import BatchSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import BatchSection, ParallelismSection
 
 # With this many, the pipeline bubble is negligible (Huang et al., arXiv:1811.06965).
 _MIN_MICROBATCHES_PER_RANK = 4
@@ -19,7 +19,7 @@ _MIN_MICROBATCHES_PER_RANK = 4
 def iter_micro_batch_sizes(
     batch: BatchSection, parallelism: ParallelismSection, dp_size: int
 ) -> Iterator[int]:
-    """Yield the micro-batch sizes that suit the layout and schedule, largest first."""
+    """Yield the micro-batch sizes valid for the DP size and pipeline schedule, largest first."""
     samples_per_rank, remainder = divmod(batch.global_, dp_size)
     if remainder:
         return

@@ -17,10 +17,10 @@ from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weights
-from rehearsal.models.state_space import ChunkedScan
+from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
-from rehearsal.simulator.planning.tables.index import ModelSection
+from rehearsal.simulator.planning.tables.section_registry import ModelSection
 
 _LORA_KEYS = ("adapter_matrices", "quantization", "double_quantization")
 _DIMENSION_KEYS = tuple(
@@ -64,8 +64,8 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
     try:
         return _apply_quantization(model, section, source)
     except ConfigError as error:
-        key = "file" if section.file else "name"
-        raise ValueError(f"{key}: {source.name}: {error}") from None
+        plan_key = "file" if section.file else "name"
+        raise ValueError(f"{plan_key}: {source.name}: {error}") from None
 
 
 def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
@@ -174,8 +174,8 @@ def _tp_sharded_dimensions_cached(model: Model) -> dict[str, int]:
     if "qkv" in sizes and is_transformer:
         num_kv_heads = gcd(*map(_num_kv_heads, operators))
         sizes["kv_heads"] = num_kv_heads or _num_kv_heads_in_fused_qkv(operators, sizes)
-    implied = _IMPLIED_TP_DIMENSIONS if is_transformer else ()
-    return {name: size for name, size in sizes.items() if name not in implied}
+    implied_dimensions = _IMPLIED_TP_DIMENSIONS if is_transformer else ()
+    return {name: size for name, size in sizes.items() if name not in implied_dimensions}
 
 
 def _num_kv_heads(operator: Operator) -> int:

@@ -1,4 +1,4 @@
-"""Resolve `model.name` or `model.file` to a catalogue entry or a file's text."""
+"""Resolve `model.name` or `model.file` to a built-in model or the text of a model file."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.models.captured.file_format import MAX_FILE_SIZE, is_capture
-from rehearsal.models.huggingface.checkpoint_format import CheckpointFormat, parse_checkpoint_format
-from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
-from rehearsal.models.repositories import (
+from rehearsal.models.hf_model_ids import (
     catalogue_name,
     guess_catalogue_name,
     is_repository_id,
     is_stored_in_4_bits,
 )
-from rehearsal.simulator.planning.tables.index import ModelSection
+from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
+from rehearsal.models.huggingface.quantization_config import (
+    CheckpointFormat,
+    parse_checkpoint_format,
+)
+from rehearsal.simulator.planning.tables.section_registry import ModelSection
 from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
 from rehearsal.topologies.units import parse_quantity
 
@@ -22,7 +25,7 @@ _MAX_CONFIG_SIZE = "1 MB"
 
 
 class ModelSource(NamedTuple):
-    """A catalogue model or family, a `config.json`, or a capture.
+    """A model's definition: a built-in model, a Hugging Face config or a traced module.
 
     Fields:
         name: The catalogue name, or the file name that error messages show.
@@ -50,7 +53,7 @@ class ModelSource(NamedTuple):
 
 
 def resolve_model_source(section: ModelSection) -> ModelSource:
-    """Return the source of a plan's model; files are read again on every call.
+    """Find the built-in model or read the file that `[model]` names, without caching.
 
     Raises:
         ValueError: If the source cannot be read. The message starts with the plan key.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import gcd
 from typing import Any
 
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     ParallelismSection,
     TrainingSection,

@@ -21,7 +21,7 @@ HOMOGENEOUS_OVERRIDES = {"cluster.stragglers": None, "cluster.jitter": None, "cl
 def iter_straggler_nodes(
     cluster: ClusterSection,
 ) -> Iterator[tuple[StragglerSection, Sequence[int]]]:
-    """Yield each straggler entry with its nodes; `share` takes the last free nodes."""
+    """Yield each `[[cluster.stragglers]]` entry with the indices of the nodes it covers."""
     free_nodes = list(range(cluster.nodes))
     for straggler in cluster.stragglers:
         num_nodes = max(round((straggler.share or 0) * cluster.nodes), 1)
@@ -46,7 +46,7 @@ def node_device_names(cluster: ClusterSection) -> list[str]:
 
 
 def build_device(cluster: ClusterSection, name: str) -> Device:
-    """Build the data sheet of device `name`, with `cluster.cores` applied."""
+    """Build the hardware specification of device `name`, limited to `cluster.cores` cores."""
     return build_cluster(cluster.model_copy(update={"device": name})).device
 
 
@@ -99,10 +99,10 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
 
 
 def with_smallest_devices(worker_plan: Plan, cluster: ClusterSection) -> Plan:
-    """Give each node of a worker the smallest-memory device that any worker has there.
+    """Give each node of a model replica the smallest-memory GPU found at its position.
 
     Args:
-        worker_plan: The plan of one worker, on identical nodes.
+        worker_plan: The plan of one worker (model replica), on identical nodes.
         cluster: The cluster of all workers, which occupy consecutive nodes.
     """
     names, nodes_per_worker = node_device_names(cluster), worker_plan.cluster.nodes

@@ -20,7 +20,7 @@ GPUS_PER_TRAY = 4
 
 
 def requested_nodes_per_domain(cluster: ClusterSection) -> int:
-    """Return the nodes per NVLink domain that the plan sets or the GPU's racks have.
+    """Return the nodes per NVLink domain, from `cluster.nvlink_domain` or the rack size.
 
     The default is the largest divisor of the node count that fills more than half a
     rack, as Slurm's `--segment` allocates: 64 nodes get 16 of each rack's 18.
@@ -31,8 +31,8 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node
     if nodes_per_rack < 2 or not 1 < devices_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
         return 1
-    sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
-    divisors = (size for size in sizes if num_nodes % size == 0)
+    domain_sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
+    divisors = (size for size in domain_sizes if num_nodes % size == 0)
     # Without such a divisor, the nodes are spread evenly over the fewest racks.
     return next(divisors, ceil(num_nodes / ceil(num_nodes / nodes_per_rack)))
 
@@ -45,15 +45,15 @@ def has_nvlink(cluster: ClusterSection) -> bool:
 
 
 def host_level_key(cluster: ClusterSection) -> str | None:
-    """Return the plan key, if any, that forces routing between individual hosts."""
-    keys = {
+    """Return the plan key, if any, whose use stops NVLink domains from spanning hosts."""
+    is_set_by_key = {
         "cluster.topology_file": cluster.topology_file is not None,
         "cluster.node": cluster.node is not None,
         # A node of one GPU has no NVLink port in the graph.
         "cluster.network.topology": cluster.has_graph and cluster.devices_per_node == 1,
         "cluster.background": any(traffic.plan for traffic in cluster.background),
     }
-    return next((key for key, is_set in keys.items() if is_set), None)
+    return next((key for key, is_set in is_set_by_key.items() if is_set), None)
 
 
 def nodes_per_domain(cluster: ClusterSection) -> int:

@@ -18,7 +18,7 @@ from typing_extensions import override
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.final_model import build_final_model
+from rehearsal.simulator.planning.final_model import build_customized_model
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries import (
     annotate_library_defaults,
@@ -33,7 +33,7 @@ from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
     DeviceStepSection,
@@ -106,7 +106,7 @@ class Plan(PlanFile):
 
     @property
     def is_run(self) -> bool:
-        """Whether workers run out of lockstep: asynchronous schemes or stragglers."""
+        """Whether workers step at different times, due to asynchronous training or stragglers."""
         return self.synchronization.spec.has_independent_workers or self.cluster.has_uneven_nodes
 
     @property
@@ -153,11 +153,11 @@ class Plan(PlanFile):
 
     def is_written(self, key: str) -> bool:
         """Return whether a dotted key was set explicitly rather than defaulted."""
-        table: Any = self
+        section: Any = self
         *path, name = key.split(".")
-        for table_name in path:
-            table = getattr(table, table_name)
-        return table is not None and name in table.model_fields_set
+        for section_name in path:
+            section = getattr(section, section_name)
+        return section is not None and name in section.model_fields_set
 
     @override
     def __eq__(self, other: object) -> bool:
@@ -172,13 +172,13 @@ class Plan(PlanFile):
         return hash(tuple(vars(self).values()))
 
     def with_micro_batches(self, size: int) -> Self:
-        """Return a copy with another micro-batch size, which still counts as unset."""
+        """Return a copy with another micro-batch size, not marked as set by the user."""
         batch = with_micro_batch_size(self.batch, size)
         training = resolve_gradient_precision(self.training, batch, self.parallelism)
         return self.model_copy(update={"batch": batch, "training": training})
 
     def with_divided_states(self, stage: int, group: int | None = None) -> Self:
-        """Return a copy with ZeRO sharding enabled, which still counts as unset.
+        """Return a copy with ZeRO sharding enabled, not marked as set by the user.
 
         Args:
             stage: ZeRO stage.
@@ -196,7 +196,7 @@ class Plan(PlanFile):
         return self.model_copy(update={"parallelism": sharded})
 
     def with_recomputation(self) -> Self:
-        """Return a copy with full checkpointing, which still counts as unset.
+        """Return a copy with full activation checkpointing, not marked as set by the user.
 
         Raises:
             PlanError: another setting is incompatible with checkpointing.
@@ -213,7 +213,9 @@ class Plan(PlanFile):
 
         Plans with equal `[model]` tables share one cached base model.
         """
-        return build_final_model(self.model, self.training, self.parallelism, self.cluster.device)
+        return build_customized_model(
+            self.model, self.training, self.parallelism, self.cluster.device
+        )
 
     def build_cluster(self) -> Cluster:
         """Build the hardware, with the plan's overrides; a node is an NVLink domain."""
@@ -222,7 +224,7 @@ class Plan(PlanFile):
 
     @property
     def host_level_key(self) -> str | None:
-        """The key, if any, that restricts the NVLink model to single hosts."""
+        """The plan key, if any, whose use stops NVLink domains from spanning hosts."""
         if self.synchronization.scheme != "all-reduce":
             return "synchronization.scheme"
         if self.synchronization.compression_between_nodes:
@@ -268,7 +270,7 @@ class Plan(PlanFile):
         return bool(cluster.stragglers or cluster.background) or has_files(tables)
 
     def _tables_without_derived_values(self) -> dict[str, Any]:
-        """Return the tables with their defaults, but without derived values."""
+        """Return the plan's sections as dicts, with defaults but without derived values."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         for section, key in (
             ("parallelism", "data"),

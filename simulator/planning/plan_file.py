@@ -10,9 +10,10 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, PrivateAttr
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.aliases import canonical_tables, key_and_aliases
-from rehearsal.simulator.planning.tables.index import TEXT_KEYS, plan_keys
+from rehearsal.simulator.planning.tables.key_aliases import key_and_aliases, resolve_aliases
 from rehearsal.simulator.planning.tables.section import DerivingSection, Section
+from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS, plan_keys
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
     resolve_paths,
     section_files,
@@ -30,7 +31,6 @@ from rehearsal.simulator.planning.text.parser import (
     locate_issues,
     parse_sections,
 )
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.text.toml_writer import drop_empty_arrays
 from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
@@ -81,7 +81,7 @@ class PlanFile(DerivingSection):
         """Build a plan from a file's `text` and its already parsed `content`."""
         try:
             with ignore_pinned_files():
-                tables = resolve_paths(canonical_tables(content), Path(path).parent)
+                tables = resolve_paths(resolve_aliases(content), Path(path).parent)
                 return cls._from_tables(tables, requests)
         except PlanError as error:
             issues = locate_issues(error.faults, text)
@@ -148,15 +148,17 @@ class PlanFile(DerivingSection):
         return self._from_tables(self._tables_to_override(changes), overrides_from_mapping(changes))
 
     def _tables_to_override(self, changed_keys: Iterable[str]) -> dict[str, Any]:
-        """Return the plan's explicit tables, reusing those that no changed key touches.
+        """Return the plan's user-set sections, reusing those that no changed key touches.
 
-        Tables that refer to files are not reused, because the files may have changed.
+        Sections that refer to files are not reused, because the files may have changed.
         """
-        unchanged = self.model_fields_set - {key.partition(".")[0] for key in changed_keys}
+        unchanged_sections = self.model_fields_set - {key.partition(".")[0] for key in changed_keys}
         reused_tables = {
             name: table
             for name, table in getattr(self, "read_tables", {}).items()
-            if name in unchanged and isinstance(table, Section) and not section_files(name, table)
+            if name in unchanged_sections
+            and isinstance(table, Section)
+            and not section_files(name, table)
         }
         dumped_tables = self.model_dump(
             by_alias=True, exclude=set(reused_tables), exclude_unset=True, exclude_none=True
@@ -167,16 +169,16 @@ class PlanFile(DerivingSection):
 
     def _find_keys_by_name(self, name: str) -> list[str]:
         """Return the dotted keys and aliases of this plan type that end in `name`."""
-        tables = type(self).model_fields
+        section_names = type(self).model_fields
         return [
             key
             for canonical in plan_keys()
             for key in key_and_aliases(canonical)
-            if key.rpartition(".")[2] == name and key.partition(".")[0] in tables
+            if key.rpartition(".")[2] == name and key.partition(".")[0] in section_names
         ]
 
     def written(self, tables: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the non-empty tables in file order, title and description first."""
+        """Return the non-empty TOML sections in file order, title and description first."""
         non_empty = {
             name: drop_empty_arrays(table)
             for name, table in tables.items()

@@ -14,38 +14,42 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import is_file_name, load_profile, profile_names
+from rehearsal.topologies.profile_file import is_toml_path, load_profile, profile_names
 
 _NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "stated")
 _CALIBRATED_FIELDS = ("parameters", "calibration", "allocator_share")
 
 
 def select_profile(plan: Plan, device: Device) -> Profile:
-    """Return the profile that the plan names, or else that of its device."""
+    """Return the calibration profile that the plan names, or else the device's default."""
     name = plan.cluster.profile or device.profile
     # Chained comparison: the plan asks for generic, which is not the device's default.
     if name == "generic" != device.profile:
         return _generic_profile_without_layers()
     profile = load_profile(name)
-    if not is_file_name(name) or name == device.profile or not profile.bases:
+    if not is_toml_path(name) or name == device.profile or not profile.bases:
         return profile
     if not _is_builtin_device_profile(profile.bases[-1], device):
         return profile
     if profile.calibration and profile.calibration.device == device.name:
         return profile
-    base = load_profile(profile.bases[-1])
+    base_profile = load_profile(profile.bases[-1])
     calibrated_fields = _CALIBRATED_FIELDS if profile.calibration else ()
-    base_values = {key: getattr(base, key) for key in (*_NON_KERNEL_FIELDS, *calibrated_fields)}
-    link_overrides = {k: fit for k, fit in profile.links.items() if base.links.get(k) != fit}
+    base_values = {
+        key: getattr(base_profile, key) for key in (*_NON_KERNEL_FIELDS, *calibrated_fields)
+    }
+    link_overrides = {
+        k: fit for k, fit in profile.links.items() if base_profile.links.get(k) != fit
+    }
     # A file that also changes kernel constants of its base is used as it is.
-    if not (link_overrides or calibrated_fields) or replace(profile, **base_values) != base:
+    if not (link_overrides or calibrated_fields) or replace(profile, **base_values) != base_profile:
         return profile
     device_profile = load_profile(device.profile)
     return replace(
         device_profile,
         name=profile.name,
         links={**device_profile.links, **link_overrides},
-        basis=device_profile.basis + profile.basis.removeprefix(base.basis),
+        basis=device_profile.basis + profile.basis.removeprefix(base_profile.basis),
         stated=profile.stated,
         bases=(*device_profile.bases, device_profile.name),
         **{key: getattr(profile, key) for key in calibrated_fields},
@@ -58,6 +62,8 @@ def _generic_profile_without_layers() -> Profile:
 
 
 def _is_builtin_device_profile(name: str, device: Device) -> bool:
-    """Return whether `name` is the default profile of a catalogue device."""
-    defaults = (catalogue.get_device(other).profile for other in catalogue.device_names())
-    return name in profile_names() and (name == device.profile or name in defaults)
+    """Return whether `name` is the default calibration profile of a built-in device."""
+    default_profile_names = (
+        catalogue.get_device(other).profile for other in catalogue.device_names()
+    )
+    return name in profile_names() and (name == device.profile or name in default_profile_names)

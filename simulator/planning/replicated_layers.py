@@ -20,9 +20,9 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Split
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.layer_settings import matching_layers, rule_matches
-from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import LayerSection, ParallelismSection
 
-_KEY = "parallelism.layers"
+_LAYERS_KEY = "parallelism.layers"
 
 
 def with_replicated_layers(model: Model, rules: tuple[LayerSection, ...]) -> Model:
@@ -54,7 +54,7 @@ def check_replicated_layers(parallelism: ParallelismSection, model: Model) -> It
     for index, rule in enumerate(rules):
         if rule.tensor is None:
             continue
-        key = f"{_KEY}[{index}].tensor"
+        key = f"{_LAYERS_KEY}[{index}].tensor"
         matched_layers = matching_layers(rule, index, model)
         for layer in dict.fromkeys(matched_layers):
             yield from _check_replicated_layer(key, layer, model)

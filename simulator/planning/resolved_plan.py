@@ -1,4 +1,4 @@
-"""A plan with every choice made: the input of lowering, cost models, memory and the backend."""
+"""A plan with all automatic defaults chosen, ready for time and memory prediction."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields, replace
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
     DeviceStepSection,
@@ -23,7 +23,7 @@ from rehearsal.topologies.profile import Profile
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ResolvedPlan:
-    """A plan with its automatic defaults chosen and its model, cluster and profile built.
+    """A plan with defaults chosen and its model, cluster and calibration profile built.
 
     `resolve_plan` creates one. It is not a `Plan`, so mypy rejects a plan that skipped this step.
     The sections and derived values have the same names as on `Plan`.
@@ -58,12 +58,12 @@ class ResolvedPlan:
     is_run: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        """Copy the sections and derived values from `source`."""
+        """Copy the sections and derived values from the underlying `Plan`."""
         for name in _COPIED_FIELDS:
             object.__setattr__(self, name, getattr(self.source, name))
 
     def with_profile(self, profile: Profile) -> ResolvedPlan:
-        """Return the same job under other calibration constants, with the same choices."""
+        """Return a copy with another calibration profile, keeping the chosen defaults."""
         return replace(self, profile=profile, explicit_profile=profile)
 
 

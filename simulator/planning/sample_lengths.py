@@ -1,4 +1,4 @@
-"""Variable-length samples: the fraction of a full micro-batch that is computed.
+"""Estimate how variable-length samples reduce the compute of a micro-batch.
 
 Lengths are log-normal with the plan's mean and standard deviation, and are truncated at
 `sequence_length`. Work outside attention grows with the tokens of a micro-batch, and
@@ -26,7 +26,7 @@ from rehearsal.topologies.units import Ratio
 _NUM_QUANTILES = 512
 
 
-class SequenceFill(NamedTuple):
+class SequenceWorkFractions(NamedTuple):
     """The work of a batch relative to samples of the full `sequence_length`.
 
     Fields:
@@ -37,21 +37,23 @@ class SequenceFill(NamedTuple):
     key_fraction: Ratio = 1.0
 
 
-def useful_fill(plan: ResolvedPlan) -> SequenceFill:
-    """Return the fraction of a batch that is data rather than padding."""
+def non_padding_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
+    """Return the fractions of a batch's tokens and attention keys that are not padding."""
     if plan.batch.mean_length is None:
-        return SequenceFill()
+        return SequenceWorkFractions()
     mean, mean_square = _max_length_moments(plan, 1)
-    return SequenceFill(1.0 if plan.batch.padding == "packed" else mean, mean_square / mean)
+    return SequenceWorkFractions(
+        1.0 if plan.batch.padding == "packed" else mean, mean_square / mean
+    )
 
 
-def computed_fill(plan: ResolvedPlan) -> SequenceFill:
-    """Return the fraction that the slowest rank computes, padding included."""
+def computed_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
+    """Return the token and attention-key fractions the slowest rank computes, with padding."""
     batch, parallelism = plan.batch, plan.parallelism
     if batch.mean_length is None or batch.padding == "max-length":
-        return SequenceFill()
+        return SequenceWorkFractions()
     if batch.padding == "packed":
-        return useful_fill(plan)
+        return non_padding_work_fractions(plan)
     is_padded = batch.padding != "none"
     mean, mean_square = _max_length_moments(plan, batch.micro if is_padded else 1)
     num_draws = 1 if is_padded else batch.micro
@@ -59,14 +61,14 @@ def computed_fill(plan: ResolvedPlan) -> SequenceFill:
     # With one draw per rank, the slowest rank has the longest sample of all ranks.
     if num_draws == 1:
         mean, mean_square = _max_length_moments(plan, batch.micro * parallelism.data)
-        return SequenceFill(mean, mean_square / mean)
+        return SequenceWorkFractions(mean, mean_square / mean)
     deviation = sqrt(max(mean_square - mean**2, 0.0) / num_draws)
     max_z_score = NormalDist().inv_cdf((parallelism.data - 0.375) / (parallelism.data + 0.25))
-    return SequenceFill(min(mean + max_z_score * deviation, 1.0), mean_square / mean)
+    return SequenceWorkFractions(min(mean + max_z_score * deviation, 1.0), mean_square / mean)
 
 
 def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ratio]:
-    """Return the mean and mean square of the longest sample over `sequence_length`."""
+    """Return E[x] and E[x²] for x = longest of `num_samples` lengths / `sequence_length`."""
     mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
     assert mean is not None
     variation = 0.5 if deviation is None else deviation / mean
@@ -75,8 +77,10 @@ def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ra
 
 
 @lru_cache(maxsize=256)
-def _lognormal_max_moments(mean: Ratio, variation: Ratio, num_samples: int) -> tuple[Ratio, Ratio]:
-    sigma = sqrt(log(1 + variation**2))
+def _lognormal_max_moments(
+    mean: Ratio, relative_std: Ratio, num_samples: int
+) -> tuple[Ratio, Ratio]:
+    sigma = sqrt(log(1 + relative_std**2))
     # The maximum's quantile p is a single sample's quantile p^(1 / samples).
     quantiles = (((i + 0.5) / _NUM_QUANTILES) ** (1 / num_samples) for i in range(_NUM_QUANTILES))
     # For many samples a quantile rounds to 1, where the inverse CDF is undefined.

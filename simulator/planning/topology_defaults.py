@@ -15,7 +15,7 @@ from typing import Any
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
-_DefaultRule = Callable[[int, Mapping[str, Any]], Any]
+_ParameterDefaultFn = Callable[[int, Mapping[str, Any]], Any]
 
 # Keys that apply to every family or are not parameters of a graph generator.
 COMMON_NETWORK_KEYS = frozenset(
@@ -80,10 +80,10 @@ def most_square_grid(num_nodes: int) -> tuple[int, int]:
     return side, num_nodes // side
 
 
-def smallest_fat_tree(num_nodes: int) -> int:
-    """Return the smallest even k for which k³ / 4 is at least `num_nodes`.
+def smallest_fat_tree_radix(num_nodes: int) -> int:
+    """Return the smallest even switch radix k whose fat tree (k³ / 4 hosts) fits the nodes.
 
-    >>> [smallest_fat_tree(n) for n in (2, 16, 17, 128)]
+    >>> [smallest_fat_tree_radix(n) for n in (2, 16, 17, 128)]
     [2, 4, 6, 8]
     """
     k = 2
@@ -108,38 +108,38 @@ def balanced_dragonfly(num_nodes: int) -> dict[str, int]:
 
 
 def default_edge_probability(num_nodes: int) -> float:
-    """Return 2 ln(n) / n to three digits: such random graphs are almost all connected.
+    """Return a link probability, 2 ln(n) / n, that almost surely connects a random graph.
 
     Source: ln(n) / n is the connectivity threshold; Erdős and Rényi 1960, from memory.
     """
     return min(1.0, float(f"{2 * log(num_nodes) / num_nodes:.3g}"))
 
 
-def _hosts_per_leaf_rule(leaf_count_keys: str) -> _DefaultRule:
-    """Build the default for `hosts_per_leaf`, given the keys that count leaves."""
+def _make_hosts_per_leaf_default(leaf_count_keys: str) -> _ParameterDefaultFn:
+    """Return a function that derives `hosts_per_leaf` from the keys that count leaf switches."""
     names = leaf_count_keys.split()
 
-    def rule(num_nodes: int, parameters: Mapping[str, Any]) -> int | None:
+    def derive_hosts_per_leaf(num_nodes: int, parameters: Mapping[str, Any]) -> int | None:
         if any(name not in parameters for name in names):
             return None
         return -(-num_nodes // int(prod(parameters[name] for name in names)))
 
-    return rule
+    return derive_hosts_per_leaf
 
 
-_DEFAULT_RULES: dict[str, dict[str, _DefaultRule]] = {
+_DEFAULT_RULES: dict[str, dict[str, _ParameterDefaultFn]] = {
     "torus": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
     "mesh": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
     "hypercube": {"dimension": lambda num_nodes, _: max(1, (num_nodes - 1).bit_length())},
-    "fat-tree": {"k": lambda num_nodes, _: smallest_fat_tree(num_nodes)},
+    "fat-tree": {"k": lambda num_nodes, _: smallest_fat_tree_radix(num_nodes)},
     "random": {"probability": lambda num_nodes, _: default_edge_probability(num_nodes)},
-    "leaf-spine": {"hosts_per_leaf": _hosts_per_leaf_rule("leaves")},
-    "clos": {"hosts_per_leaf": _hosts_per_leaf_rule("pods leaves_per_pod")},
+    "leaf-spine": {"hosts_per_leaf": _make_hosts_per_leaf_default("leaves")},
+    "clos": {"hosts_per_leaf": _make_hosts_per_leaf_default("pods leaves_per_pod")},
 }
 
 
 def suggest_parameter(family: str, name: str, num_nodes: int) -> str:
-    """Return a TOML assignment of a parameter value that suits `num_nodes` nodes."""
+    """Suggest a topology parameter's value for `num_nodes` nodes, as TOML `name = value`."""
     grid = most_square_grid(num_nodes)
     suggestions: dict[str, Any] = {
         "leaves": grid[0] if grid[0] > 1 else 2,
@@ -157,7 +157,7 @@ def suggest_parameter(family: str, name: str, num_nodes: int) -> str:
 
 
 def count_hosts(family: str, parameters: Mapping[str, Any]) -> tuple[int, str] | None:
-    """Return the host count and its formula, if the parameters determine it."""
+    """Return a topology's host count and its formula as text, if its parameters fix it."""
     match family:
         case "torus" | "mesh":
             return _product_with_formula(parameters["shape"])
@@ -186,7 +186,7 @@ def _product_with_formula(factors: tuple[int, ...] | list[int]) -> tuple[int, st
 
 
 def estimate_num_cables(family: str, num_hosts: int, parameters: Mapping[str, Any]) -> int:
-    """Estimate the number of cables, or of node pairs that the generator examines."""
+    """Estimate a topology's cable count (for random graphs, the candidate node pairs)."""
     match family:
         case "full" | "random":
             return num_hosts * (num_hosts - 1) // 2

@@ -1,4 +1,4 @@
-"""Convert `cluster.topology_file` into plan settings."""
+"""Derive the intra-node link type and NVLink bandwidth from `cluster.topology_file`."""
 
 from __future__ import annotations
 

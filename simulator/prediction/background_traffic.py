@@ -9,15 +9,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes
-from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
+from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.mapping.workload_routing import NetworkPlacement, RoutedWorkload
 from rehearsal.simulator.engines.network import FluidNetwork
-from rehearsal.simulator.engines.network.background import build_periodic_messages, build_stream
+from rehearsal.simulator.engines.network.background_traffic import (
+    build_periodic_messages,
+    build_stream,
+)
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.traffic import Traffic
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.shared_network import (
     BackgroundSource,
     NetworkTenant,
@@ -29,7 +32,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
-from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs import PartitionError
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
@@ -57,7 +60,7 @@ def simulate_contended(
     tenant = _build_tenant(job, routed, graph)
     if any(section.period for section in background):
         # The uncontended step time is a lower bound on how long the flows run.
-        duration = max(longest_path(replace(graph, overlap=None)).end)
+        duration = max(compute_longest_path(replace(graph, overlap=None)).end)
         check_limits(_cross_traffic_costs(background, duration, routed.builder))
     if is_expanded:
         check_limits([_expansion_cost(job, routed)])
@@ -76,48 +79,50 @@ def simulate_collective_series(
     Raises:
         Infeasible: Failed links disconnect a background flow or job.
     """
-    count, background = len(collectives), list(background)
+    num_calls, background = len(collectives), list(background)
     duration = sum(traffic.isolated_time() for traffic in collectives)
-    cause = f"each of {count:,} calls is simulated among the cross traffic"
+    cause = f"each of {num_calls:,} calls is simulated among the cross traffic"
     call_cost = SimulationCost(
-        count * _CPU_TIME_PER_CALL, "collective.calls", cause, "use fewer calls"
+        num_calls * _CPU_TIME_PER_CALL, "collective.calls", cause, "use fewer calls"
     )
     check_limits([call_cost, *_cross_traffic_costs(background, duration, builder)])
-    zeros = [0.0] * count
-    graph = OpGraph(
+    zeros = [0.0] * num_calls
+    op_graph = OpGraph(
         device_time=zeros,
         end_if_idle=zeros,
         host_time=zeros,
-        successors=[[index + 1] for index in range(count - 1)] + [[]],
-        num_predecessors=[0] + [1] * (count - 1),
-        ops_by_rank=[list(range(count))],
-        ranks=[(0,)] * count,
-        blocks_host=[False] * count,
+        successors=[[index + 1] for index in range(num_calls - 1)] + [[]],
+        num_predecessors=[0] + [1] * (num_calls - 1),
+        ops_by_rank=[list(range(num_calls))],
+        ranks=[(0,)] * num_calls,
+        blocks_host=[False] * num_calls,
     )
-    tenant = NetworkTenant(graph, dict(enumerate(collectives)))
+    tenant = NetworkTenant(op_graph, dict(enumerate(collectives)))
     return _simulate_with_background(tenant, background, builder).end
 
 
-def _expansion_cost(job: Job, routed: RoutedWorkload) -> SimulationCost:
-    """Return a lower bound on the cost of simulating every message separately."""
-    op_traffic = (routed.traffic.get(op.sequence) for op in job.workload.ops)
-    count = sum(traffic.rounds.num_messages for traffic in op_traffic if traffic is not None)
-    cause = f"each of {count:,} messages would be simulated separately"
-    return SimulationCost(count * _CPU_TIME_PER_MESSAGE, "--expand", cause, "expand a smaller job")
+def _expansion_cost(job: Job, routed_workload: RoutedWorkload) -> SimulationCost:
+    """Return a lower bound on the simulator's CPU time if every message is simulated."""
+    op_traffic = (routed_workload.traffic.get(op.sequence) for op in job.workload.ops)
+    num_messages = sum(traffic.rounds.num_messages for traffic in op_traffic if traffic is not None)
+    cause = f"each of {num_messages:,} messages would be simulated separately"
+    return SimulationCost(
+        num_messages * _CPU_TIME_PER_MESSAGE, "--expand", cause, "expand a smaller job"
+    )
 
 
 def _cross_traffic_costs(
     background: Iterable[BackgroundSection], duration: Seconds, builder: TrafficBuilder
 ) -> Iterator[SimulationCost]:
-    """Yield lower bounds on the cost of simulating periodic flows for `duration`."""
+    """Yield lower bounds on the simulator's CPU time for each periodic background flow."""
     rate = _CROSS_TRAFFIC_FRACTION * float(builder.router.bandwidth.min())
     for index, section in enumerate(background):
         if section.period and section.size is not None and rate:
-            count = round(duration / max(section.period, section.size / rate))
+            num_messages = round(duration / max(section.period, section.size / rate))
             yield SimulationCost(
-                count * _CPU_TIME_PER_PULSE,
+                num_messages * _CPU_TIME_PER_PULSE,
                 f"cluster.background[{index}].period",
-                f"each of {count:,} messages of this flow is simulated separately",
+                f"each of {num_messages:,} messages of this flow is simulated separately",
                 "describe the flow by its rate instead",
             )
 
@@ -128,7 +133,7 @@ class _ExpandedTraffic(NamedTuple):
     traffic: NetworkTraffic
 
     def run(self, network: FluidNetwork, *, expanded: bool = True) -> Any:
-        """Start the traffic and return its completion event."""
+        """Start the transfers on `network` and return the event that fires when they finish."""
         return self.traffic.run(network, expanded=expanded)
 
     def flows(self, *, expanded: bool = True) -> Iterable[Flows]:
@@ -162,26 +167,26 @@ def _simulate_with_background(
     )
 
 
-def _build_tenant(job: Job, routed: RoutedWorkload, graph: OpGraph) -> NetworkTenant:
+def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) -> NetworkTenant:
     ops = enumerate(job.workload.ops)
-    traffic = routed.traffic
+    traffic = routed_workload.traffic
     traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
     is_exact = not any(op_traffic.single_flow for op_traffic in traffic.values())
-    return NetworkTenant(graph, traffic_by_op, is_exact=is_exact)
+    return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 
 def _build_background_job(
     section: BackgroundSection, placement: NetworkPlacement, devices_per_node: int
 ) -> NetworkTenant:
-    """Build the step of a background job from its plan file."""
+    """Load a background job's plan file and build its step as a user of the shared network."""
     assert section.plan is not None
     assert section.first_node is not None
     first_device = section.first_node * devices_per_node
     plan = resolve_plan(Plan.load(section.plan))
     background_job = build_job(plan, placement=placement._replace(first_device=first_device))
     assert background_job.routed is not None
-    graph = build_job_graph(background_job)
-    return _build_tenant(background_job, background_job.routed, graph)
+    op_graph = build_job_graph(background_job)
+    return _build_tenant(background_job, background_job.routed, op_graph)
 
 
 def _build_background_source(

@@ -1,4 +1,4 @@
-"""Build the model, cluster and profile of a plan whose values are all final."""
+"""Build the model, cluster and calibration profile of a plan, changing no setting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rehearsal.topologies.profile import Profile
 def freeze_plan(
     plan: Plan, profile: Profile | None = None, *, model: Model | None = None
 ) -> ResolvedPlan:
-    """Resolve a plan without choosing its automatic defaults.
+    """Build a plan's model, cluster and calibration profile without choosing any defaults.
 
     This is only right for a plan whose choices were made elsewhere: a search candidate, or a
     variant that must keep those of a resolved plan. A user's plan needs `resolve_plan`.
@@ -32,7 +32,7 @@ def freeze_plan(
 
 
 def build_plan_profile(plan: ResolvedPlan, overrides: ParameterValues) -> Profile:
-    """Return a plan's own profile with other values of its software and site parameters."""
+    """Return a plan's calibration profile with some software or site parameters overridden."""
     return _build_profile(plan.source, plan.built_model, plan.built_cluster, overrides)
 
 

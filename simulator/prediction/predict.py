@@ -22,7 +22,7 @@ def predict(  # noqa: PLR0913 - a plan and five options
     is_expanded: bool = False,
     profile: Profile | None = None,
 ) -> Prediction:
-    """Predict a plan; `simulate` documents the arguments."""
+    """Predict a plan's step time and memory; `simulate` documents the arguments."""
     if engine not in ENGINES:
         raise ValueError(f"unknown engine '{engine}'; allowed: {', '.join(ENGINES)}")
     if isinstance(plan, Plan):

@@ -1,4 +1,4 @@
-"""Resolve a plan: choose its micro-batch size, ZeRO stage and recomputation.
+"""Choose the micro-batch size, ZeRO stage and recomputation that a plan leaves unset.
 
 A plan without `batch.micro` gets the fastest candidate that fits without the verdict "OOM RISK". If
 there is none, it gets the fastest that fits at all. The candidates are:
@@ -47,7 +47,7 @@ _OFFLOAD_KEY = "training.offload_activations"
 
 
 def resolve_plan(plan: Plan | ResolvedPlan, profile: Profile | None = None) -> ResolvedPlan:
-    """Choose a plan's automatic defaults, and build its model, cluster and profile.
+    """Choose a plan's automatic defaults; build its model, cluster and calibration profile.
 
     `profile` replaces the plan's own. The defaults are still chosen under the plan's own profile,
     so that comparing two profiles compares one job.
@@ -63,7 +63,7 @@ def resolve_plan(plan: Plan | ResolvedPlan, profile: Profile | None = None) -> R
 
 
 def _with_choice(plan: ResolvedPlan, source: Plan) -> ResolvedPlan:
-    """Return another candidate. No automatic default affects the model, cluster or profile."""
+    """Return `plan` with other settings, reusing its model, cluster and calibration profile."""
     return replace(plan, source=source)
 
 
@@ -83,7 +83,7 @@ def _offload_if_needed(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def with_activation_offload(plan: Plan) -> Plan:
-    """Return a copy with activation offloading, which still counts as unset.
+    """Return a copy of `plan` with activation offloading on, but not marked as user-set.
 
     Raises:
         PlanError: Another setting is incompatible with offloading.
@@ -94,42 +94,42 @@ def with_activation_offload(plan: Plan) -> Plan:
 
 
 def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
-    """Return the choices of `resolve_plan` as values by dotted plan key."""
+    """Return the automatically chosen settings, such as `batch.micro`, by dotted plan key."""
     parallelism, base_parallelism = plan.parallelism, plan.source.replace().parallelism
-    values: dict[str, Any] = {"batch.micro": plan.batch.micro}
+    values_by_key: dict[str, Any] = {"batch.micro": plan.batch.micro}
     for name in ("zero", "shard", "recompute"):
         if getattr(parallelism, name) != getattr(base_parallelism, name):
-            values[f"parallelism.{name}"] = getattr(parallelism, name)
+            values_by_key[f"parallelism.{name}"] = getattr(parallelism, name)
     if plan.training.offload_activations and not plan.source.is_written(_OFFLOAD_KEY):
-        values[_OFFLOAD_KEY] = True
-    return values
+        values_by_key[_OFFLOAD_KEY] = True
+    return values_by_key
 
 
 def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
-    """Return the fastest candidate that fits, or else the smallest micro-batch."""
+    """Return the fastest plan variant that fits in memory, or else the smallest micro-batch."""
     if _is_small(plan) and _fits_safely(plan):
         return plan
     microbatch_sizes = list(
         iter_micro_batch_sizes(plan.batch, plan.parallelism, plan.parallelism.data)
     )
     microbatch_sizes = microbatch_sizes or [plan.batch.micro]
-    smallest = _with_micro_batches(plan, microbatch_sizes[-1])
+    smallest_microbatch_plan = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
-    for accepts in (_fits_safely, fits_in_memory):
-        candidates = _fitting_candidates(plan, microbatch_sizes, accepts)
-        if variants and (not candidates or not _is_small(smallest)):
+    for fits in (_fits_safely, fits_in_memory):
+        candidates = _fitting_candidates(plan, microbatch_sizes, fits)
+        if variants and (not candidates or not _is_small(smallest_microbatch_plan)):
             candidates += [
                 candidate
                 for variant in variants
-                for candidate in _fitting_candidates(variant, microbatch_sizes, accepts)
+                for candidate in _fitting_candidates(variant, microbatch_sizes, fits)
             ]
         if candidates:
             return min(candidates, key=_ideal_step_time) if len(candidates) > 1 else candidates[0]
-    return _recompute_if_needed(smallest)
+    return _recompute_if_needed(smallest_microbatch_plan)
 
 
 def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
-    """Yield the sharded or recomputed variants that the plan leaves open."""
+    """Yield the plan with recomputation or ZeRO sharding, where the user left those unset."""
     parallelism, devices_per_node = plan.parallelism, plan.cluster.devices_per_node
     if _may_recompute(plan):
         with suppress(PlanError):
@@ -138,43 +138,45 @@ def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
     is_asynchronous = plan.synchronization.spec.has_independent_workers
     if "parallelism.zero" not in plan.source.automatic_keys or is_asynchronous:
         return
-    layouts: list[tuple[int, int | None]] = [(1 if parallelism.pipeline > 1 else 3, None)]
+    sharding_options: list[tuple[int, int | None]] = [(1 if parallelism.pipeline > 1 else 3, None)]
     if (
         parallelism.parallel_dims.ranks_per_stage * parallelism.pipeline
         == parallelism.data
         > devices_per_node
         > 1
     ):
-        layouts.insert(0, (3, devices_per_node))
-    for zero_stage, shard_size in layouts:
+        sharding_options.insert(0, (3, devices_per_node))
+    for zero_stage, shard_size in sharding_options:
         with suppress(PlanError):
             yield _with_choice(plan, plan.source.with_divided_states(zero_stage, shard_size))
 
 
 def _fitting_candidates(
-    plan: ResolvedPlan, sizes: list[int], accepts: Callable[[ResolvedPlan], bool]
+    plan: ResolvedPlan, microbatch_sizes: list[int], fits: Callable[[ResolvedPlan], bool]
 ) -> list[ResolvedPlan]:
-    """Return the plan at each accepted micro-batch size, largest first.
+    """Return the plan at each micro-batch size that passes `fits`, largest first.
 
     Memory grows with the size, so bisection finds the first one. The largest is tested separately:
     without accumulation, gradients may be unallocated at the peak.
     """
-    largest, *smaller = (_with_micro_batches(plan, size) for size in sizes)
-    fitting = smaller[bisect_left(smaller, True, key=accepts) :]
-    return [largest, *fitting] if accepts(largest) else fitting
+    largest, *smaller = (_with_micro_batches(plan, size) for size in microbatch_sizes)
+    fitting = smaller[bisect_left(smaller, True, key=fits) :]
+    return [largest, *fitting] if fits(largest) else fitting
 
 
 def _ideal_step_time(plan: ResolvedPlan) -> Seconds:
-    """Return the step time on identical nodes and a non-blocking switch [s].
+    """Return the step time on identical nodes and an ideal non-blocking network [s].
 
     That is fast to predict and gives all topologies the same defaults.
     """
     if plan.synchronization.spec.has_independent_workers:
         return inf
     network = plan.cluster.network
-    switch = network and network.model_copy(update={"topology": "switch"})
+    non_blocking_network = network and network.model_copy(update={"topology": "switch"})
     no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
-    cluster = plan.cluster.model_copy(update={"network": switch, "node": None, **no_noise})
+    cluster = plan.cluster.model_copy(
+        update={"network": non_blocking_network, "node": None, **no_noise}
+    )
     ideal_plan = plan.source.model_copy(update={"cluster": cluster})
     try:
         return time_step(partition_plan(freeze_plan(ideal_plan, model=plan.built_model))).step_time
@@ -191,10 +193,10 @@ def _recompute_if_needed(plan: ResolvedPlan) -> ResolvedPlan:
     ):
         return plan
     try:
-        source = plan.source.with_recomputation().with_micro_batches(plan.batch.micro)
+        new_settings = plan.source.with_recomputation().with_micro_batches(plan.batch.micro)
     except PlanError:
         return plan
-    recomputed = _with_choice(plan, source)
+    recomputed = _with_choice(plan, new_settings)
     return plan if _is_certain_oom(recomputed) else recomputed
 
 

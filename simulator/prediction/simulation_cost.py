@@ -14,7 +14,7 @@ from itertools import chain
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.units import Seconds
 
 # The simulator's own CPU time [s] and memory [B].
@@ -48,12 +48,12 @@ def check_simulation_cost(plan: Plan) -> None:
 
 
 def check_routing_cost(cluster: ClusterSection) -> None:
-    """Like `check_simulation_cost`, for one collective on a cluster's network."""
+    """Check that routing one collective on a cluster is within the simulator's CPU limit."""
     check_limits(_routing_costs(cluster, _COLLECTIVE_TIME_PER_NODE_PAIR))
 
 
 def check_search_cost(plan: Plan) -> None:
-    """Like `check_simulation_cost`, for the layer cost tables of a search."""
+    """Check that a parallelism search is within the simulator's CPU time and memory limits."""
     num_blocks = build_model(plan.model).num_blocks
     cause = f"a search keeps the costs of {num_blocks:,} layers for each layout"
     hint = "search with fewer layers"
@@ -67,7 +67,7 @@ def _scaled_cost(
 
 
 def _layer_costs(plan: Plan) -> Iterator[SimulationCost]:
-    """Yield the cost of lowering data-parallel communication layer by layer."""
+    """Yield the simulator's cost of lowering data-parallel communication layer by layer."""
     parallelism, sync = plan.parallelism, plan.synchronization
     is_by_layer = not sync.spec.has_independent_workers and (sync.overlap or parallelism.zero == 3)
     if parallelism.num_replicas == 1 or not is_by_layer:
@@ -84,16 +84,16 @@ def _layer_costs(plan: Plan) -> Iterator[SimulationCost]:
 
 
 def _stage_costs(plan: Plan) -> Iterator[SimulationCost]:
-    """Yield the costs of lowering and balancing the pipeline stages."""
+    """Yield the simulator's costs of lowering and balancing the pipeline stages."""
     parallelism = plan.parallelism
     num_stages = parallelism.num_stages
     if num_stages == 1:
         return
-    key = "virtual_stages" if parallelism.virtual_stages > parallelism.pipeline else "pipeline"
+    plan_key = "virtual_stages" if parallelism.virtual_stages > parallelism.pipeline else "pipeline"
     yield _scaled_cost(
         num_stages,
         (_COST_PER_STAGE[0] + parallelism.pipeline * _TIME_PER_STAGE_AND_RANK, _COST_PER_STAGE[1]),
-        f"parallelism.{key}",
+        f"parallelism.{plan_key}",
         f"each of {num_stages:,} pipeline stages is simulated separately",
         "use fewer stages",
     )
@@ -115,15 +115,15 @@ def _worker_costs(plan: Plan) -> Iterator[SimulationCost]:
     cluster, sync = plan.cluster, plan.synchronization
     if sync.spec.has_independent_workers:
         num_workers = sync.workers or plan.parallelism.data
-        key = "synchronization.workers" if sync.workers else "cluster.nodes"
+        plan_key = "synchronization.workers" if sync.workers else "cluster.nodes"
         cause = f"each of {num_workers:,} {sync.scheme} workers is simulated separately"
         hint = "group the GPUs into fewer workers with synchronization.workers"
         yield from _neighbor_costs(plan, num_workers)
     else:
-        num_workers, key = cluster.nodes, "cluster.nodes"
+        num_workers, plan_key = cluster.nodes, "cluster.nodes"
         cause = f"each of {num_workers:,} uneven nodes is simulated separately"
         hint = "remove jitter, pauses and stragglers, or use fewer nodes"
-    yield _scaled_cost(num_workers, _COST_PER_WORKER, key, cause, hint)
+    yield _scaled_cost(num_workers, _COST_PER_WORKER, plan_key, cause, hint)
     if sync.period > 1 and (cluster.jitter or cluster.pauses):
         yield SimulationCost(
             _MIN_PERIODS * sync.period * cluster.nodes * _TIME_PER_RANDOM_STEP,
@@ -135,7 +135,7 @@ def _worker_costs(plan: Plan) -> Iterator[SimulationCost]:
 
 
 def _neighbor_costs(plan: Plan, num_workers: int) -> Iterator[SimulationCost]:
-    """Yield the cost of gossip in which all workers are neighbours."""
+    """Yield the simulator's cost of gossip SGD in which all workers are neighbours."""
     sync = plan.synchronization
     is_dense_sgp = sync.exchange == "sgp" and sync.neighbors in {"complete", "wheel"}
     if is_dense_sgp or (sync.exchange == "d-psgd" and sync.neighbors == "complete"):
@@ -149,7 +149,7 @@ def _neighbor_costs(plan: Plan, num_workers: int) -> Iterator[SimulationCost]:
 
 
 def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
-    """Yield the cost of routing every worker to every parameter server."""
+    """Yield the simulator's cost of routing every worker to every parameter server."""
     cluster, sync = plan.cluster, plan.synchronization
     is_synchronous = sync.spec.pushes_in_step
     if cluster.network is None or cluster.network.topology == "switch":
@@ -166,7 +166,7 @@ def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
 
 
 def _routing_costs(cluster: ClusterSection, time_per_pair: Seconds) -> Iterator[SimulationCost]:
-    """Yield the cost of a full graph search from every node."""
+    """Yield the simulator's cost of finding routes from every node of a random topology."""
     network, num_nodes = cluster.network, cluster.nodes
     if network is None:
         return

@@ -5,8 +5,8 @@ Every key with an explicit non-default value goes through three checks:
 1. `_REQUIREMENTS` lists the features that a key needs. Without one, the key is unused.
 2. `_ALWAYS_USED` keys define the job, so they are not examined further.
 3. Any other key, including one added to the schema later, is removed and the plan is
-   predicted again. If that is slow (`_is_quick`), only `[model]` and `[training]` keys
-   are tried, on an ideal switch. If that is slow too, none are.
+   predicted again. If that is slow, only `[model]` and `[training]` keys are tried, on an
+   ideal non-blocking network. If that is slow too, none are.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.index import ARRAY_TABLES, SECTIONS
+from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -35,7 +35,7 @@ _Outcome = tuple[PlanFile, tuple[Callable[[], object], ...]]
 
 _NO_EFFECT_REASON = "the prediction is the same without it"
 
-_MAX_TRIALS = 64  # keys removed per plan
+_MAX_KEYS_TRIED = 64  # keys removed per plan
 _MAX_PASSES = 4096  # stages x micro-batches in flight
 _PASSES_PER_OVERLAPPED_LAYER = 3  # equivalent simulation cost
 _MAX_LAYERS = 1000
@@ -44,7 +44,7 @@ _MAX_LOCAL_STEPS = 64  # per worker between two exchanges
 
 
 class _Requirement(NamedTuple):
-    """A feature, the message if a plan lacks it, and the keys that need it."""
+    """A feature that some plan keys need, and the reason to print if the plan lacks it."""
 
     is_met: Callable[[ResolvedPlan], bool]
     reason: str
@@ -152,7 +152,7 @@ _ALWAYS_USED = {
 
 
 class _PlanEntry(NamedTuple):
-    """An explicit value, or a whole entry of an array of tables (`field` is None)."""
+    """The location of a user-set plan value, or of one `[[section]]` entry (`field` is None)."""
 
     path: tuple[str | int, ...]
     field: Any  # pydantic's description of the key
@@ -160,30 +160,34 @@ class _PlanEntry(NamedTuple):
     @property
     def name(self) -> str:
         """Dotted key, such as `cluster.stragglers[0].slowdown`."""
-        parts = (f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path)
-        return "".join(parts)[1:]
+        path_parts = (f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path)
+        return "".join(path_parts)[1:]
 
     def is_in(self, keys: Mapping[str, str]) -> bool:
-        """Return whether `keys`, space-separated names by table, lists this key."""
-        table, _, name = self.name.rpartition(".")
-        return name in keys.get(table, "").split()
+        """Return whether this key is in `keys`, which maps sections to space-separated names."""
+        section, _, name = self.name.rpartition(".")
+        return name in keys.get(section, "").split()
 
 
 def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
-    """Return the explicit keys that do not affect the prediction, with reasons."""
-    unused, uncertain = {}, []
+    """Map each user-set plan key that does not affect the prediction to the reason why."""
+    reason_by_key, keys_to_try = {}, []
     for key in _iter_explicit_keys(plan.source):
-        unmet = (need for need in _REQUIREMENTS if key.is_in(need.keys) and not need.is_met(plan))
-        if missing := next(unmet, None):
-            unused[key.name] = missing.reason
+        unmet = (
+            requirement
+            for requirement in _REQUIREMENTS
+            if key.is_in(requirement.keys) and not requirement.is_met(plan)
+        )
+        if missing_requirement := next(unmet, None):
+            reason_by_key[key.name] = missing_requirement.reason
         elif not key.is_in(_ALWAYS_USED):
-            uncertain.append(key)
-    if not _is_quick(plan):
+            keys_to_try.append(key)
+    if not _is_quick_to_predict(plan):
         # The effect of these keys does not depend on the topology.
-        uncertain = [key for key in uncertain if key.path[0] in {"model", "training"}]
-        plan = resolve_plan(with_ideal_switch(plan.source)) if uncertain else plan
-        if not _is_quick(plan):
-            return unused
+        keys_to_try = [key for key in keys_to_try if key.path[0] in {"model", "training"}]
+        plan = resolve_plan(with_ideal_switch(plan.source)) if keys_to_try else plan
+        if not _is_quick_to_predict(plan):
+            return reason_by_key
 
     def predict_outcome(variant: Plan) -> _Outcome:
         prediction = predict(plan if variant is plan.source else variant, engine=engine, seed=seed)
@@ -193,13 +197,13 @@ def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0
             prediction.to_json,
         )
 
-    return unused | _try_removing_keys(plan.source, uncertain, predict_outcome)
+    return reason_by_key | _try_removing_keys(plan.source, keys_to_try, predict_outcome)
 
 
 def find_unused_keys_with(
     plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]
 ) -> dict[str, str]:
-    """Like `find_unused_keys`, for a benchmark plan that `to_json` predicts."""
+    """Find the unused keys of a benchmark plan, which the function `to_json` predicts."""
     keys = [key for key in _iter_explicit_keys(plan) if not key.is_in(_ALWAYS_USED)]
     cluster: ClusterSection = vars(plan)["cluster"]
     if cluster.has_graph and cluster.num_devices > _MAX_DEVICES:
@@ -207,24 +211,24 @@ def find_unused_keys_with(
     return _try_removing_keys(plan, keys, lambda variant: (variant, (to_json(variant).copy,)))
 
 
-def _iter_explicit_keys(table: Any, path: tuple[str | int, ...] = ()) -> Iterator[_PlanEntry]:
-    """Yield the keys of a table and its subtables that have non-default values."""
-    for attribute, field in type(table).model_fields.items():
-        if attribute not in table.model_fields_set:
+def _iter_explicit_keys(section: Any, path: tuple[str | int, ...] = ()) -> Iterator[_PlanEntry]:
+    """Yield the keys with non-default values in a plan section and its subsections."""
+    for attribute, field in type(section).model_fields.items():
+        if attribute not in section.model_fields_set:
             continue
-        value = getattr(table, attribute)
+        value = getattr(section, attribute)
         key = _PlanEntry((*path, field.alias or attribute), field)
         if key.name in ARRAY_TABLES:
-            for index, entry in enumerate(value):
+            for index, array_entry in enumerate(value):
                 yield _PlanEntry((*key.path, index), None)
-                yield from _iter_explicit_keys(entry, (*key.path, index))
+                yield from _iter_explicit_keys(array_entry, (*key.path, index))
         elif key.name in SECTIONS and value is not None:
             yield from _iter_explicit_keys(value, key.path)
         elif path and value != field.default:
             yield key
 
 
-def _is_quick(plan: ResolvedPlan) -> bool:
+def _is_quick_to_predict(plan: ResolvedPlan) -> bool:
     """Return whether a prediction takes about a tenth of a second or less.
 
     Sizes decide instead of a clock, so a plan always gets the same notes.
@@ -240,14 +244,14 @@ def _is_quick(plan: ResolvedPlan) -> bool:
         return True
     sync = plan.synchronization
     period = max(sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound)
-    steps = period * plan.num_microbatches
-    return plan.world_size <= _MAX_DEVICES and steps <= _MAX_LOCAL_STEPS
+    num_local_steps = period * plan.num_microbatches
+    return plan.world_size <= _MAX_DEVICES and num_local_steps <= _MAX_LOCAL_STEPS
 
 
 def _try_removing_keys(
     plan: _AnyPlan, keys: list[_PlanEntry], predict_outcome: Callable[[_AnyPlan], _Outcome]
 ) -> dict[str, str]:
-    """Return the `keys` whose removal does not change the outcome."""
+    """Return the plan keys whose removal leaves the prediction unchanged, with the reason."""
 
     def outcome_with(key: _PlanEntry, value: Any) -> _Outcome | None:
         try:
@@ -261,18 +265,18 @@ def _try_removing_keys(
         baseline = predict_outcome(plan)
     except RehearsalError:  # the prediction itself reports it
         return {}
-    unused: dict[str, str] = {}
-    for key in keys[:_MAX_TRIALS]:
-        is_in_unused_entry = key.name.rpartition(".")[0] in unused
+    reason_by_key: dict[str, str] = {}
+    for key in keys[:_MAX_KEYS_TRIED]:
+        is_in_unused_entry = key.name.rpartition(".")[0] in reason_by_key
         if not is_in_unused_entry and _is_unused(key, baseline, partial(outcome_with, key)):
-            unused[key.name] = _NO_EFFECT_REASON
-    return unused
+            reason_by_key[key.name] = _NO_EFFECT_REASON
+    return reason_by_key
 
 
 def _is_unused(
     key: _PlanEntry, baseline: _Outcome, outcome_with: Callable[[Any], _Outcome | None]
 ) -> bool:
-    """Return whether the outcome is the same without a key.
+    """Return whether the prediction is the same without a plan key.
 
     A key whose value equals the derived default counts as used.
     """
@@ -290,25 +294,27 @@ def _is_unused(
     # The plan does not record this derived default, so test whether any value matters.
     is_number = type(value) in {int, float}
     other_choices = [choice for choice in _choices(key.field.annotation) if choice != value]
-    values = [2 * value] if is_number else other_choices
+    other_values = [2 * value] if is_number else other_choices
     return all(
-        _are_same(baseline, alternative) for alternative in map(outcome_with, values) if alternative
+        _are_same(baseline, alternative)
+        for alternative in map(outcome_with, other_values)
+        if alternative
     )
 
 
 def _with_value(plan: _AnyPlan, key: _PlanEntry, value: Any) -> _AnyPlan:
     """Return the plan with another value for a key; None removes the key."""
     section, *inner_path, leaf = key.path
-    section_data = table = getattr(plan, str(section)).model_dump(
+    section_data = subsection = getattr(plan, str(section)).model_dump(
         mode="json", by_alias=True, exclude_unset=True, exclude_none=True
     )
-    for part in inner_path:
-        table = table[part]
+    for path_part in inner_path:
+        subsection = subsection[path_part]
     if value is None:
-        del table[leaf]
+        del subsection[leaf]
     else:
-        table[leaf] = value
-    if inner_path == ["node"] and not table:
+        subsection[leaf] = value
+    if inner_path == ["node"] and not subsection:
         del section_data["node"]  # even an empty table enables the intra-node graph
     return plan.replace({str(section): section_data})
 
@@ -328,12 +334,12 @@ def _choices(annotation: Any) -> list[Any]:
         return list(get_args(annotation))
     if get_origin(annotation) is tuple:
         return []
-    return [value for part in get_args(annotation) for value in _choices(part)]
+    return [value for member_type in get_args(annotation) for value in _choices(member_type)]
 
 
-def _are_same(first: _Outcome, second: _Outcome) -> bool:
-    """Return whether all metrics agree to nine significant digits."""
-    pairs = zip(first[1], second[1], strict=True)
+def _are_same(outcome: _Outcome, other_outcome: _Outcome) -> bool:
+    """Return whether all metrics of two predictions agree to nine significant digits."""
+    pairs = zip(outcome[1], other_outcome[1], strict=True)
     return all(_rounded(metric()) == _rounded(other_metric()) for metric, other_metric in pairs)
 
 

@@ -16,72 +16,84 @@ from dataclasses import replace
 from functools import lru_cache, reduce
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.formulas.elementwise import is_scalar, maximum, minimum
-from rehearsal.simulator.pricing.closed_form import (
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
+from rehearsal.simulator.pricing.collective_estimates import (
     ANY_ALGORITHM,
-    AUTO,
+    AUTO_ALGORITHM,
     INFINITY,
     AllowedAlgorithms,
     CollectiveEstimate,
     iter_closed_form_estimates,
 )
+from rehearsal.simulator.pricing.group_placement import CommGroup
 from rehearsal.simulator.pricing.nccl.channel_search import build_communicator, corrected_tuner_time
-from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
-from rehearsal.simulator.pricing.nccl.rccl import rccl_tuner_time
+from rehearsal.simulator.pricing.nccl.rccl_tuner import rccl_tuner_time
 from rehearsal.simulator.pricing.nccl.tuner import (
     NUM_PASSES,
     Communicator,
     TunerEstimate,
-    canonical_size,
     iter_tuner_estimates,
+    size_cache_key,
 )
-from rehearsal.simulator.pricing.placement import CommGroup
+from rehearsal.simulator.pricing.nccl.tuning_constants import PROTOCOLS
 from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
 
 _NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
 _SWITCHLESS_ALGORITHMS = ("ring", "tree")
 
-SizeRules = tuple[tuple[str, str], ...]  # exclusive size limit and algorithm; the last has no limit
+AlgorithmsBySize = tuple[
+    tuple[str, str], ...
+]  # exclusive size limit and algorithm; the last has no limit
 
 _ANY_SIZE = "any"
-_DOUBLING, _HALVING, _TREE = "recursive-doubling", "halving-doubling", "tree"
+_RECURSIVE_DOUBLING, _HALVING_DOUBLING, _TREE = "recursive-doubling", "halving-doubling", "tree"
 _SCATTER_ALL_GATHER = "scatter-all-gather"
 
 # Open MPI's tables. Each rule applies to communicators with fewer ranks than its first entry.
-_ALL_REDUCE_RULES: tuple[tuple[float, SizeRules], ...] = (
-    (4, (("4 KiB", _DOUBLING), ("256 KiB", "ring"), (_ANY_SIZE, _HALVING))),
-    (16, (("8 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (32, (("4 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (64, (("128 B", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (128, (("256 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (256, (("128 KiB", _TREE), ("256 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (512, (("4 KiB", _TREE), (_ANY_SIZE, _HALVING))),
-    (4096, (("2 KiB", _TREE), ("16 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    (float("inf"), (("2 KiB", _TREE), ("32 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
+_OPEN_MPI_ALL_REDUCE_RULES: tuple[tuple[float, AlgorithmsBySize], ...] = (
+    (4, (("4 KiB", _RECURSIVE_DOUBLING), ("256 KiB", "ring"), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (16, (("8 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (32, (("4 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (64, (("128 B", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (128, (("256 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (256, (("128 KiB", _TREE), ("256 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (512, (("4 KiB", _TREE), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (4096, (("2 KiB", _TREE), ("16 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (
+        float("inf"),
+        (("2 KiB", _TREE), ("32 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING)),
+    ),
 )
-_ONE_RANK_PER_NODE_RULES: tuple[tuple[float, SizeRules], ...] = (
-    (8, ((_ANY_SIZE, _DOUBLING),)),
-    (16, (("256 KiB", _DOUBLING), ("1 MiB", _HALVING), (_ANY_SIZE, _DOUBLING))),
-    (32, (("32 KiB", _DOUBLING), ("128 KiB", _TREE), (_ANY_SIZE, _HALVING))),
-    (65, (("128 KiB", _DOUBLING), (_ANY_SIZE, _HALVING))),
-    *_ALL_REDUCE_RULES[4:],
+_ONE_RANK_PER_NODE_RULES: tuple[tuple[float, AlgorithmsBySize], ...] = (
+    (8, ((_ANY_SIZE, _RECURSIVE_DOUBLING),)),
+    (
+        16,
+        (
+            ("256 KiB", _RECURSIVE_DOUBLING),
+            ("1 MiB", _HALVING_DOUBLING),
+            (_ANY_SIZE, _RECURSIVE_DOUBLING),
+        ),
+    ),
+    (32, (("32 KiB", _RECURSIVE_DOUBLING), ("128 KiB", _TREE), (_ANY_SIZE, _HALVING_DOUBLING))),
+    (65, (("128 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, _HALVING_DOUBLING))),
+    *_OPEN_MPI_ALL_REDUCE_RULES[4:],
 )
-_ALL_GATHER_RULES: tuple[tuple[float, SizeRules], ...] = (  # sizes are per rank
-    (32, ((_ANY_SIZE, _DOUBLING),)),
-    (64, (("1 KiB", _DOUBLING), (_ANY_SIZE, "ring"))),
-    (256, (("512 B", _DOUBLING), (_ANY_SIZE, "ring"))),
-    (1024, (("1 KiB", _DOUBLING), (_ANY_SIZE, "ring"))),
-    (float("inf"), (("4 KiB", _DOUBLING), (_ANY_SIZE, "ring"))),
+_OPEN_MPI_ALL_GATHER_RULES: tuple[tuple[float, AlgorithmsBySize], ...] = (  # sizes are per rank
+    (32, ((_ANY_SIZE, _RECURSIVE_DOUBLING),)),
+    (64, (("1 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, "ring"))),
+    (256, (("512 B", _RECURSIVE_DOUBLING), (_ANY_SIZE, "ring"))),
+    (1024, (("1 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, "ring"))),
+    (float("inf"), (("4 KiB", _RECURSIVE_DOUBLING), (_ANY_SIZE, "ring"))),
 )
-_REDUCE_SCATTER_RULES: tuple[tuple[float, SizeRules], ...] = (
+_OPEN_MPI_REDUCE_SCATTER_RULES: tuple[tuple[float, AlgorithmsBySize], ...] = (
     (4, ((_ANY_SIZE, "ring"),)),
     (32, (("256 KiB", "recursive-halving"), (_ANY_SIZE, "ring"))),
     (64, (("512 KiB", "recursive-halving"), (_ANY_SIZE, "ring"))),
     (float("inf"), ((_ANY_SIZE, "recursive-halving"),)),
 )
-_BROADCAST_RULES: tuple[tuple[float, SizeRules], ...] = (
+_OPEN_MPI_BROADCAST_RULES: tuple[tuple[float, AlgorithmsBySize], ...] = (
     (8, (("1 MiB", "binomial"), (_ANY_SIZE, "chain"))),
     (16, ((_ANY_SIZE, "binomial"),)),
     (32, (("1 MiB", "binomial"), (_ANY_SIZE, _SCATTER_ALL_GATHER))),
@@ -103,17 +115,17 @@ def select_algorithm(
         ValueError: No allowed algorithm supports the group.
     """
     candidates = _candidate_estimates(pattern, size, group, allowed)
-    best = min(candidates, key=lambda estimate: estimate.time, default=None)
-    if best is None or best.time == INFINITY:
+    fastest = min(candidates, key=lambda estimate: estimate.time, default=None)
+    if fastest is None or fastest.time == INFINITY:
         ranks_text = f"{int(group.num_ranks)} ranks"
         protocol_text = f" with protocol {allowed.protocol}" if allowed.protocol else ""
         raise ValueError(
             f"{allowed.algorithm} {pattern} does not support {ranks_text}{protocol_text}"
         )
-    if allowed.algorithm == AUTO and not allowed.protocol:
+    if allowed.algorithm == AUTO_ALGORITHM and not allowed.protocol:
         communicator = _nominal_communicator(pattern, group)
-        return _with_nccl_protocol(best, size, _tuner_estimates(pattern, size, communicator))
-    return best
+        return _with_nccl_protocol(fastest, size, _tuner_estimates(pattern, size, communicator))
+    return fastest
 
 
 def _with_nccl_protocol(
@@ -121,14 +133,14 @@ def _with_nccl_protocol(
     size: Bytes,
     tuner_estimates: Mapping[str, Sequence[TunerEstimate]],
 ) -> CollectiveEstimate:
-    """Label an estimate with NCCL's protocol, since one fit may cover several."""
+    """Return the estimate with the protocol that NCCL's tuner would use at this size."""
     if estimate.protocol not in PROTOCOLS or estimate.algorithm not in tuner_estimates:
         return estimate
     fastest = min(tuner_estimates[estimate.algorithm], key=lambda option: option.time(size))
     return estimate._replace(protocol=fastest.protocol)
 
 
-def select_algorithm_on_graph(
+def select_algorithm_on_topology(
     pattern: CollectivePattern,
     size: Bytes,
     group: CommGroup,
@@ -136,21 +148,21 @@ def select_algorithm_on_graph(
     *,
     has_switches: bool,
 ) -> str:
-    """Return the algorithm that a collective uses on a network graph.
+    """Return the algorithm that a collective uses on an explicit network topology.
 
     A library sees nodes and NICs but not the links between them, so behind switches it selects what
-    it would on an ideal switch. No library targets hosts that forward traffic. There `auto` selects
-    a ring, which sends only to neighbours, or a binomial tree if that is faster.
+    it would on a non-blocking network. No library targets hosts that forward traffic. There `auto`
+    selects a ring, which sends only to neighbours, or a binomial tree if that is faster.
 
     Raises:
         ValueError: No allowed algorithm supports the group.
     """
-    if allowed.algorithm == AUTO and not has_switches:
-        offered = tuple(
+    if allowed.algorithm == AUTO_ALGORITHM and not has_switches:
+        offered_algorithms = tuple(
             name for name in _SWITCHLESS_ALGORITHMS if (pattern, name) in COLLECTIVE_ALGORITHMS
         )
         group = replace(group, nccl_topology=None, protocol_params=())
-        allowed = allowed._replace(offered=offered)
+        allowed = allowed._replace(offered=offered_algorithms)
     return select_algorithm(pattern, size, group, allowed).algorithm
 
 
@@ -160,7 +172,7 @@ def selected_algorithm_time(
     group: CommGroup,
     allowed: AllowedAlgorithms = ANY_ALGORITHM,
 ) -> Seconds:
-    """Return the time of `select_algorithm`, or one time per profile of a fit."""
+    """Return a collective's time with the selected algorithm; an array during calibration."""
     try:
         candidates = _candidate_estimates(pattern, size, group, allowed)
     except TypeError:  # a fit passes arrays, which are unhashable
@@ -173,34 +185,37 @@ def selected_algorithm_time(
 def _candidate_estimates(
     pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
 ) -> list[CollectiveEstimate]:
-    """Estimate the allowed algorithms; with `auto`, only the one that NCCL selects.
+    """Return a collective's time by each allowed algorithm; for `auto`, by NCCL's choice.
 
     A platform that offers none of NCCL's algorithms runs another library.
     """
-    if allowed.algorithm == AUTO and group.backend:
+    if allowed.algorithm == AUTO_ALGORITHM and group.backend:
         num_ranks, num_nodes = group.num_ranks, group.num_nodes
-        name = select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes) or AUTO
-        selected = allowed._replace(algorithm=name)
+        algorithm = (
+            select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes)
+            or AUTO_ALGORITHM
+        )
+        selected = allowed._replace(algorithm=algorithm)
         return list(iter_closed_form_estimates(pattern, size, group, selected))
     communicator = _nominal_communicator(pattern, group)
     tuner_estimates = _tuner_estimates(pattern, size, communicator)
-    if allowed.algorithm != AUTO:
+    if allowed.algorithm != AUTO_ALGORITHM:
         algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
         return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
     # The library's estimates select the algorithm, even if the link fits time another faster.
-    offered = allowed.offered or tuple(tuner_estimates)
+    offered_algorithms = allowed.offered or tuple(tuner_estimates)
     tuner_times = {
-        name: _tuner_time(pattern, estimates, size, group, communicator)
-        for name, estimates in tuner_estimates.items()
-        if (pattern, name) in COLLECTIVE_ALGORITHMS and name in offered
+        algorithm: _tuner_time(pattern, estimates, size, group, communicator)
+        for algorithm, estimates in tuner_estimates.items()
+        if (pattern, algorithm) in COLLECTIVE_ALGORITHMS and algorithm in offered_algorithms
     }
     candidates: list[CollectiveEstimate] = []
     for min_time in sorted(set(tuner_times.values())):
-        for name, time in tuner_times.items():
+        for algorithm, time in tuner_times.items():
             if time == min_time:
-                restricted = allowed._replace(algorithm=name)
+                restricted = allowed._replace(algorithm=algorithm)
                 candidates += _estimate_algorithm(
-                    pattern, size, group, restricted, tuner_estimates[name]
+                    pattern, size, group, restricted, tuner_estimates[algorithm]
                 )
         if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
             break  # the library never runs an algorithm that it expects to be slower
@@ -214,17 +229,21 @@ def _tuner_time(
     group: CommGroup,
     communicator: Communicator | None,
 ) -> Seconds:
-    """Return the time by which NCCL or RCCL ranks the algorithm of `estimates`."""
-    name, topology = estimates[0].algorithm, group.nccl_topology
-    if not topology or not communicator or (name in _NVLS_ALGORITHMS and not topology.has_nvls):
+    """Return the time that NCCL's or RCCL's tuner predicts for one algorithm."""
+    algorithm, topology = estimates[0].algorithm, group.nccl_topology
+    if (
+        not topology
+        or not communicator
+        or (algorithm in _NVLS_ALGORITHMS and not topology.has_nvls)
+    ):
         return INFINITY
     if topology.rccl_architecture is not None:
-        return rccl_tuner_time(pattern, name, size, communicator, topology.rccl_architecture)
+        return rccl_tuner_time(pattern, algorithm, size, communicator, topology.rccl_architecture)
     return min(estimate.time(size) for estimate in estimates)
 
 
 def _nominal_communicator(pattern: CollectivePattern, group: CommGroup) -> Communicator | None:
-    """Build the communicator from the nominal link rates; None if NCCL does not select."""
+    """Model the NCCL communicator at nominal link rates; None if its tuner does not apply."""
     if pattern not in NUM_PASSES or group.nccl_topology is None:
         return None
     return build_communicator(group.nccl_topology._replace(nic_slowdown=1.0, extra_latency=0.0))
@@ -233,10 +252,10 @@ def _nominal_communicator(pattern: CollectivePattern, group: CommGroup) -> Commu
 def _tuner_estimates(
     pattern: CollectivePattern, size: Bytes, communicator: Communicator | None
 ) -> dict[str, tuple[TunerEstimate, ...]]:
-    """Return NCCL's estimates by algorithm; empty without a communicator."""
+    """Return the NCCL tuner's time estimates by algorithm; empty without a communicator."""
     if communicator is None:
         return {}
-    return _cached_tuner_estimates(pattern, canonical_size(size, communicator), communicator)
+    return _cached_tuner_estimates(pattern, size_cache_key(size, communicator), communicator)
 
 
 @lru_cache(maxsize=1024)
@@ -245,8 +264,8 @@ def _cached_tuner_estimates(
 ) -> dict[str, tuple[TunerEstimate, ...]]:
     by_algorithm: dict[str, tuple[TunerEstimate, ...]] = {}
     for tuner_estimate in iter_tuner_estimates(pattern, size, communicator):
-        name = tuner_estimate.algorithm
-        by_algorithm[name] = (*by_algorithm.get(name, ()), tuner_estimate)
+        algorithm = tuner_estimate.algorithm
+        by_algorithm[algorithm] = (*by_algorithm.get(algorithm, ()), tuner_estimate)
     return by_algorithm
 
 
@@ -257,7 +276,7 @@ def _estimate_algorithm(
     allowed: AllowedAlgorithms,
     tuner_estimates: Sequence[TunerEstimate],
 ) -> list[CollectiveEstimate]:
-    """Estimate one algorithm from the link fits that cover it, else from NCCL's model.
+    """Return one algorithm's time per protocol, from calibration or else NCCL's model.
 
     NCCL's estimates were validated on measured all-reduces. An all-gather or a reduce-scatter is
     half an all-reduce and uses the same protocols.
@@ -269,14 +288,14 @@ def _estimate_algorithm(
     # Closed forms without a fit give way to NCCL's estimates below.
     estimates = [
         estimate
-        if not is_nccl_supported or _is_fitted(allowed.algorithm, estimate.protocol, group)
+        if not is_nccl_supported or _is_calibrated(allowed.algorithm, estimate.protocol, group)
         else estimate._replace(time=INFINITY)
         for estimate in closed_forms
     ]
     name, steps = closed_forms[0].algorithm, closed_forms[0].steps
     for tuner_estimate in tuner_estimates:
         algorithm, protocol = tuner_estimate.algorithm, tuner_estimate.protocol
-        if allowed.protocol not in {"", protocol} or _is_fitted(algorithm, protocol, group):
+        if allowed.protocol not in {"", protocol} or _is_calibrated(algorithm, protocol, group):
             continue
         time = corrected_tuner_time(tuner_estimate, size, group.nccl_topology)
         latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)
@@ -300,8 +319,8 @@ def _tree_nic_time(size: Bytes, group: CommGroup) -> Seconds:
     return min(group.num_nodes, 4) * size / 2 / group.nics.per_node
 
 
-def _is_fitted(algorithm: str, protocol: str, group: CommGroup) -> bool:
-    """Return whether the link was fitted for this algorithm and protocol.
+def _is_calibrated(algorithm: str, protocol: str, group: CommGroup) -> bool:
+    """Return whether the link was calibrated for this collective algorithm and protocol.
 
     A protocol that lists algorithms was fitted on those, and any other on rings. A link with one
     protocol was measured with large messages only, and a link with several at all sizes.
@@ -327,56 +346,69 @@ def select_mpi_algorithm(
     """
     is_power_of_two = int(num_ranks) & (int(num_ranks) - 1) == 0
     if library == "mpich":
-        name = _select_mpich(pattern, size, num_ranks, is_power_of_two=is_power_of_two)
+        algorithm = _select_mpich_algorithm(
+            pattern, size, num_ranks, is_power_of_two=is_power_of_two
+        )
     else:
-        name = _select_open_mpi(pattern, size, num_ranks, num_nodes)
+        algorithm = _select_open_mpi_algorithm(pattern, size, num_ranks, num_nodes)
     # The all-reduce schedules handle any rank count themselves.
-    if name is None or is_power_of_two or pattern == "all-reduce":
-        return name
-    return _NON_POWER_OF_TWO_VARIANTS.get(name, name)
+    if algorithm is None or is_power_of_two or pattern == "all-reduce":
+        return algorithm
+    return _NON_POWER_OF_TWO_VARIANTS.get(algorithm, algorithm)
 
 
-def _select_open_mpi(
+def _select_open_mpi_algorithm(
     pattern: CollectivePattern, size: Bytes, num_ranks: Count, num_nodes: Count
 ) -> str | None:
     match pattern:
         case "all-reduce":
-            rules = _ONE_RANK_PER_NODE_RULES if num_nodes == num_ranks else _ALL_REDUCE_RULES
+            rules = (
+                _ONE_RANK_PER_NODE_RULES if num_nodes == num_ranks else _OPEN_MPI_ALL_REDUCE_RULES
+            )
         case "all-gather":
-            rules, size = _ALL_GATHER_RULES, size / num_ranks
+            rules, size = _OPEN_MPI_ALL_GATHER_RULES, size / num_ranks
         case "reduce-scatter":
-            rules = _REDUCE_SCATTER_RULES
+            rules = _OPEN_MPI_REDUCE_SCATTER_RULES
         case "broadcast":
-            rules = _BROADCAST_RULES
+            rules = _OPEN_MPI_BROADCAST_RULES
         case _:
             return None
-    return _lookup_by_size(size, next(rule for limit, rule in rules if num_ranks < limit))
+    return _algorithm_for_size(size, next(rule for limit, rule in rules if num_ranks < limit))
 
 
-def _select_mpich(
+def _select_mpich_algorithm(
     pattern: CollectivePattern, size: Bytes, num_ranks: Count, *, is_power_of_two: bool
 ) -> str | None:
     match pattern:
         case "all-reduce":
             # Halving needs at least one 4 B element per rank.
             min_halving_size = max(parse_quantity("9 B", "B"), 4.0 * num_ranks)
-            return _DOUBLING if size < min_halving_size else _HALVING
+            return _RECURSIVE_DOUBLING if size < min_halving_size else _HALVING_DOUBLING
         case "all-gather":
             size_limit = "512 KiB" if is_power_of_two else "80 KiB"
-            return _lookup_by_size(size, ((size_limit, _DOUBLING), (_ANY_SIZE, "ring")))
+            return _algorithm_for_size(
+                size, ((size_limit, _RECURSIVE_DOUBLING), (_ANY_SIZE, "ring"))
+            )
         case "reduce-scatter":
-            return _lookup_by_size(size, (("512 KiB", "recursive-halving"), (_ANY_SIZE, "ring")))
+            return _algorithm_for_size(
+                size, (("512 KiB", "recursive-halving"), (_ANY_SIZE, "ring"))
+            )
         case "broadcast":
             is_small_group = num_ranks < 8
-            return "binomial" if is_small_group else _lookup_by_size(size, _MPICH_BROADCAST_RULES)
+            return (
+                "binomial" if is_small_group else _algorithm_for_size(size, _MPICH_BROADCAST_RULES)
+            )
         case _:
             return None
 
 
-_MPICH_BROADCAST_RULES: SizeRules = (("12 KiB", "binomial"), (_ANY_SIZE, _SCATTER_ALL_GATHER))
+_MPICH_BROADCAST_RULES: AlgorithmsBySize = (
+    ("12 KiB", "binomial"),
+    (_ANY_SIZE, _SCATTER_ALL_GATHER),
+)
 
 
-def _lookup_by_size(size: Bytes, rules: SizeRules) -> str:
+def _algorithm_for_size(size: Bytes, rules: AlgorithmsBySize) -> str:
     """Return the algorithm of the first rule whose limit exceeds `size`."""
     names = (name for size_limit, name in rules[:-1] if size < parse_quantity(size_limit, "B"))
     return next(names, rules[-1][1])

@@ -1,4 +1,4 @@
-"""Caches that cost models share: communication groups, kernel timings and profiles."""
+"""Caches of process groups, kernel timings and calibration profiles for cost models."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.formulas.elementwise import is_scalar
-from rehearsal.simulator.pricing.kernels import DeviceRates
-from rehearsal.simulator.pricing.placement import CommGroup, GroupPlacement
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates
+from rehearsal.simulator.pricing.group_placement import CommGroup, GroupPlacement
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import Phase, SequenceItem
 from rehearsal.topologies.hardware import Device
@@ -22,7 +22,7 @@ _MAX_CACHED_KERNELS = 8192
 
 
 class TimingCache(dict[tuple[int, Phase], tuple[SequenceItem, OpTiming]]):
-    """Timings keyed by item id and phase; each entry keeps its item alive."""
+    """Op timings keyed by `(id(op), phase)`; each entry keeps its op alive."""
 
     @override
     def __reduce__(self) -> tuple[type[TimingCache], tuple[()]]:
@@ -31,14 +31,14 @@ class TimingCache(dict[tuple[int, Phase], tuple[SequenceItem, OpTiming]]):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ByIdentity:
+class IdentityKey:
     """A cache key that compares and hashes its value by identity."""
 
     value: Any
 
     @override
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ByIdentity) and self.value is other.value
+        return isinstance(other, IdentityKey) and self.value is other.value
 
     @override
     def __hash__(self) -> int:
@@ -46,8 +46,10 @@ class ByIdentity:
 
 
 @lru_cache(maxsize=64)
-def get_group_cache(_cluster: ByIdentity, _profile: ByIdentity) -> dict[GroupPlacement, CommGroup]:
-    """Return the groups shared by all meshes on a cluster; equal plan sections are one object."""
+def get_group_cache(
+    _cluster: IdentityKey, _profile: IdentityKey
+) -> dict[GroupPlacement, CommGroup]:
+    """Return the process-group cache shared by all plans with this cluster and calibration."""
     return {}
 
 
@@ -58,30 +60,35 @@ def get_kernel_cache(
     table: KernelTable | None,
     time_scale: Ratio,
 ) -> tuple[DeviceRates, TimingCache]:
-    """Return the rates and kernel timings shared by layouts that differ in PP or DP size."""
+    """Return a device's achieved rates and the kernel timing cache that plans on it share."""
     if not is_scalar(time_scale):  # a fit passes arrays, which are unhashable
         return DeviceRates(device, profile, *peaks), TimingCache()
-    key = (ByIdentity(device), ByIdentity(profile), peaks, ByIdentity(table), time_scale)
-    rates, timings = _kernel_cache(*key)
-    if len(timings) > _MAX_CACHED_KERNELS:
-        timings.clear()
-    return rates, timings
+    cache_key = (IdentityKey(device), IdentityKey(profile), peaks, IdentityKey(table), time_scale)
+    rates, timing_cache = _kernel_cache(*cache_key)
+    if len(timing_cache) > _MAX_CACHED_KERNELS:
+        timing_cache.clear()
+    return rates, timing_cache
 
 
 @lru_cache(maxsize=16)
 def _kernel_cache(
-    device: ByIdentity, profile: ByIdentity, peaks: tuple[FlopPerSecond, FlopPerSecond], *_: object
+    device: IdentityKey,
+    profile: IdentityKey,
+    peaks: tuple[FlopPerSecond, FlopPerSecond],
+    *_: object,
 ) -> tuple[DeviceRates, TimingCache]:
     return DeviceRates(device.value, profile.value, *peaks), TimingCache()
 
 
-def override_profile(profile: Profile, **values: Any) -> Profile:
-    """Return a profile with overridden fields; equal overrides share one object."""
-    changes = {name: value for name, value in values.items() if getattr(profile, name) != value}
-    return _cached_override(ByIdentity(profile), *changes.items()) if changes else profile
+def override_profile(profile: Profile, **overrides: Any) -> Profile:
+    """Return a calibration profile with fields overridden; equal results are one object."""
+    changes = {name: value for name, value in overrides.items() if getattr(profile, name) != value}
+    return (
+        _cached_overridden_profile(IdentityKey(profile), *changes.items()) if changes else profile
+    )
 
 
 @lru_cache(maxsize=64)
-def _cached_override(profile: ByIdentity, *changes: tuple[str, Any]) -> Profile:
+def _cached_overridden_profile(profile: IdentityKey, *changes: tuple[str, Any]) -> Profile:
     overridden: Profile = replace(profile.value, **dict(changes))
     return overridden

@@ -13,35 +13,30 @@ from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.moe import FIRST_PERMUTE_KERNELS
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import fixed_algorithm
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.usage import fixed_algorithm
-from rehearsal.simulator.cost_models.formulas.elementwise import minimum
-from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
+from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm,
-    select_algorithm_on_graph,
+    select_algorithm_on_topology,
     selected_algorithm_time,
 )
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates, analytical_kernel_time
 from rehearsal.simulator.pricing.cache import (
-    ByIdentity,
+    IdentityKey,
     TimingCache,
     get_group_cache,
     get_kernel_cache,
 )
-from rehearsal.simulator.pricing.closed_form import (
-    AUTO,
+from rehearsal.simulator.pricing.collective_estimates import (
+    AUTO_ALGORITHM,
     AllowedAlgorithms,
     CollectiveEstimate,
     default_algorithm,
     uses_gloo,
 )
-from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
-from rehearsal.simulator.pricing.link_fits import nic_bandwidth, node_bandwidth
-from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time
-from rehearsal.simulator.pricing.nccl.topology import nccl_generation
-from rehearsal.simulator.pricing.parameter_servers import ParameterServers
-from rehearsal.simulator.pricing.placement import (
+from rehearsal.simulator.pricing.group_placement import (
     CommGroup,
     GroupPlacement,
     build_all_to_all_group,
@@ -50,6 +45,11 @@ from rehearsal.simulator.pricing.placement import (
     compute_placement,
     group_ranks_per_node,
 )
+from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth, node_bandwidth
+from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.pricing.price import (
     OpTiming,
     concat_timings,
@@ -81,14 +81,14 @@ _LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # iss
 
 
 class PeakTraffic(NamedTuple):
-    """The most bytes in one direction between a device, or a node, and all the others."""
+    """The most bytes that any one device, and any one node, sends or receives."""
 
     device_bytes: Bytes
     node_bytes: Bytes
 
 
 def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> PeakTraffic:
-    """Return the most that one device and one node send or receive.
+    """Return the most bytes that any one device, and any one node, sends or receives.
 
     Limits: a group's ranks fill nodes in order, from the first device of a node. Groups that share
     a node or start within one are timed like the first group.
@@ -101,8 +101,8 @@ def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> Pe
         if source // devices_per_node != destination // devices_per_node:
             bytes_by_node["out", source // devices_per_node] += size
             bytes_by_node["in", destination // devices_per_node] += size
-    peaks = (max(loads.values(), default=0.0) for loads in (bytes_by_device, bytes_by_node))
-    return PeakTraffic(*peaks)
+    peak_bytes = (max(loads.values(), default=0.0) for loads in (bytes_by_device, bytes_by_node))
+    return PeakTraffic(*peak_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,14 +145,14 @@ class CostModel:
     device_rates: DeviceRates = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        """Look up the rates and caches that every kernel and message needs."""
+        """Look up the device's achieved rates, its kernel time scale and the timing cache."""
         cluster, profile = self.cluster, self.profile
         time_scale = self.measured_scale * profile.in_step * self.straggler_factor
         if cluster.num_devices > 1:
             time_scale = time_scale * profile.crowding
-        peaks = (self.peak_flops, self.low_precision_peak_flops)
+        peak_flops_pair = (self.peak_flops, self.low_precision_peak_flops)
         device_rates, kernel_cache = get_kernel_cache(
-            cluster.device, profile, peaks, self.kernel_table, time_scale
+            cluster.device, profile, peak_flops_pair, self.kernel_table, time_scale
         )
         # The dataclass is frozen, so derived fields need `object.__setattr__`.
         object.__setattr__(self, "device_rates", device_rates)
@@ -164,21 +164,21 @@ class CostModel:
         return self._cached_timing(sequence.items, sequence.phase)
 
     def items_timing(self, items: Iterable[SequenceItem], phase: Phase) -> OpTiming:
-        """Return the timing of consecutive items, caching each by identity."""
+        """Return the combined timing of consecutive kernels and messages, caching each."""
         timings = []
         for item in items:
             # Kernel timings do not depend on the mesh, so other layouts share their cache.
             cache = self._kernel_cache if isinstance(item, KernelWork) else self._item_cache
-            key = (id(item), phase)
-            entry = cache.get(key)
+            cache_key = (id(item), phase)
+            cached = cache.get(cache_key)
             # In a copied cost model, the same id may belong to another object.
-            if entry is None or entry[0] is not item:
-                entry = cache[key] = (item, self.item_timing(item, phase))
-            timings.append(entry[1])
+            if cached is None or cached[0] is not item:
+                cached = cache[cache_key] = (item, self.item_timing(item, phase))
+            timings.append(cached[1])
         return timings[0] if len(timings) == 1 else concat_timings(timings)
 
     def item_timing(self, item: SequenceItem, phase: Phase) -> OpTiming:
-        """Return the timing of one kernel, message, host task or repetition."""
+        """Return the timing of one kernel, message, host task or repeated group of them."""
         if isinstance(item, KernelWork):
             timing = kernel_timing(self.kernel_time(item), self.kernel_host_time(item, phase))
             return make_blocking(timing) if self.profile.is_blocking else timing
@@ -189,9 +189,9 @@ class CostModel:
         if isinstance(item, Repeat):
             return self._cached_timing(item.items, item.phase or phase).repeat(item.count)
         if isinstance(item, OverlappedMessage):
-            compute = self.items_timing(item.kernels, phase)
-            communication = self.item_timing(item.message, phase)
-            return communication.overlapped_with(compute, self.profile.overlap_slowdown)
+            compute_timing = self.items_timing(item.kernels, phase)
+            comm_timing = self.item_timing(item.message, phase)
+            return comm_timing.overlapped_with(compute_timing, self.profile.overlap_slowdown)
         if isinstance(item, HostTask) and item.kind in {"update", "copy"}:
             return kernel_timing(self._offload_time(item, phase), 0.0)
         if isinstance(item, HostTask):
@@ -210,16 +210,16 @@ class CostModel:
         return max(copy_time - self._cached_timing(task.overlapped, phase).end_if_idle, 0.0)
 
     def _cached_timing(self, items: tuple[SequenceItem, ...], phase: Phase) -> OpTiming:
-        """Return the timing of recurring items, such as a block in every stage.
+        """Return the cached timing of a recurring kernel sequence, such as a model block.
 
         The cache is keyed by id. Each entry also holds its items for comparison, because the ids in
         a copied or unpickled cost model belong to other objects.
         """
-        key = (id(items), phase)
-        entry = self._sequence_cache.get(key)
-        if entry is None or entry[0] is not items:
-            entry = self._sequence_cache[key] = (items, self.items_timing(items, phase))
-        return entry[1]
+        cache_key = (id(items), phase)
+        cached = self._sequence_cache.get(cache_key)
+        if cached is None or cached[0] is not items:
+            cached = self._sequence_cache[cache_key] = (items, self.items_timing(items, phase))
+        return cached[1]
 
     def kernel_time(self, kernel: KernelWork) -> Seconds:
         """Return the device time of a kernel, including all its launches."""
@@ -280,10 +280,10 @@ class CostModel:
 
     def _collective_time(self, message: Message, group: CommGroup) -> Seconds:
         """Return the time of a collective, cached because every block repeats it."""
-        key = (message.pattern, message.axis, message.num_bytes, message.pair)
-        if key not in self._collective_times:
-            self._collective_times[key] = self._estimate_collective_time(message, group)
-        return self._collective_times[key]
+        cache_key = (message.pattern, message.axis, message.num_bytes, message.pair)
+        if cache_key not in self._collective_times:
+            self._collective_times[cache_key] = self._estimate_collective_time(message, group)
+        return self._collective_times[cache_key]
 
     def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
         message = self._as_executed(message)
@@ -320,28 +320,31 @@ class CostModel:
 
     def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
         """Return the algorithms and protocols that a collective may use."""
-        name, offered = fixed_algorithm(message, self.dp_algorithm), self.profile.algorithms
+        algorithm, offered_algorithms = (
+            fixed_algorithm(message, self.dp_algorithm),
+            self.profile.algorithms,
+        )
         is_native_all_reduce = message.pattern == "all-reduce" and not self.cluster.backend
-        if name is None and is_native_all_reduce and not offered:
+        if algorithm is None and is_native_all_reduce and not offered_algorithms:
             # TP all-reduces on V100 are slower than NCCL expects (dlperf-gpt-v100).
             return AllowedAlgorithms("ring")
-        if name is None:
-            default = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # never a send
-            return AllowedAlgorithms(default, offered=offered)
+        if algorithm is None:
+            default_name = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # never a send
+            return AllowedAlgorithms(default_name, offered=offered_algorithms)
         if message.axis in SMALL_MESSAGE_AXES and self._has_selection_model:
-            return AllowedAlgorithms(offered=offered)
+            return AllowedAlgorithms(offered=offered_algorithms)
         if message.axis != "data" or message.pattern != "all-reduce":
-            return AllowedAlgorithms(name)
-        layout = self.dims.device_layout("data")
-        ranks_per_node = group_ranks_per_node(layout, self.cluster.devices_per_node)
+            return AllowedAlgorithms(algorithm)
+        dp_layout = self.dims.device_layout("data")
+        ranks_per_node = group_ranks_per_node(dp_layout, self.cluster.devices_per_node)
         options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # always an int
-        if name == AUTO:
-            name = default_algorithm(message.pattern, self.cluster, self.profile)
-        return AllowedAlgorithms(name, offered=offered, options=options)
+        if algorithm == AUTO_ALGORITHM:
+            algorithm = default_algorithm(message.pattern, self.cluster, self.profile)
+        return AllowedAlgorithms(algorithm, offered=offered_algorithms, options=options)
 
     @property
     def _has_selection_model(self) -> bool:
-        """Whether the library's selection is modelled: NCCL, a fork of it, or MPI."""
+        """Whether algorithm selection is modelled for the library: NCCL, a fork of it, or MPI."""
         return bool(self.cluster.backend) or nccl_generation(self.cluster) is not None
 
     def collective_estimate(self, message: Message) -> CollectiveEstimate:
@@ -353,7 +356,7 @@ class CostModel:
         return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
-        """Estimate a collective that uses `algorithm` on an ideal switch."""
+        """Return the time of a collective that uses `algorithm` on a non-blocking network."""
         estimate = self.collective_estimate(message)
         if estimate.algorithm == algorithm:
             return estimate._replace(time=self.message_time(message))
@@ -362,9 +365,9 @@ class CostModel:
         return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
-        """Return the algorithm that a collective uses on a network graph."""
+        """Return the algorithm that a collective uses on an explicit network topology."""
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
-        return select_algorithm_on_graph(
+        return select_algorithm_on_topology(
             message.pattern,  # type: ignore[arg-type]  # never a send
             message.num_bytes,
             group,
@@ -380,24 +383,24 @@ class CostModel:
         return is_ring and self.comm_group(message).num_nodes == 1
 
     def comm_group(self, message: Message) -> CommGroup:
-        """Return the group that a message runs on, with its link rates."""
-        key = (message.axis, message.pair, message.pattern)
-        group = self._groups.get(key)
+        """Return the process group that a message runs on, with its latency and bandwidth."""
+        cache_key = (message.axis, message.pair, message.pattern)
+        group = self._groups.get(cache_key)
         if group is None:
-            group = self._groups[key] = self._build_group(*key)
+            group = self._groups[cache_key] = self._build_group(*cache_key)
         return group
 
     def _build_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> CommGroup:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
-        spread = compute_node_spread(axis, self.dims, self.cluster.devices_per_node, pair)
+        node_spread = compute_node_spread(axis, self.dims, self.cluster.devices_per_node, pair)
         if axis == "pipeline" and pattern != "send":
             axis = "embedding"  # also a collective of two stages, with the same limits
-        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, spread)
-        cache = get_group_cache(ByIdentity(self.cluster), ByIdentity(self.profile))
-        group = cache.get(placement)
+        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, node_spread)
+        group_cache = get_group_cache(IdentityKey(self.cluster), IdentityKey(self.profile))
+        group = group_cache.get(placement)
         if group is None:
-            group = cache[placement] = self._build_ring_group(placement)
+            group = group_cache[placement] = self._build_ring_group(placement)
         return group
 
     def _build_ring_group(self, placement: GroupPlacement) -> CommGroup:

@@ -45,7 +45,7 @@ _SOCKETS = {
 
 
 class HostRates(NamedTuple):
-    """Rates per GPU while all GPUs of a node offload at once.
+    """The host copy and CPU optimizer bandwidths per GPU while all GPUs offload.
 
     Fields:
         copy_bandwidth: Between the GPU and host memory, per direction.
@@ -57,7 +57,7 @@ class HostRates(NamedTuple):
 
 
 def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
-    """Return the offload rates of a cluster's hosts."""
+    """Return the per-GPU bandwidths of host copies and of the CPU optimizer."""
     num_gpus, host = cluster.devices_per_node, profile.host
     socket = _SOCKETS.get(cluster.device.host)
     if socket is None or host != default_host_fit():

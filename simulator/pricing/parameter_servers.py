@@ -23,8 +23,11 @@ from dataclasses import dataclass, field, replace
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.formulas.exchanges import server_exchange
-from rehearsal.simulator.cost_models.formulas.servers import host_copy_time, host_reduce_time
-from rehearsal.simulator.lowering.data_parallel.compression import (
+from rehearsal.simulator.cost_models.formulas.parameter_server import (
+    host_copy_time,
+    host_reduce_time,
+)
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
     compression_kernels,
@@ -33,8 +36,8 @@ from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import ReduceLocation
-from rehearsal.simulator.pricing.link_fits import get_link_fit, nic_bandwidth, node_bandwidth
-from rehearsal.simulator.pricing.placement import group_ranks_per_node
+from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth, node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
@@ -104,7 +107,7 @@ class ParameterServers:
         return self.intra_node_time(pattern, size, pp_rank) + inter_node_time
 
     def intra_node_time(self, pattern: str, size: Bytes, pp_rank: int = 0) -> Seconds:
-        """Return `time` without the transfers between nodes."""
+        """Return the time of one `push` or `pull`, without the transfers between nodes."""
         if pattern == "pull":
             return self._latency + self._intra_node_copy_time(size)
         # `size` is compressed, but gradients that a node reduces first are copied uncompressed.
@@ -119,13 +122,17 @@ class ParameterServers:
         stages_by_rank = [get_rank_stages(stages, rank) for rank in range(int(self.dims.pipeline))]
         if len(stages_by_rank) == 1:
             return self
-        grad_bytes = [sum(stage.grad_bytes for stage in owned) for owned in stages_by_rank]
-        num_params = [sum(stage.num_params for stage in owned) for owned in stages_by_rank]
-        sizes = {
+        grad_bytes = [
+            sum(stage.grad_bytes for stage in rank_stages) for rank_stages in stages_by_rank
+        ]
+        num_params = [
+            sum(stage.num_params for stage in rank_stages) for rank_stages in stages_by_rank
+        ]
+        bytes_by_pattern = {
             "push": tuple(size / self.compression_ratio for size in grad_bytes),
-            "pull": tuple(self.parameter_dtype_bytes * count for count in num_params),
+            "pull": tuple(self.parameter_dtype_bytes * rank_params for rank_params in num_params),
         }
-        return replace(self, bytes_by_stage=sizes)
+        return replace(self, bytes_by_stage=bytes_by_pattern)
 
     def _is_local(self, pp_rank: int) -> bool:
         """Return whether a whole pipeline stage is on node 0, with the only server."""
@@ -137,7 +144,7 @@ class ParameterServers:
         )
 
     def _relative_load(self, pattern: str, pp_rank: int) -> Ratio:
-        """Return the mean concurrent traffic of PP ranks relative to this rank's."""
+        """Return the PP ranks' mean concurrent push or pull bytes relative to this rank's."""
         if pattern not in self.bytes_by_stage:
             return 1.0
         stage_bytes = self.bytes_by_stage[pattern]
@@ -147,7 +154,7 @@ class ParameterServers:
 
     @property
     def is_remote(self) -> bool:
-        """Whether pushes leave their node."""
+        """Whether gradients must leave their node to reach the parameter servers."""
         return self.cluster.num_nodes > 1 or self.is_dedicated
 
     @property
@@ -183,7 +190,7 @@ class ParameterServers:
         return cost.port_bytes / rate
 
     def _reduce_time(self, size: Bytes) -> Seconds:
-        """Return the busiest host's reduction time, for its node and as a server."""
+        """Return the time for the busiest host to sum gradients, locally and as a server."""
         dims, rate = self.dims, self.profile.host.sum
         local_time = 0.0
         if self.reduce_location == "host":
@@ -205,20 +212,20 @@ def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
 
 
 def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterServers | None:
-    """Build the parameter servers of a plan; None for any other scheme."""
+    """Build the parameter servers of a plan; None if it synchronizes in another way."""
     synchronization, cluster = plan.synchronization, plan.built_cluster
     if synchronization.scheme != "parameter-server":
         return None
     num_servers = synchronization.servers or cluster.num_nodes
-    sizes = variable_sizes(plan.built_model)
+    variable_numels = variable_sizes(plan.built_model)
     shard_fractions, effective_servers = (1 / num_servers,) * num_servers, float(num_servers)
     if synchronization.whole_variables:
-        shard_fractions = server_fractions(sizes, num_servers)
-        effective_servers = effective_num_servers(sizes, num_servers)
+        shard_fractions = server_fractions(variable_numels, num_servers)
+        effective_servers = effective_num_servers(variable_numels, num_servers)
     dims = plan.parallelism.parallel_dims
     replicas_per_node = count_replicas_per_node(dims, cluster)
     dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
-    gradients = GradBuffer(sum(sizes), dtype_bytes)
+    gradients = GradBuffer(sum(variable_numels), dtype_bytes)
     gradient_bytes = gradients.num_elements * gradients.dtype_bytes
     kernels = compression_kernels(synchronization, gradients)
     return ParameterServers(
@@ -230,7 +237,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
         effective_servers=effective_servers,
         effective_reducers=replicas_per_node
         if synchronization.sum_on == "devices"
-        else effective_num_servers(sizes, int(replicas_per_node)),
+        else effective_num_servers(variable_numels, int(replicas_per_node)),
         parameter_dtype_bytes=get_dtype_bytes(plan.training.precision),
         compression_ratio=gradient_bytes / compressed_bytes(synchronization, gradients),
         compression_traffic=sum(kernel.bytes_accessed for kernel in kernels) / gradient_bytes,
@@ -240,7 +247,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
 
 
 def server_reduce_bandwidth(device_name: str | None, profile: Profile) -> BytesPerSecond:
-    """Return the memory bandwidth at which a server reduces.
+    """Return the memory bandwidth at which a parameter server sums gradients.
 
     `device_name` is the server's CPU; None selects the host of the workers' profile.
     """
@@ -270,7 +277,7 @@ def variable_sizes(model: Model) -> tuple[Count, ...]:
 
 
 def effective_num_servers(sizes: tuple[Count, ...], num_servers: int) -> Count:
-    """Return all parameters divided by those of the most loaded server.
+    """Return the total parameter count divided by that of the most loaded server.
 
     >>> effective_num_servers((6.0, 1.0, 2.0), 2)
     1.5
@@ -288,15 +295,17 @@ def server_fractions(sizes: tuple[Count, ...], num_servers: int) -> tuple[Ratio,
     return tuple(load / sum(sizes) for load in _server_loads(sizes, num_servers))
 
 
-def _server_loads(sizes: tuple[Count, ...], num_servers: int) -> list[Count]:
+def _server_loads(variable_numels: tuple[Count, ...], num_servers: int) -> list[Count]:
     loads = [0.0] * num_servers
-    for size, server in zip(sizes, assign_variables(sizes, num_servers), strict=True):
+    for size, server in zip(
+        variable_numels, assign_variables(variable_numels, num_servers), strict=True
+    ):
         loads[server] += size
     return loads
 
 
 def assign_variables(sizes: tuple[Count, ...], num_servers: int) -> tuple[int, ...]:
-    """Assign each variable in order to the least loaded server.
+    """Return each variable's parameter server, greedily choosing the least loaded one.
 
     >>> assign_variables((6.0, 1.0, 2.0), 2)
     (0, 1, 1)

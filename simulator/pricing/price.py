@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
@@ -41,7 +41,7 @@ class OpTiming:
     overlapped_time: Seconds = 0.0
 
     def followed_by(self, other: OpTiming) -> OpTiming:
-        """Return the timing of this sequence followed by `other`."""
+        """Return the combined timing of these kernels followed by those of `other`."""
         return concat_timings((self, other))
 
     def overlapped_with(self, other: OpTiming, slowdown: Ratio = 0.0) -> OpTiming:
@@ -101,7 +101,7 @@ ZERO_TIMING = OpTiming(0.0, 0.0, 0.0, 0.0, 0.0)
 
 
 def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:
-    """Return the timing of consecutive sequences."""
+    """Return the combined timing of kernel sequences that run one after another."""
     device_time = end_if_idle = host_time = compute_time = comm_time = overlapped_time = 0.0
     for timing in timings:
         # Must come first: it needs the host time before this sequence.
@@ -115,12 +115,12 @@ def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:
 
 
 def kernel_timing(device_time: Seconds, host_time: Seconds) -> OpTiming:
-    """Return the timing of one kernel."""
+    """Build the `OpTiming` of one kernel from its device time and host launch time."""
     return OpTiming(device_time, host_time + device_time, host_time, device_time, 0.0)
 
 
 def message_timing(device_time: Seconds, host_time: Seconds) -> OpTiming:
-    """Return the timing of one message on the compute stream."""
+    """Build the `OpTiming` of one message that runs on the compute stream."""
     return OpTiming(device_time, host_time + device_time, host_time, 0.0, device_time)
 
 

@@ -1,7 +1,7 @@
-"""Compose a plan's profile from layers: hardware, software, site and the user's file.
+"""Build a plan's calibration profile from hardware, software, site and user constants.
 
-The layers were fitted on transformers on accelerators. Other models, CPUs, and profiles with their
-own GEMM timings keep their constants, which a few parameters can scale.
+These four layers were fitted on transformers on accelerators. Other models, CPUs, and profiles with
+their own GEMM timings keep their constants, which a few parameters can scale.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
-from rehearsal.simulator.pricing.cache import ByIdentity
+from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates import (
     attention_kernels,
     gemm_reference_device,
-    hardware_fields,
+    microbenchmark_profile_fields,
     replace_profile_fields,
 )
 from rehearsal.topologies.layers import (
@@ -35,7 +35,7 @@ _POWER_LIMITED_ARCHS = frozenset({"hopper", "blackwell", "cdna-2", "cdna-3", "cd
 _THROTTLE_RATIO = 1.6  # ratio of bf16 peaks per SM above which a GPU counts as throttled
 _CPU_ARCHS = frozenset({"x86", "arm"})
 
-FIELDS_BY_PARAMETER = {
+PROFILE_FIELDS_BY_PARAMETER = {
     "site.compute": ("in_step",),
     "site.network": ("network_slowdown",),
     "site.nvlink": ("nvlink_slowdown",),
@@ -47,7 +47,7 @@ FIELDS_BY_PARAMETER = {
 
 
 class _SoftwareStack(NamedTuple):
-    """The properties of a plan that the software layer depends on."""
+    """The plan's software choices that affect the calibrated kernel and host times."""
 
     precision: str
     attention_kernel: str
@@ -61,17 +61,17 @@ class _SoftwareStack(NamedTuple):
 def build_layered_profile(
     plan: Plan, model: Model, device: Device, values: ParameterValues | None = None
 ) -> Profile:
-    """Return the profile that times a plan; equal arguments share one object.
+    """Return a plan's calibration profile with hardware, software and site constants.
 
-    `values` overrides the parameters of the layers and of the profile.
+    `parameter_values` overrides the calibration parameters. Equal arguments share one object.
     """
     profile = select_profile(plan, device)
     if not uses_profile_layers(plan, model, device, profile):
         if not profile.parameters:
             return profile
-        return _compose_profile(ByIdentity(profile), ByIdentity(device), None)
+        return _compose_profile(IdentityKey(profile), IdentityKey(device), None)
     parallelism, training = plan.parallelism, plan.training
-    stack = _SoftwareStack(
+    software_stack = _SoftwareStack(
         precision=training.precision,
         attention_kernel=resolve_attention_kernel(plan, device, profile),
         is_eager=plan.model.kernels in _EAGER_KERNELS,
@@ -80,25 +80,27 @@ def build_layered_profile(
         has_deepep=plan.moe_dispatcher == "deepep",
         is_xla_compiled=device.has_compiler or plan.model.kernels == "xla",
     )
-    return _compose_profile(ByIdentity(profile), ByIdentity(device), stack, *(values or {}).items())
+    return _compose_profile(
+        IdentityKey(profile), IdentityKey(device), software_stack, *(values or {}).items()
+    )
 
 
 def scale_profile(profile: Profile, values: ParameterValues) -> Profile:
-    """Rescale a profile without layers to new values of its parameters.
+    """Rescale a non-layered calibration profile to new site and software parameters.
 
     The profile's constants correspond to the default values.
     """
     old_values = {**default_parameter_values(), **profile.parameters}
-    fields: dict[str, Any] = {
+    scaled_fields: dict[str, Any] = {
         field: getattr(profile, field) * values[name] / old_values[name]
-        for name in FIELDS_BY_PARAMETER.keys() & values.keys()
-        for field in FIELDS_BY_PARAMETER[name]
+        for name in PROFILE_FIELDS_BY_PARAMETER.keys() & values.keys()
+        for field in PROFILE_FIELDS_BY_PARAMETER[name]
     }
-    return replace(profile, parameters={**profile.parameters, **values}, **fields)
+    return replace(profile, parameters={**profile.parameters, **values}, **scaled_fields)
 
 
 def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profile) -> bool:
-    """Return whether the software and site layers apply to a plan."""
+    """Return whether the software and site calibration constants apply to a plan."""
     return (
         profile.takes_layers
         and plan.device_step is None
@@ -109,14 +111,14 @@ def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profi
 
 
 def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
-    """Return the plan's attention kernel; empty if the device has a single rate."""
+    """Return the name of the plan's attention kernel; empty if the device lists none."""
     device = _with_architecture(device)
-    kernels = attention_kernels(device)
-    requested = plan.training.attention_kernel or profile.software.attention_kernel
-    kernel = requested or default_attention_kernel(plan.training.library, plan.model.kernels)
+    available_kernels = attention_kernels(device)
+    requested_kernel = plan.training.attention_kernel or profile.software.attention_kernel
+    kernel = requested_kernel or default_attention_kernel(plan.training.library, plan.model.kernels)
     if kernel == "sdpa":  # PyTorch's own copy of FlashAttention 2 predates Blackwell
         kernel = "cudnn" if device.architecture == "blackwell" else "flash-2"
-    return kernel if kernel in kernels else next(iter(kernels), "")
+    return kernel if kernel in available_kernels else next(iter(available_kernels), "")
 
 
 def has_measured_gemms(device: Device) -> bool:
@@ -125,102 +127,128 @@ def has_measured_gemms(device: Device) -> bool:
 
 
 def with_measured_links(profile: Profile, device: Device) -> Profile:
-    """Add the hardware layer's NVLink fits to a profile, keeping the user's own."""
+    """Add the device's measured NVLink constants to a calibration profile, unless set."""
     if not profile.takes_layers:
         return profile
-    return _with_hardware(profile, hardware_fields(_with_architecture(device), "fp32"))
+    return _with_hardware(
+        profile, microbenchmark_profile_fields(_with_architecture(device), "fp32")
+    )
 
 
 @lru_cache(maxsize=128)
 def _compose_profile(
-    profile_key: ByIdentity,
-    device_key: ByIdentity,
-    stack: _SoftwareStack | None,
+    profile_key: IdentityKey,
+    device_key: IdentityKey,
+    software_stack: _SoftwareStack | None,
     *overrides: tuple[str, float],
 ) -> Profile:
-    """Apply the layers to a profile. Without a `stack`, only scale it by its own parameters."""
+    """Apply hardware, software and site constants to a profile; only scale if no stack."""
     profile: Profile = profile_key.value
-    if stack is None:
+    if software_stack is None:
         return scale_profile(replace(profile, parameters={}), profile.parameters)
     device = _with_architecture(device_key.value)
-    values = {**default_parameter_values(), **profile.parameters, **dict(overrides)}
-    hardware = hardware_fields(device, stack.precision, stack.attention_kernel)
-    if "kernel_time" in hardware and _has_slow_tensor_cores(device):
+    parameter_values = {**default_parameter_values(), **profile.parameters, **dict(overrides)}
+    hardware_constants = microbenchmark_profile_fields(
+        device, software_stack.precision, software_stack.attention_kernel
+    )
+    if "kernel_time" in hardware_constants and _has_slow_tensor_cores(device):
         geforce_efficiency = load_profile("geforce").matrix_efficiency
-        hardware |= {"matrix_efficiency": geforce_efficiency, "sustained_efficiency": 1.0}
-        hardware |= {"tile_time": 0.0}
-    profile = _with_hardware(profile, hardware)
-    fields = _software_fields(profile, stack, values, has_microbenchmarks="kernel_time" in hardware)
-    site = _site_fields(values)
-    clock_slowdown = values["site.clock"] if device.architecture in _POWER_LIMITED_ARCHS else 1.0
-    fields["gemm_slowdown"] *= clock_slowdown
-    fields["attention_slowdown"] = clock_slowdown
+        hardware_constants |= {"matrix_efficiency": geforce_efficiency, "sustained_efficiency": 1.0}
+        hardware_constants |= {"tile_time": 0.0}
+    profile = _with_hardware(profile, hardware_constants)
+    software_constants = _software_fields(
+        profile,
+        software_stack,
+        parameter_values,
+        has_microbenchmarks="kernel_time" in hardware_constants,
+    )
+    site_constants = _site_fields(parameter_values)
+    clock_slowdown = (
+        parameter_values["site.clock"] if device.architecture in _POWER_LIMITED_ARCHS else 1.0
+    )
+    software_constants["gemm_slowdown"] *= clock_slowdown
+    software_constants["attention_slowdown"] = clock_slowdown
     # An efficiency that the user states is final, so no layer may slow it down.
     if "memory_efficiency" in profile.stated:
-        del fields["elementwise_slowdown"]
+        del software_constants["elementwise_slowdown"]
     if "attention_efficiency" in profile.stated:
-        del fields["attention_slowdown"]
+        del software_constants["attention_slowdown"]
     layer_fields: dict[str, Any] = {
-        name: value for name, value in (fields | site).items() if name not in profile.stated
+        name: value
+        for name, value in (software_constants | site_constants).items()
+        if name not in profile.stated
     }
-    return replace(profile, parameters=values, is_layered=True, **layer_fields)
+    return replace(profile, parameters=parameter_values, is_layered=True, **layer_fields)
 
 
-def _with_hardware(profile: Profile, fields: dict[str, Any]) -> Profile:
-    """Apply the hardware layer's fields, except those that the user's file sets."""
+def _with_hardware(profile: Profile, hardware_constants: dict[str, Any]) -> Profile:
+    """Apply hardware constants to a calibration profile, except those that the user sets."""
     user_fields = profile.stated
-    fields = {name: value for name, value in fields.items() if name not in user_fields}
+    hardware_constants = {
+        name: value for name, value in hardware_constants.items() if name not in user_fields
+    }
     if "attention_efficiency" in user_fields:
-        fields = {key: value for key, value in fields.items() if not key.startswith("attention_")}
-    fields["links"] = {
+        hardware_constants = {
+            name: value
+            for name, value in hardware_constants.items()
+            if not name.startswith("attention_")
+        }
+    hardware_constants["links"] = {
         name: fit
-        for name, fit in fields.get("links", {}).items()
+        for name, fit in hardware_constants.get("links", {}).items()
         if f"links.{name.partition('.')[0]}" not in user_fields
     }
-    return replace_profile_fields(profile, fields)
+    return replace_profile_fields(profile, hardware_constants)
 
 
 def _software_fields(
-    profile: Profile, stack: _SoftwareStack, values: ParameterValues, *, has_microbenchmarks: bool
+    profile: Profile,
+    software_stack: _SoftwareStack,
+    parameter_values: ParameterValues,
+    *,
+    has_microbenchmarks: bool,
 ) -> dict[str, float]:
-    """Return the profile fields that the software determines.
+    """Return the calibration profile fields that the software stack determines.
 
     `has_microbenchmarks` means that the rates come from ideal kernels timed alone.
     """
-    launch_slowdown = values["software.host_launch"]
-    if stack.has_zero_3_hooks:
-        launch_slowdown *= values["software.zero_3_hooks"]
-    fused_slowdown = values["software.fused_kernels"]
-    elementwise_slowdown = values["software.eager_kernels"] if stack.is_eager else fused_slowdown
+    launch_slowdown = parameter_values["software.host_launch"]
+    if software_stack.has_zero_3_hooks:
+        launch_slowdown *= parameter_values["software.zero_3_hooks"]
+    fused_slowdown = parameter_values["software.fused_kernels"]
+    elementwise_slowdown = (
+        parameter_values["software.eager_kernels"] if software_stack.is_eager else fused_slowdown
+    )
     if not has_microbenchmarks:  # such profiles already have the efficiency of fused kernels
         elementwise_slowdown = elementwise_slowdown / fused_slowdown
     # Here and below, a bool exponent turns a factor into 1 where it does not apply.
-    loss_slowdown = values["software.engine_loss"] ** stack.has_engine_loss
-    has_host_overhead = not stack.is_xla_compiled
+    loss_slowdown = parameter_values["software.engine_loss"] ** software_stack.has_engine_loss
+    has_host_overhead = not software_stack.is_xla_compiled
     return {
-        "gemm_slowdown": values["software.older_gemm"] ** profile.software.is_older,
-        "grouped_slowdown": values["software.grouped_gemm"] ** has_microbenchmarks,
-        "expert_time": values["software.expert_gemm"],
+        "gemm_slowdown": parameter_values["software.older_gemm"] ** profile.software.is_older,
+        "grouped_slowdown": parameter_values["software.grouped_gemm"] ** has_microbenchmarks,
+        "expert_time": parameter_values["software.expert_gemm"],
         "elementwise_slowdown": elementwise_slowdown,
         "loss_efficiency": profile.loss_efficiency / loss_slowdown,
         "host_forward": launch_slowdown * profile.host_forward,
         "host_backward": launch_slowdown * profile.host_backward,
-        "host_collective": values["software.host_collective"] * has_host_overhead,
-        "host_moe": values["software.host_moe"] * has_host_overhead,
-        "all_to_all_slowdown": values["software.all_to_all"] ** (not stack.has_deepep),
+        "host_collective": parameter_values["software.host_collective"] * has_host_overhead,
+        "host_moe": parameter_values["software.host_moe"] * has_host_overhead,
+        "all_to_all_slowdown": parameter_values["software.all_to_all"]
+        ** (not software_stack.has_deepep),
     }
 
 
-def _site_fields(values: ParameterValues) -> dict[str, float]:
+def _site_fields(parameter_values: ParameterValues) -> dict[str, float]:
     return {
-        "in_step": values["site.compute"],
-        "network_slowdown": values["site.network"],
-        "nvlink_slowdown": values["site.nvlink"],
-        "tcp_slowdown": values["site.tcp"],
-        "fabric_slowdown": values["site.fabric"],
-        "device_spread": values["site.stragglers"],
+        "in_step": parameter_values["site.compute"],
+        "network_slowdown": parameter_values["site.network"],
+        "nvlink_slowdown": parameter_values["site.nvlink"],
+        "tcp_slowdown": parameter_values["site.tcp"],
+        "fabric_slowdown": parameter_values["site.fabric"],
+        "device_spread": parameter_values["site.stragglers"],
         "pass_spread": 0.0,
-        "overlap_slowdown": values["site.overlap"],
+        "overlap_slowdown": parameter_values["site.overlap"],
     }
 
 
@@ -239,9 +267,13 @@ def _has_slow_tensor_cores(device: Device) -> bool:
 
 
 def _with_architecture(device: Device) -> Device:
-    """Fill in a missing architecture from the device's profile."""
+    """Fill in a missing architecture from a device with the same calibration profile."""
     if device.architecture or device.profile == "generic":
         return device
     devices = map(catalogue.get_device, catalogue.device_names())
-    architectures = (known.architecture for known in devices if known.profile == device.profile)
+    architectures = (
+        known_device.architecture
+        for known_device in devices
+        if known_device.profile == device.profile
+    )
     return replace(device, architecture=next(architectures, ""))

@@ -1,1 +1,1 @@
-"""The building blocks of a step: ops, the device mesh and pipeline schedules."""
+"""The building blocks of a simulated training step: ops, device mesh, pipeline schedules."""

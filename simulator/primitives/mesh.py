@@ -94,7 +94,7 @@ class ParallelDims:
         ]
 
     def group_layout(self, axis: Axis) -> GroupLayout:
-        """Return the size and stride of an axis's groups within a stage.
+        """Return the size and rank stride of the process groups along a parallelism axis.
 
         A group that spans stages has one rank in each, or all TP ranks for `model`.
         """
@@ -122,7 +122,7 @@ class ParallelDims:
         return GroupLayout(*layout_by_axis.get(axis, (1, 1)))
 
     def device_layout(self, axis: Axis) -> GroupLayout:
-        """Return the size and stride of an axis's groups in device numbers.
+        """Return the size and device-index stride of the process groups along an axis.
 
         This differs from `group_layout` only if `is_pp_before_dp`. A `model` group is then a
         contiguous replica.
@@ -144,26 +144,26 @@ class ParallelDims:
 
 
 def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ...]]:
-    """Return the ranks of all groups within a stage.
+    """Return the member ranks of every process group of one layout in a pipeline stage.
 
     >>> list_groups(GroupLayout(2, 3), 6)
     [(0, 3), (1, 4), (2, 5)]
     """
     group_size, stride = int(layout.ranks), int(layout.stride)
     return [
-        tuple(range(first, first + group_size * stride, stride))
-        for first in range(ranks_per_stage)
+        tuple(range(first_rank, first_rank + group_size * stride, stride))
+        for first_rank in range(ranks_per_stage)
         # A group starts at each rank whose coordinate on this axis is 0.
-        if first // stride % group_size == 0
+        if first_rank // stride % group_size == 0
     ]
 
 
 def find_group(layout: GroupLayout, rank: int) -> tuple[int, ...]:
-    """Return the group that contains a rank of a stage.
+    """Return the ranks of the process group that contains `rank` within a pipeline stage.
 
     >>> find_group(GroupLayout(2, 3), 4)
     (1, 4)
     """
     group_size, stride = int(layout.ranks), int(layout.stride)
-    first = rank - rank // stride % group_size * stride
-    return tuple(range(first, first + group_size * stride, stride))
+    first_rank = rank - rank // stride % group_size * stride
+    return tuple(range(first_rank, first_rank + group_size * stride, stride))

@@ -1,7 +1,7 @@
-"""The intermediate representation: ops with work and dependencies, but no times.
+"""A training step as ops with work and dependencies, before any durations are known.
 
-Lowering builds a `Workload`, unfolding expands it to more ranks, and engines read it. An `Op` has
-its ranks, a stream, a `KernelSequence` and its dependencies.
+A plan is translated into a `Workload`, which engines simulate. An `Op` has its ranks, a stream, a
+`KernelSequence` and its dependencies.
 
 Two implicit orders also apply on every rank: the ops of one stream run in the order of
 `Workload.ops`, and the host issues all ops in that order.
@@ -64,7 +64,7 @@ Phase = Literal["forward", "backward", "step", "message"]
 
 
 class Transfer(NamedTuple):
-    """A point-to-point transfer of `size` bytes between two indices of a group."""
+    """A point-to-point transfer of `size` bytes between two members of a process group."""
 
     source: int
     destination: int
@@ -101,7 +101,7 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Repeat:
-    """The same items `count` times in a row, such as the equal blocks of a stage.
+    """Kernels and messages that run `count` times in a row, such as a stage's equal blocks.
 
     Fields:
         phase: Overrides the sequence's phase for host overhead. Recomputation, for example, is
@@ -136,7 +136,7 @@ class HostTask:
 
 @dataclass(frozen=True, slots=True)
 class MeasuredKernels:
-    """Kernels whose total time in seconds, host included, comes from the plan."""
+    """Kernels whose total time in seconds, with host overhead, the user measured and gave."""
 
     name: str
     time: Seconds
@@ -147,9 +147,9 @@ LeafItem = KernelWork | Message | HostTask | MeasuredKernels
 
 @dataclass(frozen=True, slots=True)
 class OverlappedMessage:
-    """A message that is issued on its own stream and overlaps with `kernels`.
+    """A communication on its own stream that runs concurrently with `kernels`.
 
-    The next item waits for both.
+    Later work waits for both.
     """
 
     message: Message
@@ -161,7 +161,7 @@ SequenceItem = LeafItem | OverlappedMessage | Repeat
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KernelSequence:
-    """The kernels and inline messages that an op runs in order on one stream.
+    """The kernels and blocking communications that one op runs in order on its stream.
 
     Equal ops share one sequence, so that its time is estimated once.
 
@@ -176,7 +176,7 @@ class KernelSequence:
 
 
 class Op(NamedTuple):
-    """One unit of work on one or several ranks.
+    """One scheduled unit of a step, such as a stage's forward pass, on one or more ranks.
 
     Fields:
         name: Such as `2F0` for stage 2, forward, micro-batch 0.
@@ -214,7 +214,7 @@ OpLabel = str | Action | None
 
 @dataclass(frozen=True, eq=False)
 class OpTable:
-    """The ops of a step without their kernels, as one column per field of `Op`.
+    """The ops of a training step in columnar form, with indices in place of their kernels.
 
     Steps with the same schedule share one table and everything derived from it, whatever their
     model, TP size or micro-batch size.
@@ -233,20 +233,20 @@ class OpTable:
 
     @cached_property
     def names(self) -> list[str]:
-        """The name of each op."""
+        """The display name of each op, such as `2F0` or `send 2F0`."""
         names: list[str] = []
-        for label in self.labels:
-            names.append(f"send {names[-1]}" if label is None else str(label))
+        for op_label in self.labels:
+            names.append(f"send {names[-1]}" if op_label is None else str(op_label))
         return names
 
     @cached_property
     def call_counts(self) -> Counter[tuple[int, tuple[int, ...]]]:
-        """Number of ops, by sequence index and ranks."""
+        """Number of ops for each pair of a kernel sequence's index and the ranks that run it."""
         return Counter(zip(self.sequence_indices, self.ranks, strict=True))
 
 
 class Workload:
-    """Everything one training step does, as ops or as an op table and its sequences.
+    """All ops of one training step on the simulated ranks, as objects or in columnar form.
 
     Either form is derived from the other on first access. Step time and memory need no `Op`
     objects.
@@ -270,11 +270,11 @@ class Workload:
 
     @cached_property
     def ops(self) -> tuple[Op, ...]:
-        """All ops, in an order that contains each rank's program order."""
+        """All ops of the step, ordered so that each rank's ops appear in program order."""
         op_table = self.op_table
         sequences = map(self.sequences.__getitem__, op_table.sequence_indices)
-        columns = op_table.names, op_table.ranks, op_table.streams, sequences
-        return tuple(map(Op, *columns, op_table.dependencies, op_table.blocks_host))
+        op_fields = op_table.names, op_table.ranks, op_table.streams, sequences
+        return tuple(map(Op, *op_fields, op_table.dependencies, op_table.blocks_host))
 
     @cached_property
     def sequences(self) -> tuple[KernelSequence, ...]:
@@ -283,7 +283,7 @@ class Workload:
 
     @cached_property
     def op_table(self) -> OpTable:
-        """The ops without their kernels."""
+        """The step's ops in columnar form, with indices in place of their kernel sequences."""
         names, ranks, streams, sequences, dependencies, blocks_host = zip(*self.ops, strict=True)
         index_by_sequence = {sequence: index for index, sequence in enumerate(self.sequences)}
         sequence_indices = tuple(map(index_by_sequence.__getitem__, sequences))
@@ -298,7 +298,7 @@ class Workload:
 def flatten_items(
     items: tuple[SequenceItem, ...], phase: Phase
 ) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase]]:
-    """Yield each leaf item and its phase, with repeats unrolled."""
+    """Yield each kernel, message or host task with its step phase, unrolling repetitions."""
     for item in items:
         if isinstance(item, Repeat):
             for _ in range(int(item.count)):
@@ -310,7 +310,7 @@ def flatten_items(
 def iter_leaf_items(
     items: tuple[SequenceItem, ...], phase: Phase, count: float = 1.0
 ) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase, float]]:
-    """Yield each leaf item, its phase and how often it runs, without unrolling."""
+    """Yield each kernel, message or host task with its step phase and repetition count."""
     for item in items:
         if isinstance(item, Repeat):
             yield from iter_leaf_items(item.items, item.phase or phase, count * item.count)

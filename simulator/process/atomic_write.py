@@ -35,10 +35,10 @@ def atomic_write(path: Path) -> Iterator[Path]:
     >>> with atomic_write(Path("table.csv")) as file:  # doctest: +SKIP
     ...     file.write_text("1,2")
     """
-    target = Path(os.path.realpath(path))  # replace a symlink's target, not the link
+    resolved_path = Path(os.path.realpath(path))  # replace a symlink's target, not the link
     # Renames are atomic only within a file system, and writers choose the format by the suffix.
-    temp_path = target.with_name(f".{os.getpid()}.{path.name}")
-    if _needs_in_place_write(path, target):
+    temp_path = resolved_path.with_name(f".{os.getpid()}.{path.name}")
+    if _needs_in_place_write(path, resolved_path):
         with tempfile.TemporaryDirectory() as temp_dir:
             staged_path = Path(temp_dir, path.name)
             yield staged_path
@@ -48,9 +48,9 @@ def atomic_write(path: Path) -> Iterator[Path]:
         yield temp_path
         with temp_path.open("r+b") as file:  # Windows syncs only files open for writing
             os.fsync(file.fileno())  # some file systems report a full disk only here
-        if target.exists():
-            shutil.copymode(target, temp_path)
-        temp_path.replace(target)
+        if resolved_path.exists():
+            shutil.copymode(resolved_path, temp_path)
+        temp_path.replace(resolved_path)
     finally:
         with suppress(OSError):
             temp_path.unlink(missing_ok=True)
@@ -133,19 +133,19 @@ class AutosavedFile:
                 write_text(self._partial_path, text)
 
     def destination(self, *, is_complete: bool) -> Path:
-        """Return the final path, unless incomplete content would overwrite a file."""
+        """Return the final path, or the partial one if incomplete text would overwrite a file."""
         assert self._final_path is not None, "there is no output file"
         would_overwrite = not is_complete and self._final_path.exists()
         return self._partial_path if would_overwrite and self._partial_path else self._final_path
 
     def finish(self, text: str, *, is_complete: bool) -> None:
-        """Write `text` to its destination, and remove an obsolete partial file."""
+        """Write `text` to the final or partial path, and delete an obsolete partial file."""
         destination = self.destination(is_complete=is_complete)
         write_text(destination, text)
         if destination == self._final_path:
             self.remove_partial()
 
     def remove_partial(self) -> None:
-        """Delete the partial file."""
+        """Delete the autosaved `.partial` file, if it exists."""
         if self._partial_path is not None:
             self._partial_path.unlink(missing_ok=True)

@@ -51,12 +51,12 @@ class Progress:
         self._line_width = 0
 
     def __enter__(self) -> Self:
-        """Start the clock."""
+        """Start timing the work, for the progress rate."""
         self._start_time = self._last_update_time = self._clock()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        """Clear the line, even after an exception."""
+        """Clear the progress line, even after an exception."""
         if self._line_width:
             self._write("")
             self._stream.write("\r")
@@ -64,7 +64,7 @@ class Progress:
             self._line_width = 0
 
     def update(self, num_done: int, detail: str = "", *, num_cached: int = 0) -> None:
-        """Redraw the line, at most once per refresh interval.
+        """Redraw the progress line, at most once per refresh interval.
 
         Args:
             num_done: Number of completed items.
@@ -89,9 +89,9 @@ class Progress:
         self._last_update_time = now
 
     def _write(self, line: str) -> None:
-        """Overwrite the previous line completely."""
-        columns = get_terminal_size().columns
-        line = line[: columns - 1]  # a line that wraps cannot be rewritten
+        """Overwrite the progress line on the terminal with `line`."""
+        terminal_width = get_terminal_size().columns
+        line = line[: terminal_width - 1]  # a line that wraps cannot be rewritten
         self._stream.write(f"\r{line.ljust(self._line_width)}")
         self._stream.flush()
         self._line_width = len(line) or self._line_width
@@ -121,7 +121,7 @@ class Heartbeat:
         stack.enter_context(redirect_stderr(self._wrap_stream(sys.stderr)))
         if sys.stdout is not None:  # piped output can still reach the terminal
             stack.enter_context(redirect_stdout(self._wrap_stream(sys.stdout)))
-        thread = threading.Thread(target=self._run, daemon=True)
+        thread = threading.Thread(target=self._redraw_until_stopped, daemon=True)
         thread.start()
         # Callbacks run in reverse: stop the thread, join it, then clear.
         stack.callback(self._clear)
@@ -130,7 +130,7 @@ class Heartbeat:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        """Stop the thread and clear the line."""
+        """Stop the background thread and clear the elapsed-time line."""
         self._exit_stack.close()
 
     def _wrap_stream(self, stream: TextIO) -> TextIO:
@@ -146,7 +146,7 @@ class Heartbeat:
 
         return cast("TextIO", _StreamProxy(stream, write))
 
-    def _run(self) -> None:
+    def _redraw_until_stopped(self) -> None:
         start_time, timeout = time.monotonic(), _INITIAL_DELAY
         while not self._stop_event.wait(timeout):
             line = f"{self._label}: {format_quantity(time.monotonic() - start_time, 's')}"

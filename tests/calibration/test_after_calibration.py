@@ -1,4 +1,4 @@
-"""The stored errors after `calibrate --from-run`, and the tables that show them."""
+"""Tests of the stored step-time errors after `calibrate --from-run`, and of their docs."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from rehearsal.calibration.fitting import after_calibration
 from rehearsal.calibration.fitting.after_calibration import (
-    format_table,
+    format_error_table,
     group_by_site,
-    mean_by_source,
+    mean_by_organisation,
 )
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
@@ -22,7 +22,7 @@ SCORE_FILE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
 STORED_ROWS = [row for row in load_calibrated_errors() if row.table == SCORE_FILE.stem]
 
 
-def test_stored_errors_are_reproduced():
+def test_recalibrating_a_published_cluster_reproduces_its_stored_step_time_errors():
     # python -m rehearsal.calibration.fitting.after_calibration
     site_runs = group_by_site(read_score_files([SCORE_FILE]))
     errors = [row.error for runs in site_runs for row in after_calibration.evaluate_site(runs)]
@@ -30,15 +30,15 @@ def test_stored_errors_are_reproduced():
 
 
 def test_calibration_beats_rescaling_and_its_intervals_cover_90_percent():
-    rows = load_calibrated_errors()
-    calibrated_error = fmean(mean_by_source(rows, lambda row: abs(row.error)))
-    assert calibrated_error < fmean(mean_by_source(rows, lambda row: abs(row.rescaled)))
-    assert 0.85 <= fmean(mean_by_source(rows, lambda row: row.is_inside)) <= 0.95
+    run_errors = load_calibrated_errors()
+    calibrated_error = fmean(mean_by_organisation(run_errors, lambda row: abs(row.error)))
+    assert calibrated_error < fmean(mean_by_organisation(run_errors, lambda row: abs(row.rescaled)))
+    assert 0.85 <= fmean(mean_by_organisation(run_errors, lambda row: row.is_inside)) <= 0.95
 
 
 def test_docs_contain_the_stored_error_table():
     page = (ROOT / "docs" / "calibration.md").read_text("utf-8")
-    assert format_table(load_calibrated_errors()) in page
+    assert format_error_table(load_calibrated_errors()) in page
 
 
 def test_accuracy_table_has_an_after_calibration_column():

@@ -5,7 +5,7 @@ import csv
 import pytest
 
 from rehearsal.calibration.scoring import kernels
-from rehearsal.simulator.cost_models.convolutions.selection import select_conv_algorithm
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 
 # The current errors, rounded up.
 MAX_MAPE = {
@@ -59,11 +59,11 @@ def test_strides_are_inferred_from_tensor_sizes():
             assert stride_by_id[row["id"]] == int(row["stride"])
 
 
-def test_report_has_a_line_for_every_group(best_algorithm_errors):
+def test_convolution_error_report_has_a_line_per_device_dtype_and_pass(best_algorithm_errors):
     assert len(kernels.format_convolution_errors().splitlines()) == 1 + len(best_algorithm_errors)
 
 
-def test_older_cudnn_has_no_large_winograd_tiles():
+def test_older_cudnn_algorithms_never_select_winograd_f4x4():
     kernel = next(
         candidate
         for candidate in kernels.read_deepbench()

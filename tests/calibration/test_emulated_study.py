@@ -15,10 +15,10 @@ import pytest
 pytest.importorskip("torch.distributed")
 
 from rehearsal.calibration.fitting.links import load_link_problem
-from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.calibration.studies import ring_orders, timed_plans
-from rehearsal.calibration.studies.real_plans import build_plan
-from rehearsal.calibration.studies.rows import SampledPlan
+from rehearsal.calibration.scoring.error_statistics import summarize
+from rehearsal.calibration.studies import ring_orders, sleep_kernel_plans
+from rehearsal.calibration.studies.real_kernel_plans import build_plan
+from rehearsal.calibration.studies.study_records import SampledPlan
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.topologies.profile_file import load_profile
@@ -39,18 +39,22 @@ def read_results(name):
 def rows_with_predictions():
     """The study's stored rows, each paired with its current prediction."""
     return [
-        (row, timed_plans.predict_row(SampledPlan(row["name"], "", json.loads(row["plan"]))))
+        (row, sleep_kernel_plans.predict_row(SampledPlan(row["name"], "", json.loads(row["plan"]))))
         for row in read_results("emulated-plans")["row"]
     ]
 
 
-def test_stored_predictions_are_reproduced(rows_with_predictions):
+def test_current_step_time_predictions_equal_those_stored_with_the_emulated_runs(
+    rows_with_predictions,
+):
     for row, current in rows_with_predictions:
         # The file stores five decimals.
         assert current.predicted_time == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
 
 
-def test_median_and_p90_errors_are_within_bounds(rows_with_predictions):
+def test_step_time_error_on_emulated_networks_is_within_8_percent_median_15_p90(
+    rows_with_predictions,
+):
     errors = summarize(
         [
             (row["name"], current.predicted_time / row["measured_s"] - 1)
@@ -79,7 +83,9 @@ def test_ignoring_contention_underestimates_step_time(
 @pytest.mark.parametrize(
     "kind", ["ring", "wheel", "star", "random", "tree", "halving-doubling", "parameter-server"]
 )
-def test_each_topology_and_algorithm_is_within_the_bound(rows_with_predictions, kind):
+def test_median_step_time_error_is_within_8_percent_per_topology_and_algorithm(
+    rows_with_predictions, kind
+):
     errors = [
         abs(current.predicted_time / row["measured_s"] - 1)
         for row, current in rows_with_predictions
@@ -111,7 +117,7 @@ def test_bad_ring_order_slowdown_matches_measurement():
         assert bad_time / good_time == pytest.approx(measured, rel=MAX_SLOWDOWN_ERROR), case.name
 
 
-def test_real_kernel_predictions_are_reproduced_and_within_bounds():
+def test_real_kernel_step_times_match_stored_predictions_and_are_within_12_percent():
     errors = []
     for row in read_results("emulated-real-plans")["row"]:
         step_time = simulate(build_plan(json.loads(row["plan"]))).step_time_s

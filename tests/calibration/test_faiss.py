@@ -31,7 +31,7 @@ def plan():
     return SimilaritySearchPlan.from_mapping(PLAN)
 
 
-def test_measured_scan_rate_predicts_a_different_search(plan):
+def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(plan):
     pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
     rate = run_search(plan).scan_rate
     overrides = {"code_bytes": 8, "probes": 48}
@@ -44,7 +44,7 @@ def test_measured_scan_rate_predicts_a_different_search(plan):
     assert "measured scan rate" in format_search_report(measured)
 
 
-def test_shards_and_replicas_scan_each_code_once(plan):
+def test_sharded_replicated_index_scans_as_many_codes_per_query_as_a_single_index(plan):
     pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
     plan = plan.replace({"similarity_search.vectors": 5000})
     four_devices = {"cluster.devices_per_node": 4, "similarity_search.shards": 2}
@@ -69,6 +69,6 @@ def test_missing_faiss_error_names_the_extra_to_install(plan, monkeypatch):
         ("cluster.devices_per_node", 2 * MAX_DEVICES),
     ],
 )
-def test_unsupported_settings_are_rejected(plan, key, value):
+def test_real_faiss_search_rejects_unsupported_settings_and_names_the_key(plan, key, value):
     with pytest.raises(PlanError, match=key):
         run_search(plan.replace({key: value}))

@@ -1,4 +1,4 @@
-"""The shared convolution fit reproduces the recorded and the current constants."""
+"""Refitting the convolution efficiencies reproduces the committed values."""
 
 import tomllib
 
@@ -8,7 +8,7 @@ from rehearsal.calibration.fitting import convolutions, kernels
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies
 
 
-def test_fit_reproduces_the_recorded_constants(capsys):
+def test_convolution_fit_reproduces_the_committed_efficiencies(capsys):
     assert convolutions.main() == 0
     lines = capsys.readouterr().out.splitlines()
     printed = {line.split()[0]: line.split()[1:] for line in lines[1:6]}
@@ -20,6 +20,6 @@ def test_fit_reproduces_the_recorded_constants(capsys):
         assert float(current) == pytest.approx(float(fitted), rel=0.09)
 
 
-def test_single_row_fit_prints_no_leave_one_out_range(capsys):
+def test_fit_to_one_measured_step_prints_no_leave_one_out_range(capsys):
     assert kernels.main(["pytorch-p40"]) == 0
     assert capsys.readouterr().out.startswith('memory_efficiency = "0.6592"\n')

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from rehearsal.calibration import single_kernels
-from rehearsal.calibration.fitting.kernels import fit_all, load_kernel_problem
+from rehearsal.calibration.fitting.kernels import fit_all_constants, load_kernel_problem
 from rehearsal.topologies.profile_file import load_profile
 
 MAX_HELD_OUT_MAPE = {  # by fit and kind of kernel
@@ -36,7 +36,7 @@ def named_problem(request):
 def test_committed_constants_match_a_fresh_fit(named_problem):
     _, kernel_problem = named_problem
     committed = load_profile(kernel_problem.config["profile"])
-    for constant, value in fit_all(kernel_problem).items():
+    for constant, value in fit_all_constants(kernel_problem).items():
         assert getattr(committed, constant) == pytest.approx(value, rel=1e-3)
 
 
@@ -48,15 +48,16 @@ def test_held_out_kernel_errors_are_within_bounds(named_problem):
         assert kernel_problem.errors(values)[kind, False].mape <= mape
 
 
-def test_fit_recovers_synthetic_constants():
+def test_fit_recovers_attention_efficiency_from_synthetic_kernel_times():
     kernel_problem = load_kernel_problem("b200")
     truth = {"attention_efficiency": 0.5}
-    rows = [kernel for kernel in kernel_problem.kernels if kernel.kind == "attention"]
-    times = kernel_problem.predict_times(rows, truth)
+    attention_kernels = [kernel for kernel in kernel_problem.kernels if kernel.kind == "attention"]
+    times = kernel_problem.predict_times(attention_kernels, truth)
     synthetic_problem = replace(
         kernel_problem,
         kernels=tuple(
-            kernel._replace(time=float(time)) for kernel, time in zip(rows, times, strict=True)
+            kernel._replace(time=float(time))
+            for kernel, time in zip(attention_kernels, times, strict=True)
         ),
     )
     assert synthetic_problem.fit("attention") == pytest.approx(truth, rel=1e-3)

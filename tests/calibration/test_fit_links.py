@@ -19,38 +19,38 @@ def problem():
     return load_link_problem("deepbench-plx8")
 
 
-def test_fit_recovers_synthetic_constants(problem):
+def test_fit_recovers_link_constants_from_synthetic_collective_times(problem):
     truth = [0.5, 0.4, 0.7, 5e-3]
     synthetic_problem = replace(problem, measured_times=problem.predict_times(truth))
     assert fit_links(synthetic_problem) == pytest.approx(truth, rel=0.02)
 
 
 @pytest.mark.parametrize("name", PROFILE_NAMES)
-def test_committed_profile_matches_its_fit_config(name):
+def test_committed_link_constants_obey_the_bounds_and_ties_of_their_fit_config(name):
     link_problem, committed = load_link_problem(name), load_profile(name)
     bounds = link_problem.bounds
     values = []
     for constant, (low, high) in bounds.items():
-        link, _, key = constant.removeprefix("links.").rpartition(".")
-        values.append(getattr(committed.links[link], key))
+        link, _, field_name = constant.removeprefix("links.").rpartition(".")
+        values.append(getattr(committed.links[link], field_name))
         assert low <= values[-1] <= high
     assert link_problem.build_profile(values).links == committed.links
 
 
-def test_tied_constant_equals_its_source():
+def test_link_efficiency_tied_to_another_link_has_the_same_value():
     links = load_profile("deepbench-plx10").links
     tied_link = links["pcie-3-x16.nccl-single"]
     assert tied_link.efficiency == links["pcie-3-x16"].efficiency
 
 
-def test_profile_text_records_the_fitted_rows(problem):
+def test_fitted_profile_records_the_count_and_origin_of_its_measurements(problem):
     values = [np.sqrt(low * high) for low, high in problem.bounds.values()]
     text = format_profile(problem, values)
     assert "rows = 28" in text
     assert 'on = "deepbench-allreduce"' in text
 
 
-def test_link_only_profile_inherits_from_its_base():
+def test_profile_with_only_links_inherits_gemm_efficiency_from_its_base_profile():
     profile, base = load_profile("aws-p3-tcp"), load_profile("generic")
     assert profile.matrix_efficiency == base.matrix_efficiency
     assert base.basis in profile.basis

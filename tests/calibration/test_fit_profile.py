@@ -1,4 +1,4 @@
-"""Profile fits recover known constants from synthetic step times."""
+"""Fitting a calibration profile recovers known constants from synthetic step times."""
 
 import tomllib
 from dataclasses import replace
@@ -112,7 +112,7 @@ TRUE_CONSTANTS = {
 }
 
 
-def test_fit_recovers_synthetic_constants(fit_config, lowered_plans):
+def test_fit_recovers_known_constants_from_synthetic_step_times(fit_config, lowered_plans):
     true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
     result = fit(fit_config, synthetic_dataset(lowered_plans, true_profile))
     assert result.values == {
@@ -124,17 +124,19 @@ def test_fit_recovers_synthetic_constants(fit_config, lowered_plans):
     assert -1e-3 < low <= high < 1e-3
 
 
-def test_an_outlier_barely_moves_the_fit(fit_config, lowered_plans):
+def test_one_doubled_step_time_changes_fitted_constants_by_under_5_percent(
+    fit_config, lowered_plans
+):
     true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
-    rows = synthetic_dataset(lowered_plans, true_profile)
-    with_outlier = rows.measured_times.copy()
+    dataset = synthetic_dataset(lowered_plans, true_profile)
+    with_outlier = dataset.measured_times.copy()
     with_outlier[3] *= 2
-    result = fit(fit_config, replace(rows, measured_times=with_outlier))
+    result = fit(fit_config, replace(dataset, measured_times=with_outlier))
     assert result.values["matrix_efficiency"] == pytest.approx(0.88, rel=0.05)
     assert result.values["host_forward"] == pytest.approx(71e-6, rel=0.05)
 
 
-def test_profile_text_is_deterministic_and_parses(fit_config, lowered_plans):
+def test_fitted_profile_toml_is_deterministic_and_parses_back(fit_config, lowered_plans):
     true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
     texts = [
         format_profile(
@@ -143,15 +145,15 @@ def test_profile_text_is_deterministic_and_parses(fit_config, lowered_plans):
         for _ in range(2)
     ]
     assert texts[0] == texts[1]
-    table = tomllib.loads(texts[0])
-    profile = parse_profile("synthetic", table)
+    document = tomllib.loads(texts[0])
+    profile = parse_profile("synthetic", document)
     assert profile.host_forward == pytest.approx(71e-6, rel=1e-3)
-    assert set(table["reasons"]) >= set(TRUE_CONSTANTS)
-    assert table["fit"]["rows"] == len(PLAN_OVERRIDES)
-    assert len(table["covariance_of_logs"]["rows"]) == len(TRUE_CONSTANTS)
+    assert set(document["reasons"]) >= set(TRUE_CONSTANTS)
+    assert document["fit"]["rows"] == len(PLAN_OVERRIDES)
+    assert len(document["covariance_of_logs"]["rows"]) == len(TRUE_CONSTANTS)
 
 
-def test_a_constant_at_its_bound_is_reported(fit_config, lowered_plans):
+def test_fit_reports_a_constant_that_ends_at_its_bound(fit_config, lowered_plans):
     out_of_bounds = TRUE_CONSTANTS | {"matrix_efficiency": 0.99}
     true_profile = with_constants(fit_config.initial_profile(), out_of_bounds)
     result = fit(fit_config, synthetic_dataset(lowered_plans, true_profile))
@@ -160,17 +162,19 @@ def test_a_constant_at_its_bound_is_reported(fit_config, lowered_plans):
     assert result.covariance.shape == (2, 2)
 
 
-def test_retiming_a_lowered_plan_matches_a_fresh_simulation(lowered_plans):
+def test_reusing_an_op_graph_with_new_constants_gives_the_simulated_step_time(lowered_plans):
     profile = load_profile("a100")
     modified_profile = with_constants(profile, {"host_forward": 50e-6, "links.nvlink-3.hop": 5e-6})
     for lowered_plan, overrides in zip(lowered_plans, PLAN_OVERRIDES, strict=True):
         plan = Plan.from_mapping(GPT_PLAN, overrides)
-        for trial_profile in (profile, modified_profile):
-            expected = simulate(plan, engine="analytical", profile=trial_profile).step_time_s
-            assert lowered_plan.step_times(trial_profile)[0] == pytest.approx(expected, rel=1e-12)
+        for candidate_profile in (profile, modified_profile):
+            expected = simulate(plan, engine="analytical", profile=candidate_profile).step_time_s
+            assert lowered_plan.step_times(candidate_profile)[0] == pytest.approx(
+                expected, rel=1e-12
+            )
 
 
-def test_rebased_profile_keeps_its_own_overrides():
+def test_derived_profile_takes_refitted_base_constants_but_keeps_its_overrides():
     fitted = replace(load_profile("h100"), attention_efficiency=0.4, host_pass=0.5)
     rebased_profile = rebase_profile("h100-llm-foundry", fitted)
     assert rebased_profile.host_pass == 0.5
@@ -179,7 +183,7 @@ def test_rebased_profile_keeps_its_own_overrides():
         rebase_profile("a100", fitted)
 
 
-def test_batched_profiles_match_individual_profiles(lowered_plans):
+def test_array_valued_constants_give_the_same_step_times_as_one_value_at_a_time(lowered_plans):
     profile = load_profile("a100")
     values = np.array([0.6, 0.7, 0.8])
     batched_profile = with_constants(profile, {"matrix_efficiency": values})
@@ -193,16 +197,16 @@ def test_batched_profiles_match_individual_profiles(lowered_plans):
         )
 
 
-def test_folds_hold_out_every_row_once(fit_config, lowered_plans):
-    rows = synthetic_dataset(lowered_plans, fit_config.initial_profile())
-    masks = make_folds(replace(rows, file_indices=np.arange(len(PLAN_OVERRIDES)) % 2), 3)
+def test_cross_validation_folds_hold_out_every_measurement_once(fit_config, lowered_plans):
+    dataset = synthetic_dataset(lowered_plans, fit_config.initial_profile())
+    masks = make_folds(replace(dataset, file_indices=np.arange(len(PLAN_OVERRIDES)) % 2), 3)
     assert sum(masks).tolist() == [1] * len(PLAN_OVERRIDES)
 
 
-def test_score_files_have_equal_total_weight(fit_config, lowered_plans):
-    rows = synthetic_dataset(lowered_plans, fit_config.initial_profile())
-    groups = np.array([0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 1])
-    weights = replace(rows, file_indices=groups).weights(np.ones(12, dtype=bool))
+def test_each_score_file_has_equal_total_weight_in_the_fit(fit_config, lowered_plans):
+    dataset = synthetic_dataset(lowered_plans, fit_config.initial_profile())
+    file_indices = np.array([0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 1])
+    weights = replace(dataset, file_indices=file_indices).weights(np.ones(12, dtype=bool))
     assert weights[:9].sum() == pytest.approx(weights[9:].sum())
     assert weights.sum() == pytest.approx(12)
 
@@ -210,7 +214,7 @@ def test_score_files_have_equal_total_weight(fit_config, lowered_plans):
 # -- committed fit configs
 
 
-def test_a100_fit_config_has_reasons_and_the_expected_rows():
+def test_a100_fit_config_justifies_every_constant_and_fits_78_measurements():
     config = read_fit_config("a100")
     assert all(fitted.reason for fitted in config.fitted)
     assert all(fixed.reason for fixed in config.fixed)
@@ -219,16 +223,16 @@ def test_a100_fit_config_has_reasons_and_the_expected_rows():
     assert num_rows == 13 + 4 + 2 + 3 + 35 + 21
 
 
-def test_only_fit_rows_are_lowered(tmp_path):
+def test_fit_dataset_contains_only_rows_marked_for_fitting(tmp_path):
     config = read_fit_config("a100")
-    source = config.score_files[0]
-    text = source.read_text(encoding="utf-8").replace("fit_every = 3", "fit_rows = [4]")
-    (tmp_path / source.name).write_text(text, encoding="utf-8")
-    table = source.with_suffix(".csv")
-    (tmp_path / table.name).write_bytes(table.read_bytes())
+    score_path = config.score_files[0]
+    text = score_path.read_text(encoding="utf-8").replace("fit_every = 3", "fit_rows = [4]")
+    (tmp_path / score_path.name).write_text(text, encoding="utf-8")
+    csv_path = score_path.with_suffix(".csv")
+    (tmp_path / csv_path.name).write_bytes(csv_path.read_bytes())
     files = read_score_files([tmp_path])
-    rows = build_dataset(files, config.initial_profile())
-    assert [name.rpartition(": ")[2] for name in rows.ids] == ["line 6"]
+    dataset = build_dataset(files, config.initial_profile())
+    assert [name.rpartition(": ")[2] for name in dataset.ids] == ["line 6"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Constants fitted to whole steps are recovered in every leave-one-out fit."""
+"""Leave-one-out fits recover known constants from synthetic step times."""
 
 from dataclasses import replace
 
@@ -16,10 +16,10 @@ def test_leave_one_out_fits_recover_synthetic_constants():
         "constants": {"matrix_efficiency": "0.55", "overlap_slowdown": "0.2"},
     }
     profile = load_profile("h100")
-    rows = load_step_dataset(config, profile)
-    mask = np.ones(len(rows.ids), dtype=bool)
-    times = rows.step_times(replace(profile, **truth), 1, mask)[:, 0]
-    ranges = leave_one_out_ranges(config, profile, replace(rows, measured_times=times))
+    dataset = load_step_dataset(config, profile)
+    mask = np.ones(len(dataset.ids), dtype=bool)
+    times = dataset.step_times(replace(profile, **truth), 1, mask)[:, 0]
+    ranges = leave_one_out_ranges(config, profile, replace(dataset, measured_times=times))
     for name, value in truth.items():
         low, high = ranges[name]
         assert value == pytest.approx(low, rel=1e-3)

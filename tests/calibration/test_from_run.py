@@ -1,4 +1,4 @@
-"""`simulate calibrate --from-run`: the fit, its intervals and its profile."""
+"""Tests of `simulate calibrate --from-run`, which fits a profile to measured runs."""
 
 from __future__ import annotations
 
@@ -51,8 +51,10 @@ def site_profile(tmp_path: Path) -> Path:
     return tmp_path / "site.toml"
 
 
-def test_a_plans_own_prediction_changes_nothing_with_automatic_defaults(site_profile: Path) -> None:
-    """The fit must price the automatic micro-batch size and recomputation, as `simulate` does."""
+def test_calibrating_on_the_predicted_step_time_leaves_the_prediction_unchanged(
+    site_profile: Path,
+) -> None:
+    """The fit must use the same automatic micro-batch size and recomputation as `simulate`."""
     plan = Plan.from_mapping(
         {
             "model": {"name": "llama3-8b", "sequence_length": 2048},
@@ -73,7 +75,9 @@ def test_a_plans_own_prediction_changes_nothing_with_automatic_defaults(site_pro
     assert stored_run.before_s == pytest.approx(predicted)
 
 
-def test_small_runs_recover_the_site_parameters(tmp_path: Path, site_profile: Path) -> None:
+def test_calibrating_on_small_runs_predicts_a_32_node_step_time_within_5_percent(
+    tmp_path: Path, site_profile: Path
+) -> None:
     true_profile = tmp_path / "truth.toml"
     true_profile.write_text(
         'basis = "b"\nbase = "h100"\n[parameters]\n"site.compute" = 1.15\n"site.network" = 2.4\n'
@@ -124,7 +128,7 @@ def test_calibration_does_not_affect_other_devices(site_profile: Path) -> None:
 
 @pytest.mark.parametrize("name", ["resnet50-16gpu-ethernet", "mlp-1gpu-small"])
 @pytest.mark.parametrize("ratio", [0.85, 1.4])
-def test_calibration_fits_non_transformer_models(
+def test_calibrated_resnet_and_mlp_step_times_match_the_measurement(
     site_profile: Path, name: str, ratio: float
 ) -> None:
     plan = Plan.load(PLANS_DIR / f"{name}.toml")
@@ -140,7 +144,9 @@ def test_an_implausible_run_is_fitted_and_lists_likely_causes(ratio: float) -> N
     assert run.causes
 
 
-def test_contention_on_a_graph_is_not_counted_twice(site_profile: Path) -> None:
+def test_calibrated_step_time_matches_the_measurement_on_a_contended_topology(
+    site_profile: Path,
+) -> None:
     plan = Plan.load(PLANS_DIR / "gpt-1.3b-leaf-spine.toml").replace({"model.layers": 2})
     measured = 1.2 * simulate(plan).step_time_s
     calibrate([(plan, measured)], target=plan).save(site_profile)
@@ -149,7 +155,7 @@ def test_contention_on_a_graph_is_not_counted_twice(site_profile: Path) -> None:
     )
 
 
-def test_calibration_preserves_a_user_profile(site_profile: Path) -> None:
+def test_calibration_keeps_the_comments_and_constants_of_a_user_profile(site_profile: Path) -> None:
     site_profile.write_text(
         '# mine\nbasis = "b"\nbase = "h100"\n[constants]\nmatrix_efficiency = 0.4\n'
     )
@@ -165,7 +171,7 @@ def test_calibration_preserves_a_user_profile(site_profile: Path) -> None:
     assert load_profile(str(site_profile)).matrix_efficiency == 0.4
 
 
-def test_calibration_fits_peak_memory(site_profile: Path) -> None:
+def test_calibrated_peak_memory_matches_the_measured_peak(site_profile: Path) -> None:
     peak = 1.05 * simulate(ONE_NODE_PLAN).memory_peak_bytes
     calibrate([(ONE_NODE_PLAN, f"{step_time(ONE_NODE_PLAN)} s, {peak:.0f} B")]).save(site_profile)
     assert simulate(with_profile(ONE_NODE_PLAN, site_profile)).memory_peak_bytes == pytest.approx(
@@ -173,7 +179,7 @@ def test_calibration_fits_peak_memory(site_profile: Path) -> None:
     )
 
 
-def test_tcp_fallback_is_diagnosed() -> None:
+def test_run_as_slow_as_tcp_lists_nccl_tcp_fallback_as_the_first_likely_cause() -> None:
     tcp = {"cluster.network.link": "ethernet-100", "cluster.network.adapters_per_node": 1}
     calibration = calibrate([(plan_on_nodes(2), step_time(plan_on_nodes(2).replace(tcp)))])
     assert "fell back to TCP" in calibration.runs[0].causes[0]
@@ -186,17 +192,19 @@ def test_plans_on_different_devices_are_rejected() -> None:
         calibrate([(ONE_NODE_PLAN, 1.0), (other_plan, 2.0)])
 
 
-def test_nccl_tests_and_run_calibration_combine_in_either_order(
+def test_nccl_tests_and_run_calibration_give_equal_step_times_in_either_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("plan.toml").write_text(plan_on_nodes(2).dump())
-    rows = []
+    log_lines = []
     for size in (4**power for power in range(10, 16)):
         time_us = 80 + size / 6e4
-        cells = f"{time_us:.1f} {size / time_us / 1e3:.2f} {1.875 * size / time_us / 1e3:.2f} 0"
-        rows.append(f"{size} {size // 4} float sum -1 {cells} {cells}\n")
-    Path("nccl.log").write_text("".join(rows))
+        timing_columns = (
+            f"{time_us:.1f} {size / time_us / 1e3:.2f} {1.875 * size / time_us / 1e3:.2f} 0"
+        )
+        log_lines.append(f"{size} {size // 4} float sum -1 {timing_columns} {timing_columns}\n")
+    Path("nccl.log").write_text("".join(log_lines))
     links_args = ["calibrate", "--from-nccl-tests", "nccl.log"]
     for override in ("device=h100-sxm5-80gb", "nodes=2", "devices_per_node=8"):
         links_args += ["--set", f"cluster.{override}"]

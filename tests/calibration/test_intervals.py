@@ -9,7 +9,7 @@ import pytest
 from rehearsal.calibration.scoring import predictions
 from rehearsal.calibration.scoring.conformal import (
     central_interval,
-    class_interval,
+    compute_error_interval,
     exclude_source,
     held_out_coverage,
     shortest_interval,
@@ -24,7 +24,7 @@ from rehearsal.simulator.prediction.intervals.published import (
     parse_intervals,
     published,
 )
-from rehearsal.simulator.prediction.intervals.regimes import REGIMES
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 
 ROOT = Path(__file__).parents[2]
 STORED = json.loads(INTERVALS_FILE.read_text("utf-8"))
@@ -32,7 +32,7 @@ KINDS = [kind for kind in WORDS if kind not in {"profile", "calibrated"}]
 
 
 def sample_errors_by_source(rng, num_sources, *, bias=0.1, spread=0.05):
-    """Sample normal errors with a normal bias and a random row count per source."""
+    """Sample normal errors per organisation, each with a random bias and sample count."""
     return {
         str(i): rng.normal(rng.normal(0.05, bias), spread, num_rows)
         for i, num_rows in enumerate(rng.integers(1, 80, num_sources))
@@ -40,7 +40,7 @@ def sample_errors_by_source(rng, num_sources, *, bias=0.1, spread=0.05):
 
 
 @pytest.mark.parametrize("num_sources", [12, 40])
-def test_interval_covers_90_percent_of_new_sources(num_sources):
+def test_interval_covers_90_percent_of_errors_from_unseen_organisations(num_sources):
     rng = np.random.default_rng(0)
     coverages = []
     for _ in range(200):
@@ -64,21 +64,21 @@ def test_shortest_interval_matches_exponential_quantiles():
     assert shortest_interval(skewed, skewed) == pytest.approx((0, np.log(10)), abs=0.08)
 
 
-def test_a_regime_with_few_sources_borrows_from_the_pool():
+def test_interval_from_one_organisation_is_widened_by_the_pooled_errors():
     rng = np.random.default_rng(4)
     pool = sample_errors_by_source(rng, 40)
     low, high = shortest_interval({"only": [0.0, 0.01]}, pool)
     assert high - low > 0.25
 
 
-def test_regime_intervals_cover_90_percent_of_held_out_sources():
+def test_transformer_intervals_cover_90_percent_of_held_out_organisations_runs():
     stored = published()
     coverages = [(stored.covered[name], len(stored.errors[name])) for name in REGIMES]
     covered, weights = zip(*coverages, strict=True)
     assert 0.85 <= np.average(covered, weights=weights) <= 0.95
 
 
-def test_source_weight_is_independent_of_its_row_count():
+def test_repeating_one_organisations_errors_does_not_change_the_interval():
     rng = np.random.default_rng(2)
     original = [*sample_errors_by_source(rng, 30).values()]
     with_repeated_rows = [np.repeat(original[0], 100), *original[1:]]
@@ -87,11 +87,11 @@ def test_source_weight_is_independent_of_its_row_count():
     )
 
 
-def test_interval_of_few_rows_spans_their_range():
+def test_interval_of_only_four_errors_spans_their_full_range():
     assert central_interval([[0.1, 0.2], [-0.1, 0.0]]) == (-0.1, 0.2)
 
 
-def test_coverage_is_computed_with_each_source_held_out():
+def test_coverage_tests_each_organisation_against_the_interval_of_the_others():
     near, far = [0.0] * 9, [1.0]
     assert held_out_coverage({"near": near, "far": far}) == 0
     assert held_out_coverage({"near": near, "as near": near, "far": far}) == 2 / 3
@@ -99,17 +99,19 @@ def test_coverage_is_computed_with_each_source_held_out():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_stored_intervals_match_the_stored_errors(kind):
-    table = STORED["kinds"][kind]
-    assert table.keys() - {"twice_at"} == {"low", "high", "covered", "errors"}
+def test_stored_interval_bounds_and_coverage_follow_from_the_stored_errors(kind):
+    stored_interval = STORED["kinds"][kind]
+    assert stored_interval.keys() - {"twice_at"} == {"low", "high", "covered", "errors"}
     pool = pooled_errors(kind, published().errors)
-    assert class_interval(table["errors"], pool) == pytest.approx(
-        (table["low"], table["high"]), abs=0.000501
+    assert compute_error_interval(stored_interval["errors"], pool) == pytest.approx(
+        (stored_interval["low"], stored_interval["high"]), abs=0.000501
     )
-    assert table["covered"] == pytest.approx(held_out_coverage(table["errors"], pool), abs=0.0006)
+    assert stored_interval["covered"] == pytest.approx(
+        held_out_coverage(stored_interval["errors"], pool), abs=0.0006
+    )
     # The target is 0.85 to 0.95. New rows may shift a kind slightly, and one source can shift a
     # regime with five or six sources by a sixth.
-    assert (0.75 if kind in REGIMES else 0.8) <= table["covered"] <= 0.98
+    assert (0.75 if kind in REGIMES else 0.8) <= stored_interval["covered"] <= 0.98
 
 
 def test_stored_intervals_file_has_the_expected_schema():
@@ -121,7 +123,7 @@ def test_stored_intervals_file_has_the_expected_schema():
         parse_intervals({**STORED, "format": FORMAT_VERSION + 1})
 
 
-def test_measured_step_errors_are_normalized_by_exposed_communication(monkeypatch):
+def test_collected_errors_are_divided_by_the_exposed_communication_widening_factor(monkeypatch):
     path = ROOT / "calibration" / "published" / "pytorch-ddp-v100.toml"
     (file_score,) = score_files([path]).files
 
@@ -131,13 +133,13 @@ def test_measured_step_errors_are_normalized_by_exposed_communication(monkeypatc
     monkeypatch.setattr(predictions, "step_interval", fail_if_called)
     errors = collect_errors([file_score.file], published().fitted)
     ((actual),) = errors["measured-step"].values()
-    rows = [row for row in file_score.rows if row.interval.kind == "measured-step"]
-    expected = [row.time_error / row.interval.widening for row in rows]
-    assert max(row.interval.widening for row in rows) > 1
+    row_scores = [row for row in file_score.rows if row.interval.kind == "measured-step"]
+    expected = [row.time_error / row.interval.widening for row in row_scores]
+    assert max(row.interval.widening for row in row_scores) > 1
     assert sorted(actual) == pytest.approx(sorted(expected))
 
 
-def test_assumed_interval_is_at_most_half_the_unknown_device_interval():
+def test_fallback_interval_is_at_most_half_as_wide_as_that_for_pre_2016_gpus():
     assumed, unknown = (published().intervals[kind] for kind in ("assumed", "early-device"))
     assert assumed.high - assumed.low <= 0.5 * (unknown.high - unknown.low)
 

@@ -1,4 +1,4 @@
-"""The joint fit of the software and site layers, and its cross-validation."""
+"""Tests of fitting software and cluster parameters to all published step times."""
 
 import tomllib
 from dataclasses import replace
@@ -9,7 +9,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.calibration.fitting.joint import PUBLISHED_DIR, replace_layer_values
-from rehearsal.calibration.fitting.observations import iter_observations
+from rehearsal.calibration.fitting.observed_step_times import iter_observations
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
@@ -19,7 +19,7 @@ from rehearsal.calibration.fitting.surrogate import (
     step_time,
 )
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.folds import load_cross_validation
+from rehearsal.calibration.scoring.cross_validation_folds import load_cross_validation
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters
@@ -36,41 +36,47 @@ PLAN = Plan.from_mapping(
 TRUE_VALUES = {"site.clock": 1.2, "site.network": 1.7}
 
 
-def synthetic_rows(num_sources):
-    """Return one row per source, with times that follow `TRUE_VALUES` exactly."""
+def synthetic_steps(num_sources):
+    """Return one step per organisation, with a time that follows `TRUE_VALUES` exactly."""
     priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
-    rows = []
+    linearized_steps = []
     for i, network_fraction in enumerate(np.linspace(0.0, 0.8, num_sources)):
         tangent = Tangent(
             1.0, priors, {"site.clock": 1 - network_fraction, "site.network": network_fraction}
         )
         name = str(i)
-        rows.append(LinearizedStep(name, name, tangent.evaluate(TRUE_VALUES), [tangent]))
-    return rows
+        linearized_steps.append(
+            LinearizedStep(name, name, tangent.evaluate(TRUE_VALUES), [tangent])
+        )
+    return linearized_steps
 
 
-def test_fit_recovers_true_values_and_keeps_other_priors():
-    values = Surrogate(synthetic_rows(40)).fit()
+def test_fit_recovers_true_parameters_and_leaves_unobserved_ones_at_their_priors():
+    values = Surrogate(synthetic_steps(40)).fit()
     assert {name: values[name] for name in TRUE_VALUES} == pytest.approx(TRUE_VALUES, rel=0.01)
     assert values["software.host_moe"] == layer_parameters()["software.host_moe"].prior
 
 
-def test_an_outlier_barely_moves_the_fit():
-    rows = synthetic_rows(40)
-    rows[-1] = replace(rows[-1], measured_time=5 * rows[-1].measured_time)
-    assert Surrogate(rows).fit()["site.network"] == pytest.approx(1.7, rel=0.02)
+def test_one_outlier_step_time_changes_the_network_parameter_by_under_2_percent():
+    linearized_steps = synthetic_steps(40)
+    linearized_steps[-1] = replace(
+        linearized_steps[-1], measured_time=5 * linearized_steps[-1].measured_time
+    )
+    assert Surrogate(linearized_steps).fit()["site.network"] == pytest.approx(1.7, rel=0.02)
 
 
-def test_a_source_has_no_influence_on_its_own_fold():
-    rows = synthetic_rows(6)
-    before = Surrogate(rows).fit_folds()
-    rows[0] = replace(rows[0], measured_time=1.1 * rows[0].measured_time)
-    after = Surrogate(rows).fit_folds()
+def test_organisations_times_do_not_affect_the_fold_that_holds_it_out():
+    linearized_steps = synthetic_steps(6)
+    before = Surrogate(linearized_steps).fit_folds()
+    linearized_steps[0] = replace(
+        linearized_steps[0], measured_time=1.1 * linearized_steps[0].measured_time
+    )
+    after = Surrogate(linearized_steps).fit_folds()
     assert after["0"] == before["0"]
     assert after["1"] != before["1"]
 
 
-def test_tangent_matches_full_predictions():
+def test_linearized_step_time_is_within_2_percent_of_the_full_prediction():
     tangent = linearize(freeze_plan(PLAN))
     assert tangent.time == simulate(PLAN, engine="analytical").step_time_s
     rng = np.random.default_rng(0)
@@ -92,7 +98,7 @@ def test_single_node_step_does_not_depend_on_the_network():
     )
 
 
-def test_rewriting_a_layer_changes_only_its_values():
+def test_writing_fitted_values_leaves_the_rest_of_the_parameter_file_unchanged():
     text = (LAYERS_DIR / "site.toml").read_text("utf-8")
     values = {"site.network": 2.5, "software.host_moe": 1.0}
     expected = tomllib.loads(text)
@@ -106,7 +112,7 @@ def test_every_fitted_parameter_lowers_the_cross_validated_error():
     assert min(report["mean_error_without"].values()) >= report["mean_error"]
 
 
-def test_a_published_table_is_scored_with_its_source_held_out(tmp_path):
+def test_published_runs_are_scored_with_parameters_fitted_without_their_organisation(tmp_path):
     path = PUBLISHED_DIR / "fms-fsdp.toml"
     observation = next(iter_observations(*read_score_files([path])))
     held_out_time = step_time(
@@ -121,9 +127,9 @@ def test_a_published_table_is_scored_with_its_source_held_out(tmp_path):
 
 def test_docs_state_the_number_of_constants_fitted_to_step_times():
     config_paths = (PUBLISHED_DIR.parent / "fits" / "kernels").glob("*.toml")
-    tables = [tomllib.loads(path.read_text("utf-8")) for path in config_paths]
+    fit_configs = [tomllib.loads(path.read_text("utf-8")) for path in config_paths]
     num_step_constants = sum(
-        len(table["steps"]["constants"]) for table in tables if "steps" in table
+        len(fit_config["steps"]["constants"]) for fit_config in fit_configs if "steps" in fit_config
     )
     page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
     assert f"{len(fitted_parameter_names()) + num_step_constants} constants" in page

@@ -6,10 +6,10 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.calibration.nccl_tests.cluster import match_catalogue_device
+from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log
-from rehearsal.simulator.output.reporting.notes import link_notes
+from rehearsal.simulator.output.reporting.plan_notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -55,10 +55,10 @@ def test_parser_reads_ranks_device_and_times():
 
 
 def test_parser_skips_prefixes_and_unrelated_lines():
-    rows = list(result_lines(MEASURED_TIMES_US, 16, prefix="2026-01-02T03:04:05Z [1,0]<stdout>:"))
+    lines = list(result_lines(MEASURED_TIMES_US, 16, prefix="2026-01-02T03:04:05Z [1,0]<stdout>:"))
     noise = "[1,3]<stdout>:node-1:77:99 [3] NCCL INFO comm 0x7f rank 3 nranks 16"
-    garbled = rows[0][:90] + noise
-    parsed = parse_nccl_log("\n".join([noise, garbled, *(f"{row}\n{noise}" for row in rows)]))
+    garbled = lines[0][:90] + noise
+    parsed = parse_nccl_log("\n".join([noise, garbled, *(f"{row}\n{noise}" for row in lines)]))
     assert len(parsed.rows) == len(MEASURED_TIMES_US)
     assert (parsed.num_ranks, parsed.num_nodes) == (16, 0)
 
@@ -78,13 +78,13 @@ def test_parser_skips_prefixes_and_unrelated_lines():
 def test_collective_is_inferred_from_the_test_name_or_bus_factor(
     test, operation, passes, pattern, root
 ):
-    rows = result_lines(MEASURED_TIMES_US, 8, operation=operation, passes=passes, root=root)
-    parsed = parse_nccl_log("\n".join([f"srun ./build/{test} -b 8 -e 8G", *rows]))
+    lines = result_lines(MEASURED_TIMES_US, 8, operation=operation, passes=passes, root=root)
+    parsed = parse_nccl_log("\n".join([f"srun ./build/{test} -b 8 -e 8G", *lines]))
     assert {row.pattern for row in parsed.rows} == {pattern}
     assert parsed.num_ranks == 8
 
 
-def test_fitted_profile_predicts_held_out_sizes(tmp_path):
+def test_links_fitted_to_an_nccl_log_predict_held_out_message_sizes(tmp_path):
     log_path, profile_path = tmp_path / "slurm-1.out", tmp_path / "links.toml"
     doubled_times = {size: 2 * time for size, time in MEASURED_TIMES_US.items()}
     log_path.write_text(make_log(doubled_times))
@@ -100,7 +100,7 @@ def test_fitted_profile_predicts_held_out_sizes(tmp_path):
     assert predict_collective(plan).time_s == pytest.approx(2 * 4218.4e-6, rel=0.1)
 
 
-def test_geforce_log_fits_the_host_memory_link(tmp_path):
+def test_geforce_log_calibrates_collectives_through_host_memory_but_not_nvlink(tmp_path):
     """The fit also slows multi-node collectives, although it has no network data."""
     log_path, profile_path = tmp_path / "slurm-1.out", tmp_path / "links.toml"
     times_at_1_gb_per_s = {size: 60 + size / 1000 for size in MEASURED_TIMES_US}
@@ -145,7 +145,7 @@ def predict_time_us(size, pattern="all-reduce", **cluster):
     return predict_collective(plan).time_s * 1e6
 
 
-def test_multi_node_fit_reproduces_its_log_on_any_topology(tmp_path):
+def test_two_node_fit_reproduces_logged_times_on_non_blocking_and_star_networks(tmp_path):
     times = linear_times(60, 10.66)
     profile_path, messages = fit_log_text(tmp_path, make_log(times, nodes=2))
     assert "1 effective NIC per node" in messages
@@ -161,7 +161,7 @@ def test_multi_node_fit_reproduces_its_log_on_any_topology(tmp_path):
         assert predicted == pytest.approx(times[2**30], rel=0.03)
 
 
-def test_tcp_fit_removes_the_tcp_bandwidth_note(tmp_path):
+def test_fitting_an_ethernet_log_removes_the_reports_note_about_tcp_bandwidth(tmp_path):
     overrides = ["cluster.network.link=ethernet-100"]
     profile_path, _ = fit_log_text(tmp_path, make_log(linear_times(200, 5.0), nodes=2), overrides)
     network = {"link": "ethernet-100", "adapters_per_node": 1}
@@ -174,7 +174,7 @@ def test_tcp_fit_removes_the_tcp_bandwidth_note(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_synthetic_logs_are_reproduced(tmp_path, seed):
+def test_fitted_links_reproduce_random_synthetic_logs_within_10_percent(tmp_path, seed):
     rng = random.Random(seed)
     name = ["NVIDIA H100 80GB HBM3", "NVIDIA A100-SXM4-40GB"][seed % 2]
     nodes = [1, 3, 4, 16][seed]
@@ -272,7 +272,9 @@ def test_driver_gpu_names_map_to_catalogue_devices(name, device):
         (make_log(), ["cluster.device=h1000"], "unknown device"),
     ],
 )
-def test_unusable_logs_are_rejected(tmp_path, text, overrides, message):
+def test_unusable_nccl_log_raises_an_error_and_writes_no_profile(
+    tmp_path, text, overrides, message
+):
     log_path = tmp_path / "a.log"
     log_path.write_text(text)
     with pytest.raises(PlanError, match=message):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.memory import (
+from rehearsal.calibration.scoring.memory_accuracy import (
     held_out_peak_coverage,
     peak_error_interval,
     peak_ratios,
@@ -31,9 +31,9 @@ def test_peak_error_interval_matches_the_published_errors():
     assert held_out_peak_coverage(ratios) >= 0.75
 
 
-def test_no_single_source_dominates_the_interval():
-    sources = [[1.0] * 1000, [0.8] * 10, [1.3] * 10]
-    assert peak_error_interval(sources) == (0.8, 1.3)
+def test_peak_memory_interval_is_not_set_by_one_large_or_one_tiny_dataset():
+    ratio_groups = [[1.0] * 1000, [0.8] * 10, [1.3] * 10]
+    assert peak_error_interval(ratio_groups) == (0.8, 1.3)
     assert peak_error_interval([[1.0] * 10] * 3 + [[2.0]]) == (1.0, 1.0)
 
 
@@ -60,8 +60,8 @@ def test_published_oom_runs_are_not_predicted_to_fit(tp, pp, dp, micro_batch_siz
 )
 def test_successful_runs_are_not_predicted_oom(name, row_id):
     (file,) = read_score_files([PUBLISHED_DIR / f"{name}.toml"])
-    (entry,) = (candidate for candidate in file.rows if candidate.id == row_id)
-    job = schedule_plan(freeze_plan(build_row_plan(file, entry)))
+    (row,) = (candidate for candidate in file.rows if candidate.id == row_id)
+    job = schedule_plan(freeze_plan(build_row_plan(file, row)))
     assert fit_verdict(find_peak(job).breakdown, job.cluster.device.memory) != "no"
 
 
@@ -74,15 +74,15 @@ def test_deepspeed_pipeline_oom_accounts_for_retained_logits(memory_gb, pp, micr
 
     The last stage retains the logits of earlier micro-batches.
     """
-    tables = {
+    plan_sections = {
         "model": {"family": "gpt", "layers": 24, "hidden": 2048, "heads": 16},
         "batch": {"global": 512, "micro": micro_batch_size},
         "parallelism": {"pipeline": pp, "recompute": "full"},
         "training": {"precision": "fp16", "library": "deepspeed"},
         "cluster": {"device": f"v100-sxm2-{memory_gb}gb", "nodes": 2},
     }
-    tables["model"] |= {"sequence_length": 2048, "vocabulary": 50304}
-    tables["cluster"] |= {"devices_per_node": 4, "fabric": "nvlink-2"}
-    job = schedule_plan(freeze_plan(Plan.from_mapping(tables)))
+    plan_sections["model"] |= {"sequence_length": 2048, "vocabulary": 50304}
+    plan_sections["cluster"] |= {"devices_per_node": 4, "fabric": "nvlink-2"}
+    job = schedule_plan(freeze_plan(Plan.from_mapping(plan_sections)))
     verdict = fit_verdict(find_peak(job).breakdown, job.cluster.device.memory)
     assert verdict != ("no" if ran else "yes")

@@ -1,4 +1,4 @@
-"""Error statistics of small synthetic score files, and the report's formats."""
+"""Tests of `simulate score` on small synthetic measurements: errors and report formats."""
 
 import json
 
@@ -112,13 +112,17 @@ def test_errors_are_predicted_over_measured_minus_one(score_text, prediction):
         ("memory_peak_bytes", "memory_peak_bytes"),
     ],
 )
-def test_scored_quantities_match_simulate(score_text, prediction, quantity, attribute):
+def test_scored_time_throughput_mfu_and_memory_equal_those_of_simulate(
+    score_text, prediction, quantity, attribute
+):
     report = score_text(row_toml("a", quantity, 2 * getattr(prediction, attribute)))
     assert report.files[0].rows[0].main.error == pytest.approx(-0.5, rel=1e-12)
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_both_engines_can_score(score_text, prediction, engine):
+def test_scoring_the_predicted_step_time_gives_zero_error_with_either_engine(
+    score_text, prediction, engine
+):
     report = score_text(row_toml("a", "step_time_s", prediction.step_time_s), engine=engine)
     assert report.files[0].errors.mape < 1e-9
 
@@ -140,8 +144,7 @@ def test_a_speedup_is_a_ratio_of_throughputs(score_text, prediction):
     assert report.files[0].errors.rows == 1
 
 
-def test_flop_speedup_compares_models_of_different_size(score_text, prediction):
-    """For one model it equals the speedup; across models it weights by FLOP."""
+def test_flop_speedup_is_the_ratio_of_flop_rates_of_two_models(score_text, prediction):
     overrides = {"model.widths": [784, 4096, 10]}
     smaller = simulate(Plan.from_mapping(PLAN, overrides), engine="analytical")
     flop = [
@@ -161,7 +164,7 @@ def test_flop_speedup_compares_models_of_different_size(score_text, prediction):
     assert report.files[0].rows[1].main.error == pytest.approx(0, abs=1e-9)
 
 
-def test_secondary_quantities_are_reported_separately(score_text, prediction):
+def test_peak_memory_error_is_reported_separately_from_step_time_error(score_text, prediction):
     measured = f"step_time_s = {prediction.step_time_s!r}, memory_peak_bytes"
     report = score_text(row_toml("a", measured, prediction.memory_peak_bytes / 2))
     file = report.to_json()["files"][0]
@@ -169,7 +172,9 @@ def test_secondary_quantities_are_reported_separately(score_text, prediction):
     assert file["quantities"]["memory_peak_bytes"]["mape"] == pytest.approx(1)
 
 
-def test_an_invalid_row_is_counted_and_listed(score_text, prediction):
+def test_measurement_with_an_invalid_plan_is_counted_and_listed_in_the_report(
+    score_text, prediction
+):
     report = score_text(
         row_toml("good", "step_time_s", prediction.step_time_s)
         + row_toml("bad", "step_time_s", 1.0, 'set = { "batch.global" = 65 }'),
@@ -183,7 +188,7 @@ def test_an_invalid_row_is_counted_and_listed(score_text, prediction):
     assert "1 row with an invalid plan" in report.text()
 
 
-def test_unpredicted_quantity_is_reported(score_text, prediction):
+def test_report_names_a_measured_quantity_that_the_plan_cannot_predict(score_text, prediction):
     two_quantities = f"step_time_s = {prediction.step_time_s!r}, collective_time_s"
     report = score_text(
         row_toml("both", two_quantities, 1.0) + row_toml("one", "collective_time_s", 1.0)
@@ -199,7 +204,7 @@ def test_file_with_only_invalid_rows_has_no_mape(score_text):
     assert "bad" in report.text()
 
 
-def test_constant_mfu_is_fitted_on_the_fit_rows(score_text):
+def test_constant_mfu_baseline_takes_its_mfu_from_rows_marked_for_fitting(score_text):
     # Twice the batch has twice the FLOP, so constant MFU predicts twice the time.
     report = score_text(
         '[baselines."constant MFU"]\ncompute = "constant-mfu"\n'
@@ -273,7 +278,9 @@ def test_text_report_lists_every_row_on_request(score_text, prediction):
     assert "row-0" in score_text(text, rows=True).text()
 
 
-def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
+def test_interrupted_scoring_reports_the_measurements_scored_so_far(
+    score_text, prediction, monkeypatch
+):
     calls = []
 
     def interrupt_second_call(plan, engine, values):
@@ -285,15 +292,17 @@ def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
     monkeypatch.setattr(
         rehearsal.calibration.scoring.score, "predict_quantities", interrupt_second_call
     )
-    rows = "".join(row_toml(row_id, "step_time_s", prediction.step_time_s) for row_id in "abc")
-    report = score_text(rows)
+    rows_toml = "".join(row_toml(row_id, "step_time_s", prediction.step_time_s) for row_id in "abc")
+    report = score_text(rows_toml)
     assert report.is_interrupted
     assert [row_score.row.id for row_score in report.files[0].rows] == ["a"]
     assert report.to_json()["interrupted"]
     assert "Interrupted" in report.text()
 
 
-def test_interrupt_before_the_first_row_is_raised(score_text, monkeypatch):
+def test_interrupt_before_any_measurement_is_scored_raises_keyboard_interrupt(
+    score_text, monkeypatch
+):
     def raise_interrupt(plan, engine, values):
         raise KeyboardInterrupt
 
@@ -343,14 +352,14 @@ def test_false_and_missed_oom_verdicts_are_reported(tmp_path):
     assert "not compared" not in report.text()
 
 
-def test_an_oom_entry_needs_no_measurement(tmp_path):
+def test_out_of_memory_row_is_scored_without_a_measured_value(tmp_path):
     path = tmp_path / "runs.toml"
     path.write_text(f'{MEMORY_PLAN}[[row]]\noutcome = "oom"\nset.batch.micro = 32\n')
     memory = score_files([path]).memory
     assert (memory.ran, memory.oom, memory.oom_called_safe) == (0, 1, 0)
 
 
-def test_an_unknown_outcome_is_rejected(tmp_path):
+def test_run_outcome_other_than_ran_or_oom_is_rejected(tmp_path):
     (tmp_path / "runs.csv").write_text("id,micro,seconds,result\na,1,9,crashed\n")
     path = tmp_path / "runs.toml"
     path.write_text(f'table = "runs.csv"\n{MEMORY_PLAN}{MEMORY_COLUMNS}')
@@ -358,7 +367,7 @@ def test_an_unknown_outcome_is_rejected(tmp_path):
         score_files([path])
 
 
-def test_a_row_is_scored_with_the_automatic_defaults_of_simulate():
+def test_scoring_picks_the_same_automatic_defaults_and_step_time_as_simulate():
     plan = Plan.from_mapping(
         {
             "model": {"name": "llama3-8b", "sequence_length": 2048},

@@ -35,7 +35,7 @@ CSV = "batch,micro,time_ms,unused\n64,64,2,x\n128,64,4,x\n256,64,8,x\n"
 
 @pytest.fixture
 def write_score_file(tmp_path):
-    """Write a score file and its table; return its path."""
+    """Return a function that writes a score file and its CSV, and returns the path."""
 
     def writer(text, table=None, name="rows.csv"):
         path = tmp_path / "score.toml"
@@ -59,8 +59,8 @@ def read_error(path, reader=read_score_file):
 
 @pytest.mark.parametrize("cell", ["9", "9 ms", "9ms", "0.9e1 ms"])
 def test_a_unit_in_a_cell_is_not_scaled_again(write_score_file, cell):
-    table = f"batch,micro,time_ms\n64,64,{cell}\n"
-    (row,) = read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, table)).rows
+    csv_text = f"batch,micro,time_ms\n64,64,{cell}\n"
+    (row,) = read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, csv_text)).rows
     assert row.measured == {"step_time_s": pytest.approx(0.009)}
 
 
@@ -72,16 +72,16 @@ def test_a_unit_that_contradicts_the_scale_is_rejected(write_score_file):
     assert "has a unit, but its column also has scale = 0.001" in error_text
 
 
-def test_scaled_plan_key_accepts_grouped_digits_and_rejects_non_finite(write_score_file):
+def test_scaled_csv_column_accepts_thousands_separators_and_rejects_nan_and_inf(write_score_file):
     text = PLAN_WITH_CSV + COLUMNS.replace('"batch.global"', '{to="batch.global", scale=2}')
     (row,) = read_score_file(write_score_file(text, 'batch,micro,time_ms\n"1,024",64,9\n')).rows
     assert row.overrides["batch.global"] == 2048
     for cell in ("nan", "inf"):
-        table = f"batch,micro,time_ms\n{cell},64,9\n"
-        assert "must be a number" in read_error(write_score_file(text, table))
+        csv_text = f"batch,micro,time_ms\n{cell},64,9\n"
+        assert "must be a number" in read_error(write_score_file(text, csv_text))
 
 
-def test_row_entries_are_parsed(write_score_file):
+def test_toml_rows_are_parsed_with_overrides_measurements_and_location(write_score_file):
     file = read_score_file(
         write_score_file(
             PLAN
@@ -103,15 +103,15 @@ measured = { speedup = 2.0, relative_to = "a" }
         )
     )
     assert (file.title, file.quantity) == ("Two rows", "samples_per_s")
-    first, second = file.rows
-    assert first.overrides == {"batch.micro": 32, "batch.global": 128}
-    assert first.measured == {"step_time_s": 0.0015, "samples_per_s": 10.0}
-    assert first.is_fit
-    assert (second.id, second.relative_to, second.is_fit) == ("row 2", "a", False)
-    assert second.location.endswith("score.toml:24:1")
+    first_row, second_row = file.rows
+    assert first_row.overrides == {"batch.micro": 32, "batch.global": 128}
+    assert first_row.measured == {"step_time_s": 0.0015, "samples_per_s": 10.0}
+    assert first_row.is_fit
+    assert (second_row.id, second_row.relative_to, second_row.is_fit) == ("row 2", "a", False)
+    assert second_row.location.endswith("score.toml:24:1")
 
 
-def test_csv_rows_are_parsed(write_score_file):
+def test_csv_rows_are_parsed_with_ids_overrides_scaled_times_and_location(write_score_file):
     file = read_score_file(write_score_file("fit_every = 2\n" + PLAN_WITH_CSV + COLUMNS, CSV))
     assert [row.id for row in file.rows] == ["line 2", "line 3", "line 4"]
     assert [row.is_fit for row in file.rows] == [True, False, True]
@@ -120,7 +120,7 @@ def test_csv_rows_are_parsed(write_score_file):
     assert file.rows[1].location.endswith("rows.csv:3:1")
 
 
-def test_fit_rows_count_from_zero(write_score_file):
+def test_fit_rows_indices_are_zero_based(write_score_file):
     file = read_score_file(write_score_file("fit_rows = [1]\n" + PLAN_WITH_CSV + COLUMNS, CSV))
     assert [row.is_fit for row in file.rows] == [False, True, False]
 
@@ -137,29 +137,29 @@ def test_derived_keys_and_id_column_are_parsed(write_score_file):
     assert odd.overrides["cluster.nodes"] == 1.5
 
 
-def test_an_empty_cell_keeps_the_base_value(write_score_file):
-    table = CSV.replace("128,64,4", "128,,4")
-    file = read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, table))
+def test_empty_csv_cell_does_not_override_the_base_plan(write_score_file):
+    csv_text = CSV.replace("128,64,4", "128,,4")
+    file = read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, csv_text))
     assert file.rows[1].overrides == {"batch.global": 128}
 
 
-def test_only_the_main_quantity_is_required(write_score_file):
+def test_csv_cells_of_secondary_measurements_may_be_empty(write_score_file):
     meta = '[meta]\nquantity = "step_time_s"\n'
     columns = COLUMNS + 'unused = "measured.memory_peak_bytes"\n'
-    table = CSV.replace("2,x", "2,3 GB").replace(",x", ",")
-    first, *other_rows = read_score_file(
-        write_score_file(PLAN_WITH_CSV + meta + columns, table)
+    csv_text = CSV.replace("2,x", "2,3 GB").replace(",x", ",")
+    first_row, *other_rows = read_score_file(
+        write_score_file(PLAN_WITH_CSV + meta + columns, csv_text)
     ).rows
-    assert first.measured == {"step_time_s": 0.002, "memory_peak_bytes": 3e9}
+    assert first_row.measured == {"step_time_s": 0.002, "memory_peak_bytes": 3e9}
     assert all(row.measured.keys() == {"step_time_s"} for row in other_rows)
 
 
 def test_csv_with_bom_and_crlf_is_parsed(write_score_file):
-    table = ("\ufeff" + CSV.replace("\n", "\r\n")).encode()
-    assert len(read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, table)).rows) == 3
+    csv_bytes = ("\ufeff" + CSV.replace("\n", "\r\n")).encode()
+    assert len(read_score_file(write_score_file(PLAN_WITH_CSV + COLUMNS, csv_bytes)).rows) == 3
 
 
-def test_baselines_are_parsed_in_all_forms(write_score_file):
+def test_baseline_mape_is_parsed_from_a_fraction_a_percentage_or_a_toml_table(write_score_file):
     text = PLAN + (
         '[baselines]\nplain = 0.25\n"in percent" = "14.7 %"\n'
         '[baselines.long]\nmape = 0.5\nrows = 9\nsource = "table 1"\n' + ROW
@@ -216,7 +216,7 @@ def test_folders_and_glob_patterns_are_expanded(write_score_file):
         ("[plan\n", 1, "syntax"),
     ],
 )
-def test_errors_include_file_and_line(write_score_file, text, line, message):
+def test_score_file_errors_include_file_name_and_line(write_score_file, text, line, message):
     path = write_score_file(text)
     error_text = read_error(path)
     assert message in error_text
@@ -271,7 +271,9 @@ def test_errors_include_file_and_line(write_score_file, text, line, message):
         ),
     ],
 )
-def test_csv_errors_are_reported(write_score_file, text, table, message):
+def test_malformed_csv_or_column_mapping_gives_a_specific_error_message(
+    write_score_file, text, table, message
+):
     assert message in read_error(write_score_file(text, table))
 
 

@@ -30,7 +30,9 @@ CONFIG = {
 
 
 @pytest.mark.parametrize("config_dir", ["scores", "elsewhere"])
-def test_row_file_is_found_from_any_working_directory(tmp_path, monkeypatch, config_dir):
+def test_model_file_named_in_a_score_row_is_found_from_another_directory(
+    tmp_path, monkeypatch, config_dir
+):
     for name in ("scores", "elsewhere"):
         (tmp_path / name).mkdir()
     (tmp_path / "scores/runs.toml").write_text(SCORE_FILE)

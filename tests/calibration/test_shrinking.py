@@ -1,16 +1,16 @@
-"""`--shrink` preserves a plan's structure. Nothing is run."""
+"""`--shrink` scales a plan down to the local machine and keeps its kinds of parallelism."""
 
 from pathlib import Path
 
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.calibration.torch_engine.processes import load
+from rehearsal.calibration.torch_engine.processes import cpu_load
 from rehearsal.calibration.torch_engine.runner import apply_backend_overrides
-from rehearsal.calibration.torch_engine.shrinking import hardware
-from rehearsal.calibration.torch_engine.shrinking.hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.plans import shrink_plan
-from rehearsal.simulator.cli.plan_io import load_plan
+from rehearsal.calibration.torch_engine.shrinking import local_hardware
+from rehearsal.calibration.torch_engine.shrinking.local_hardware import Hardware
+from rehearsal.calibration.torch_engine.shrinking.shrink_plan import shrink_plan
+from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
@@ -41,7 +41,7 @@ def plan_features(plan):
 
 @pytest.mark.parametrize("machine", [TWO_CPU_CORES, EIGHT_GPUS], ids=str)
 @pytest.mark.parametrize("path", sorted(PLANS_DIR.glob("*.toml")), ids=lambda path: path.stem)
-def test_shrinking_preserves_parallelism_kinds_and_scheme(path, machine):
+def test_shrinking_keeps_the_kinds_of_parallelism_and_the_synchronization_scheme(path, machine):
     plan = load_plan(str(path), ())
     shrunk_plan = shrink_plan(plan, machine).plan
     assert shrunk_plan.cluster.num_devices <= 16
@@ -65,7 +65,7 @@ def test_a_small_plan_is_not_shrunk():
     assert shrink_plan(load_example_plan("gpt-small-2cpu"), TWO_CPU_CORES).changes == ()
 
 
-def test_gpus_get_a_larger_model():
+def test_shrinking_for_gpus_keeps_a_larger_hidden_size_than_for_cpus():
     plan = load_example_plan("llama3-8b-8gpu")
     cpu_hidden_size, gpu_hidden_size = (
         shrink_plan(plan, machine).plan.model.hidden for machine in (TWO_CPU_CORES, EIGHT_GPUS)
@@ -73,19 +73,19 @@ def test_gpus_get_a_larger_model():
     assert cpu_hidden_size < gpu_hidden_size < 4096
 
 
-def test_changes_report_the_original_value_and_the_reason():
+def test_shrinking_reports_each_changed_key_with_its_original_value_and_reason():
     plan = load_example_plan("llama3-8b-8gpu").replace({"training.optimizer": "muon"})
     changes = {change.key: change for change in shrink_plan(plan, TWO_CPU_CORES).changes}
     assert str(changes["model.layers"]) == "model.layers: 32 → 2"
     assert "not supported in real runs" in changes["training.optimizer"].reason
 
 
-def test_parallelism_is_never_dropped_to_make_a_plan_run():
+def test_shrinking_raises_an_error_rather_than_drop_unsupported_parallelism():
     with pytest.raises(PlanError, match="MLA with tensor parallelism"):
         shrink_plan(load_example_plan("llama3-8b-8gpu", name="deepseek-v2-lite"), TWO_CPU_CORES)
 
 
-def test_a_profile_replaces_the_device():
+def test_shrunk_plan_uses_the_local_calibration_profile_as_its_device():
     profile = max((PLANS_DIR / "profiles").glob("*.toml"))
     shrunk_plan = shrink_plan(
         load_example_plan("gpt-175b-512gpu", precision="fp32"), TWO_CPU_CORES, profile
@@ -106,13 +106,15 @@ def test_the_profile_of_another_machine_is_not_used(tmp_path):
     for path, name in ((local_profile, environment["processor"]), (foreign_profile, "another")):
         path.write_text(f'[conditions]\nprocessor = "{name}"\ncores = "{environment["cores"]}"')
     assert (
-        hardware.find_local_profile([tmp_path / "none.toml", foreign_profile, local_profile], "cpu")
+        local_hardware.find_local_profile(
+            [tmp_path / "none.toml", foreign_profile, local_profile], "cpu"
+        )
         == local_profile
     )
-    assert hardware.find_local_profile([local_profile], "cuda") is None
+    assert local_hardware.find_local_profile([local_profile], "cuda") is None
 
 
 @pytest.mark.parametrize(("idle", "is_busy"), [(48, False), (20, True)])
-def test_a_busy_machine_is_reported(monkeypatch, idle, is_busy):
-    monkeypatch.setattr(load, "_ticks", iter([(0, 0), (idle, 50)]).__next__)
-    assert ("60 %" in load.busy_warning()) == is_busy
+def test_busy_warning_is_given_only_when_cpu_load_is_high(monkeypatch, idle, is_busy):
+    monkeypatch.setattr(cpu_load, "_ticks", iter([(0, 0), (idle, 50)]).__next__)
+    assert ("60 %" in cpu_load.check_cpu_load()) == is_busy

@@ -1,4 +1,4 @@
-"""Step times from training logs, traces and the JSON of `simulate run`."""
+"""Reading step times from training logs, profiler traces and `simulate run` output."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def test_megatron_log_excludes_ramp_up_warm_up_and_checkpoints(tmp_path: Path) -
     assert (measurement.step_time, measurement.reserved_bytes) == (2.0, 2 * 2**30)
 
 
-def test_torchtitan_log_with_colours_and_ranks_is_parsed(tmp_path: Path) -> None:
+def test_step_time_and_memory_are_read_from_a_coloured_multi_rank_torchtitan_log(
+    tmp_path: Path,
+) -> None:
     log = "Building 2-D device mesh with ['dp_replicate', 'dp_shard'], [2, 4]\n"
     log += (
         titan_lines(1, 30)
@@ -120,7 +122,7 @@ def test_run_json_is_accepted_and_prediction_json_rejected(tmp_path: Path) -> No
         read_content(tmp_path, {**run, "engine": "event"})
 
 
-def test_gzipped_trace_is_parsed(tmp_path: Path) -> None:
+def test_step_time_is_read_from_a_gzipped_profiler_trace(tmp_path: Path) -> None:
     events = [
         {"ph": "X", "cat": kind, "name": name, "ts": k * 2e6, "dur": 2e6, "pid": 0}
         for k in range(2)
@@ -153,6 +155,8 @@ def test_log_that_contradicts_the_plan_is_rejected(tmp_path: Path, line: str, me
         (megatron_line(1, 9000, 32) + megatron_line(2, 900, 32), "global batch size 32"),
     ],
 )
-def test_unusable_log_is_rejected(tmp_path: Path, log: str, message: str) -> None:
+def test_log_without_a_steady_step_time_at_the_planned_batch_size_is_rejected(
+    tmp_path: Path, log: str, message: str
+) -> None:
     with pytest.raises(PlanError, match=message):
         read_content(tmp_path, log)

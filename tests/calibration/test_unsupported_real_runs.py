@@ -65,7 +65,7 @@ def test_unsupported_setting_is_rejected_with_its_key(key):
 
 
 @pytest.mark.parametrize("is_balanced", [True, False])
-def test_two_context_ranks_route_evenly_to_four_experts(is_balanced):
+def test_moe_with_two_context_parallel_ranks_and_four_experts_is_runnable(is_balanced):
     """Tokens 0 1 6 7 of eight go to experts 0 1 2 3, and so do tokens 0 1 2 3.
 
     With four CP ranks, each has two tokens, which cannot reach four experts.

@@ -1,4 +1,4 @@
-"""The layout kinds that `search` marks as validated match the published tables."""
+"""`search` marks as validated exactly the parallelism types with published measurements."""
 
 from pathlib import Path
 
@@ -11,17 +11,17 @@ from rehearsal.simulator.planning.plan import Plan
 PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
 
 
-def published_kinds():
-    """Yield the layout kind of each distinct synchronous published layout."""
-    for file in read_score_files(sorted(map(str, PUBLISHED_DIR.glob("*.toml")))):
+def iter_published_layout_kinds():
+    """Yield the combination of parallelism types of each published synchronous run."""
+    for score_file in read_score_files(sorted(map(str, PUBLISHED_DIR.glob("*.toml")))):
         row_by_layout = {
             repr([(k, v) for k, v in row.overrides.items() if _is_layout_key(k)]): row
-            for row in file.rows
+            for row in score_file.rows
         }
         for row in row_by_layout.values():
             try:
-                plan = build_row_plan(file, row)
-            except PlanError:  # test_published.py counts refused rows
+                plan = build_row_plan(score_file, row)
+            except PlanError:  # test_published_accuracy.py counts refused rows
                 continue
             if isinstance(plan, Plan) and not plan.is_run:
                 yield get_layout_kind(plan)
@@ -31,5 +31,5 @@ def _is_layout_key(key):
     return key.startswith("parallelism.") or key == "training.library"
 
 
-def test_validated_layout_kinds_match_the_published_tables():
-    assert set(published_kinds()) == VALIDATED_KINDS
+def test_parallelism_combinations_marked_validated_are_those_with_published_runs():
+    assert set(iter_published_layout_kinds()) == VALIDATED_KINDS

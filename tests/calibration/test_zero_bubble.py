@@ -1,4 +1,4 @@
-"""Pipeline schedules against arXiv:2401.10241, from its measured stage times."""
+"""Pipeline schedule throughput matches the Zero Bubble paper (arXiv:2401.10241)."""
 
 from collections import defaultdict
 from itertools import permutations
@@ -14,7 +14,7 @@ TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digit
 
 @pytest.fixture(scope="module")
 def rows():
-    """((table and schedule, model, micro-batches), measured, predicted) per row."""
+    """((paper table and schedule, model, micro-batches), measured, predicted) per run."""
     (score,) = score_files([SCORE_FILE]).files
     return [
         (row.row.id.rsplit("-", 2), row.main.measured, row.main.predicted)
@@ -23,7 +23,7 @@ def rows():
     ]
 
 
-def test_schedules_are_ranked_as_measured_in_every_group(rows):
+def test_predicted_throughput_ranks_pipeline_schedules_as_the_paper_measured(rows):
     groups = defaultdict(list)
     for (schedule, model, microbatches), measured, predicted in rows:
         groups[schedule[:2], model, microbatches].append((measured, predicted))
@@ -35,7 +35,7 @@ def test_schedules_are_ranked_as_measured_in_every_group(rows):
 
 
 @pytest.mark.parametrize("model", ["1.5b", "6.2b", "14.6b"])
-def test_table_4_throughput_is_within_2_5_percent(rows, model):
+def test_mean_throughput_error_on_zero_bubble_paper_table_4_is_within_2_5_percent(rows, model):
     errors = [
         abs(predicted / measured - 1)
         for (schedule, name, _), measured, predicted in rows

@@ -1,4 +1,4 @@
-"""Small modules of different kinds, each with a `build` function."""
+"""Small PyTorch models for tracing tests, each with a function that builds it and inputs."""
 
 import copy
 from importlib import import_module
@@ -110,7 +110,7 @@ def resnet(batch_size):
 
 
 class UNet(nn.Module):
-    """No ModuleList, skip connections, and a dict as output."""
+    """A U-Net with skip connections and a dict as output, built without any `ModuleList`."""
 
     def __init__(self):
         super().__init__()

@@ -71,7 +71,7 @@ class _NullModuleTracker:
 
 
 def make_capture_plan(file, micro_batch=2, num_microbatches=1, gpus=1, seq_len=None, **sections):
-    """Return an fp32 plan for a capture file."""
+    """Return an fp32 training plan for the traced PyTorch model that is stored in `file`."""
     model = {"file": str(file)} | ({"sequence_length": seq_len} if seq_len else {})
     parallelism = sections.get("parallelism", {})
     model_parallel_size = (

@@ -1,4 +1,4 @@
-"""Captured modules against their real training steps on the CPU."""
+"""Predictions for traced PyTorch modules match their real training steps on the CPU."""
 
 import pytest
 
@@ -33,19 +33,19 @@ def assert_matches_real_step(name, file, micro_batch, num_microbatches, seq_len=
 
 
 @pytest.mark.parametrize("name", [*TORCH_MODULES, *HF_MODULES])
-def test_parameters_flop_and_peak_memory_at_micro_batches_that_were_not_captured(name, tmp_path):
+def test_parameters_flop_and_peak_memory_match_a_real_step_at_untraced_batch_sizes(name, tmp_path):
     file = capture_to_file(name, tmp_path)
     assert_matches_real_step(name, file, micro_batch=1, num_microbatches=1)
     assert_matches_real_step(name, file, micro_batch=5, num_microbatches=2)
 
 
 @pytest.mark.parametrize("name", ["gpt", "encoder_decoder"])
-def test_parameters_flop_and_peak_memory_at_an_uncaptured_sequence_length(name, tmp_path):
+def test_parameters_flop_and_peak_memory_match_a_real_step_at_an_untraced_length(name, tmp_path):
     assert_matches_real_step(name, capture_to_file(name, tmp_path), 3, 1, seq_len=150)
 
 
 @pytest.mark.slow
-def test_peak_memory_of_clip_where_the_text_tower_dominates(tmp_path):
+def test_clip_peak_memory_matches_a_real_step_when_the_text_encoder_dominates(tmp_path):
     peak = measure_real_step(modules.clip, 5, 120)[2]
     plan = make_capture_plan(capture_to_file("clip", tmp_path), 5, seq_len=120)
     assert simulate(plan).memory.allocated == pytest.approx(peak, rel=0.01)

@@ -1,4 +1,4 @@
-"""`capture`: CUDA's rules, parallelism, the file, and errors."""
+"""Tracing PyTorch modules: CUDA emulation, parallelism, the model file, and errors."""
 
 import json
 import subprocess
@@ -16,7 +16,7 @@ from rehearsal.calibration.capture.errors import CaptureError  # noqa: E402
 from rehearsal.calibration.capture.recorder import build_without_data, record_trace  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
-from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS  # noqa: E402
+from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS  # noqa: E402
 from tests.capture import modules  # noqa: E402
 from tests.capture.real_step import make_capture_plan  # noqa: E402
 
@@ -50,7 +50,7 @@ def build_with_function(function):
     return lambda batch: (nn.Sequential(LinearThenFunction(function)), torch.randn(batch, 64, 8))
 
 
-def test_autocast_follows_cuda_where_the_cpu_differs():
+def test_tracing_under_autocast_gives_cudas_dtypes_rather_than_the_cpus():
     dtypes = []
 
     def record_dtypes(x):
@@ -65,7 +65,7 @@ def test_autocast_follows_cuda_where_the_cpu_differs():
     assert dtypes[0] == [torch.bfloat16, *[torch.float32] * 4]
 
 
-def test_a_plan_selects_the_trace_of_its_precision(capture_file):
+def test_traced_activation_memory_grows_from_bf16_to_autocast_to_fp32(capture_file):
     def activation_bytes(**training):
         return simulate(
             make_capture_plan(capture_file("gpt"), 64, training=training)
@@ -86,7 +86,7 @@ def test_dropout_saves_one_byte_per_element_as_on_cuda():
     assert with_dropout - without_dropout == 2 * 64 * 8
 
 
-def test_an_lstm_has_the_flop_of_its_gates(capture_file):
+def test_traced_lstm_flop_match_a_manual_count_of_its_gate_matmuls(capture_file):
     model = make_capture_plan(capture_file("lstm"), seq_len=50).build_model()
     hidden = modules.HIDDEN
     cell_weights = 2 * 4 * hidden * (hidden + hidden) + 2 * 4 * hidden * (2 * hidden + hidden)
@@ -133,12 +133,14 @@ def test_tensor_parallelism_adds_megatrons_all_reduces_and_shards_the_flop(captu
         ("encoder_decoder", "context", "only fused self-attention"),
     ],
 )
-def test_parallelism_without_a_pattern_is_rejected_with_the_reason(capture_file, name, key, reason):
+def test_parallelism_that_a_traced_model_cannot_use_is_rejected_with_the_reason(
+    capture_file, name, key, reason
+):
     with pytest.raises(PlanError, match=reason):
         make_capture_plan(capture_file(name), gpus=2, parallelism={key: 2})
 
 
-def test_pipelines_send_skip_connections_and_encoder_outputs(capture_file):
+def test_traced_layer_output_sizes_include_skip_connections_and_encoder_outputs(capture_file):
     def output_elements(name):
         layers = make_capture_plan(capture_file(name)).build_model().layers
         return [layer.output_elements for layer in layers[1:-1]]
@@ -159,7 +161,7 @@ def test_frozen_reference_model_has_weights_and_only_a_forward_pass(capture_file
     assert not result.job.stages[0].layer_passes[1][0].backward
 
 
-LAYOUTS = [
+PLAN_VARIANTS = [
     {"parallelism": {"zero": 1}},
     {"parallelism": {"zero": 2, "recompute": "full"}},
     {"parallelism": {"zero": 3, "shard": 2}},
@@ -172,13 +174,13 @@ LAYOUTS = [
 
 
 @pytest.mark.parametrize("name", ["preference", "unet", "lstm"])
-def test_every_layout_is_predicted(capture_file, name):
-    for sections in LAYOUTS:
+def test_traced_model_has_mfu_between_0_and_1_under_zero_pipelining_and_fp8(capture_file, name):
+    for sections in PLAN_VARIANTS:
         plan = make_capture_plan(capture_file(name), 2, 4, gpus=4, **{"training": BF16, **sections})
         assert 0 < simulate(plan).mfu < 1, sections
 
 
-def test_search_scale_and_compare_accept_a_capture(capture_file):
+def test_search_scale_and_compare_return_results_for_a_traced_model(capture_file):
     plan = make_capture_plan(capture_file("gpt"), 2, 4, gpus=2, training=BF16)
     assert simulate(search(plan).best).step_time_s <= simulate(plan).step_time_s
     assert "devices" in str(scale(plan, {"cluster.devices_per_node": [1, 2, 4]}).to_json())
@@ -196,7 +198,7 @@ def test_operator_without_a_cost_model_is_reported_with_its_time_fraction(tmp_pa
     assert any("has no fp32 trace" in note for note in notes)
 
 
-def test_loop_over_samples_scales_with_the_batch_and_adds_a_note():
+def test_flop_of_a_python_loop_over_samples_scale_with_batch_size_and_add_a_note():
     model = capture(
         build_with_function(lambda x: torch.stack([sample @ sample.T for sample in x]))
     ).model
@@ -260,14 +262,14 @@ def test_invalid_capture_file_is_rejected(capture_file, tmp_path, corrupt, messa
         make_capture_plan(tmp_path / "wrong.json")
 
 
-def test_dimensions_cannot_be_overridden(capture_file):
+def test_overriding_layers_or_fixed_length_of_a_traced_model_is_rejected(capture_file):
     with pytest.raises(PlanError, match=r"model\.layers: cannot be set"):
         make_capture_plan(None, model={"file": str(capture_file("gpt")), "layers": 2})
     with pytest.raises(PlanError, match="build has no sequence_length argument"):
         make_capture_plan(capture_file("preference"), seq_len=32)
 
 
-def test_the_command_writes_a_file_that_is_predicted_without_torch(tmp_path, capsys):
+def test_capture_command_writes_a_model_file_that_simulates_without_torch(tmp_path, capsys):
     out = tmp_path / "net.json"
     with pytest.raises(SystemExit, match="0"):
         main(["capture", f"{modules.__file__}:mlp", "--out", str(out)])
@@ -283,7 +285,9 @@ def test_the_command_writes_a_file_that_is_predicted_without_torch(tmp_path, cap
 
 
 @pytest.mark.parametrize("scheme", SCHEME_SPECS)
-def test_every_synchronization_scheme_is_predicted(capture_file, scheme):
+def test_traced_model_has_positive_step_time_under_every_synchronization_scheme(
+    capture_file, scheme
+):
     cluster = {"device": "h100", "nodes": 4, "network": {"link": "ethernet-100"}}
     keys = {"scheme": scheme, **SCHEME_KEYS.get(scheme, {})}
     if scheme == "hogwild":

@@ -40,7 +40,7 @@ def capture_config(config, folder, **options):
         ({"model_type": "qwen3_moe", **TEXT_CONFIG, **MOE_CONFIG}, {"tensor": 2, "expert": 2}),
     ],
 )
-def test_capture_has_the_collectives_of_the_built_in_model(config, parallelism, tmp_path):
+def test_traced_model_has_the_same_collectives_as_the_built_in_model(config, parallelism, tmp_path):
     file = capture_config(config, tmp_path, sequence_length=128).save(tmp_path / "net.json")
     sections = {"parallelism": parallelism, "training": {"precision": "bf16"}}
     captured, built_in = (
@@ -75,7 +75,7 @@ def test_capture_has_the_collectives_of_the_built_in_model(config, parallelism, 
     ],
     ids=lambda config: next(iter(config.values())),
 )
-def test_a_config_is_captured_with_a_loss_and_runs_in_parallel(config, tmp_path):
+def test_traced_hugging_face_config_has_a_loss_and_supports_tp_and_pp(config, tmp_path):
     if "_class_name" in config:
         pytest.importorskip("diffusers")
     captured = capture_config(config, tmp_path)

@@ -1,4 +1,4 @@
-"""Exported files pass the validators of their target libraries.
+"""Exported files pass the validators of their target training libraries.
 
 `make test-export` installs the libraries and runs this file, which pytest does not
 collect by itself. Megatron-LM's argument parser is not on PyPI: its checks run if a
@@ -17,7 +17,7 @@ from tests.exporting import validators
 from tests.exporting.helpers import make_plan, random_supported_plans
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
-needs_checkout = pytest.mark.skipif(
+needs_megatron_checkout = pytest.mark.skipif(
     find_spec("megatron").submodule_search_locations is None or not find_spec("megatron.training"),
     reason="MEGATRON_LM is not set",
 )
@@ -33,7 +33,7 @@ MEGATRON_LIBRARIES = ("megatron-lm", "megatron-bridge", "nemo-performance")
 LIBRARY_CHECKS = [
     *((library, validators.check_megatron_core) for library in MEGATRON_LIBRARIES),
     *(
-        pytest.param(library, validators.check_megatron_lm, marks=needs_checkout)
+        pytest.param(library, validators.check_megatron_lm, marks=needs_megatron_checkout)
         for library in MEGATRON_LIBRARIES
     ),
     ("torchtitan", validators.check_torchtitan),
@@ -54,7 +54,7 @@ def test_random_supported_layouts_pass_library_validation(library, check, tmp_pa
         check(plan, text, tmp_path)
 
 
-@needs_checkout
+@needs_megatron_checkout
 @pytest.mark.parametrize(
     "tables",
     [
@@ -74,13 +74,13 @@ def test_random_supported_layouts_pass_library_validation(library, check, tmp_pa
         },
     ],
 )
-def test_rare_megatron_options_pass_validation(tables, tmp_path):
+def test_uncommon_exported_options_pass_megatron_lm_argument_validation(tables, tmp_path):
     plan = make_plan("nemo", **tables)
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
 
 
-@needs_checkout
+@needs_megatron_checkout
 @pytest.mark.parametrize("model_type", ["mistral", "qwen2", "qwen3", "qwen2_moe", "glm4_moe"])
 def test_hugging_face_models_pass_megatron_validation(model_type, tmp_path):
     path = tmp_path / "config.json"
@@ -92,7 +92,7 @@ def test_hugging_face_models_pass_megatron_validation(model_type, tmp_path):
 
 @cache
 def top_search_plans(library):
-    """Return the three best layouts of each job that fits under a library."""
+    """Return the three best plans that a search finds per `SEARCH_JOBS` job for a library."""
     plans = []
     for model, num_nodes in SEARCH_JOBS:
         base_plan = make_plan(library, model, num_nodes).replace({"batch.micro": None})

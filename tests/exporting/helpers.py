@@ -1,4 +1,4 @@
-"""Helpers that generate supported layouts and run exported scripts."""
+"""Helpers that generate plans a training library supports and run exported scripts."""
 
 import os
 import random
@@ -16,22 +16,22 @@ MOE_MODELS = ({"name": "mixtral-8x7b"}, {"name": "deepseek-v3"}, {"name": "qwen3
 LONG_CONTEXT_MODELS = ({"name": "llama3-70b", "sequence_length": 131072},)
 
 
-def make_plan(library, model="llama3-8b", nodes=4, **tables):
-    """Build a plan on nodes of eight H100s, merging in further tables."""
+def make_plan(library, model="llama3-8b", nodes=4, **sections):
+    """Build a plan on nodes of eight H100s, merging in further config sections."""
     content = {
         "model": {"name": model} if isinstance(model, str) else model,
         "batch": {"global": 256, "micro": 1},
         "training": {"library": library} if library else {},
         "cluster": {"device": "h100", "nodes": nodes, "devices_per_node": 8},
     }
-    for name, table in tables.items():
-        content[name] = content.get(name, {}) | table if name != "title" else table
+    for name, section in sections.items():
+        content[name] = content.get(name, {}) | section if name != "title" else section
     return Plan.from_mapping(content)
 
 
 @cache
 def random_supported_plans(library, count):
-    """Return seeded random layouts, cycling over dense, MoE and long-context jobs."""
+    """Return seeded random dense, MoE and long-context plans that a library can launch."""
     rng, plans = random.Random(library), []
     model_groups = (DENSE_MODELS, MOE_MODELS, LONG_CONTEXT_MODELS)
     while len(plans) < count:
@@ -45,7 +45,7 @@ def random_supported_plans(library, count):
                 model,
                 nodes=rng.choice((1, 4, 16, 64)),
                 batch={"global": 2048, "micro": rng.choice((1, 2))},
-                parallelism=_random_layout(rng, LIBRARIES[library].support, models),
+                parallelism=_random_parallelism(rng, LIBRARIES[library].support, models),
             )
         except PlanError:
             continue
@@ -54,7 +54,7 @@ def random_supported_plans(library, count):
     return tuple(plans)
 
 
-def _random_layout(rng, support, models):  # noqa: C901 - one branch for each feature
+def _random_parallelism(rng, support, models):  # noqa: C901 - one branch for each feature
     def maybe_set(key, *values):
         if key in support.features and rng.random() < 0.5:
             layout[key] = rng.choice(values)
@@ -91,7 +91,7 @@ def _random_layout(rng, support, models):  # noqa: C901 - one branch for each fe
 
 
 def layers_per_stage(plan):
-    """Return the number of transformer layers in each stage of the prediction."""
+    """Return the number of transformer layers in each pipeline stage of a plan."""
     stages = (
         virtual_stage.stage.layers for virtual_stage in partition_plan(freeze_plan(plan)).stages
     )

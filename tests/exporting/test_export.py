@@ -27,7 +27,7 @@ LAYOUT_ATTRIBUTES = (
 )
 
 
-def layout_summary(plan):
+def summarize_parallel_layout(plan):
     parallelism, training = plan.parallelism, plan.training
     return {name: getattr(parallelism, name) for name in LAYOUT_ATTRIBUTES} | {
         "context_method": parallelism.context > 1 and parallelism.context_method,
@@ -49,20 +49,20 @@ def value_after(words, name):
 
 
 @pytest.mark.parametrize("library", ["megatron-lm", "nemo", "megatron-bridge-performance"])
-def test_megatron_export_round_trips_through_import(library, tmp_path):
+def test_megatron_export_then_import_keeps_parallel_layout_and_parameter_count(library, tmp_path):
     for index, plan in enumerate(random_supported_plans(library, 18)):
         script = export_plan(plan, slurm=index % 2 == 1)
 
         reimported = import_text(script, tmp_path / "launch.sh")
 
-        assert layout_summary(reimported) == layout_summary(plan), script
+        assert summarize_parallel_layout(reimported) == summarize_parallel_layout(plan), script
         assert reimported.cluster.device == plan.build_cluster().device.name
         # Import has no key for QK norms or position tables, which are tiny.
         expected = pytest.approx(plan.build_model().parameters, rel=1e-5)
         assert reimported.build_model().parameters == expected
 
 
-def test_deepspeed_export_round_trips_through_import(tmp_path):
+def test_deepspeed_export_then_import_keeps_the_parallel_layout(tmp_path):
     for plan in random_supported_plans("deepspeed", 30):
         text, model_override = export_plan(plan), f"model.name={plan.model.name}"
 
@@ -72,7 +72,7 @@ def test_deepspeed_export_round_trips_through_import(tmp_path):
             # The file does not decide this, so import adds it to avoid an OOM.
             assert not fits_in_memory(freeze_plan(plan))
             reimported = reimported.replace(recompute="none")
-        assert layout_summary(reimported) == layout_summary(plan), text
+        assert summarize_parallel_layout(reimported) == summarize_parallel_layout(plan), text
 
 
 @pytest.mark.parametrize(
@@ -84,17 +84,17 @@ def test_deepspeed_export_round_trips_through_import(tmp_path):
         {"expert": 16, "expert_neighbours": 8},
     ],
 )
-def test_rare_megatron_layouts_survive_the_round_trip(parallelism, tmp_path):
+def test_megatron_export_then_import_keeps_uncommon_parallel_layouts(parallelism, tmp_path):
     model = "qwen3-30b-a3b" if "expert" in parallelism else "llama3-8b"
     plan = make_plan("nemo", model, parallelism=parallelism)
 
     reimported = import_text(export_plan(plan), tmp_path / "launch.sh")
 
-    assert layout_summary(reimported) == layout_summary(plan)
+    assert summarize_parallel_layout(reimported) == summarize_parallel_layout(plan)
     assert reimported.parallelism.overlaps_sends == plan.parallelism.overlaps_sends
 
 
-def test_export_uses_the_predicted_micro_batch_size():
+def test_export_uses_the_automatically_chosen_micro_batch_size():
     plan = make_plan(None).replace({"batch.micro": None, "model.sequence_length": 1024})
     predicted = simulate(plan).plan
 
@@ -104,7 +104,7 @@ def test_export_uses_the_predicted_micro_batch_size():
     assert value_after(trainer_args, "--per_device_train_batch_size") == str(predicted.batch.micro)
 
 
-def test_export_to_another_library_keeps_the_layout():
+def test_fsdp_plan_exports_to_deepspeed_as_zero_stage_3():
     config = json.loads(export_plan(make_plan("fsdp"), "deepspeed"))
 
     assert config["zero_optimization"]["stage"] == 3
@@ -135,7 +135,7 @@ def test_torchtitan_export_lists_the_layers_of_each_stage(tmp_path):
 @needs_bash
 @pytest.mark.parametrize("library", ["megatron-lm", "torchtitan"])
 @pytest.mark.parametrize("slurm", [False, True])
-def test_title_is_not_executed_by_the_shell(library, slurm, tmp_path):
+def test_exported_script_does_not_execute_shell_code_in_the_plan_title(library, slurm, tmp_path):
     title = "it's $(touch made)\ntouch made\r#SBATCH --nodes=9 `touch made` \\"
     variables = {"SLURM_JOB_NODELIST": "localhost", "SLURM_JOB_ID": "1"}
     script = export_plan(make_plan(library, title=title), slurm=slurm)
@@ -182,7 +182,7 @@ def test_title_is_not_executed_by_the_shell(library, slurm, tmp_path):
         ("maxtext", {}, "to"),
     ],
 )
-def test_unsupported_setting_raises_an_error_that_names_the_key(to, tables, key):
+def test_export_of_an_unsupported_setting_raises_an_error_that_names_the_key(to, tables, key):
     tables = dict(tables)
     model = {"name": "llama3-8b"} | tables.pop("model", {})
     plan = make_plan(None, model, **tables)
@@ -214,14 +214,14 @@ def test_megatron_export_rejects_an_unsupported_architecture(tmp_path):
 
 
 @pytest.mark.parametrize("library", ["nemo", "torchtitan", "deepspeed", "hf-fsdp"])
-def test_dumped_plan_exports_identically(library, tmp_path):
+def test_plan_saved_to_toml_exports_the_same_text_as_the_original(library, tmp_path):
     plan, path = make_plan(library), tmp_path / "plan.toml"
     path.write_text(plan.dump())
 
     assert export_plan(path) == export_plan(plan)
 
 
-def test_export_command_prints_the_file_or_a_located_error(tmp_path, capsys):
+def test_export_command_prints_the_script_or_an_error_with_the_line_number(tmp_path, capsys):
     path = tmp_path / "plan.toml"
     path.write_text(
         '[model]\nname = "llama3-8b"\n[batch]\nglobal = 8\n[parallelism]\ncontext = 2\n'
@@ -239,7 +239,7 @@ def test_export_command_prints_the_file_or_a_located_error(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("reshard", "strategy"), [(True, "HYBRID_SHARD"), (False, "HYBRID_SHARD_ZERO2")]
 )
-def test_fsdp1_shards_within_nodes_without_a_device_mesh(reshard, strategy):
+def test_fsdp1_hybrid_sharding_exports_as_a_strategy_without_a_device_mesh(reshard, strategy):
     plan = Plan.from_mapping(
         {
             "model": {"name": "llama3-8b"},

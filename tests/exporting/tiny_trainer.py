@@ -1,4 +1,4 @@
-"""A user's training script: a tiny Llama that learns to count, with the Trainer."""
+"""A sample training script: Hugging Face Trainer teaches a tiny Llama to count."""
 
 import json
 from pathlib import Path

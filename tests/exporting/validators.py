@@ -1,4 +1,4 @@
-"""Run each library's own validation on an exported file, on the CPU."""
+"""Run each training library's config validation on an exported file, on the CPU."""
 
 # ruff: noqa: PLC0415 - each check imports only its own library
 
@@ -39,7 +39,7 @@ def _check_megatron_stages(config, plan):
 
 
 def check_megatron_core(plan, script, folder):
-    """Build a `TransformerConfig` from the options that are named after its fields."""
+    """Check that an exported script's options build a Megatron-Core `TransformerConfig`."""
     import torch
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
     from megatron.core.transformer.pipeline_parallel_layer_layout import PipelineParallelLayerLayout
@@ -68,7 +68,7 @@ def check_megatron_core(plan, script, folder):
 
 
 def check_megatron_lm(plan, script, folder):
-    """Run the argument parser and `validate_args` of a Megatron-LM checkout."""
+    """Check an exported script with Megatron-LM's argument parser and `validate_args`."""
     if sys.version_info < (3, 12):
         typing.override = typing_extensions.override
     from megatron.training import arguments
@@ -94,7 +94,7 @@ def check_megatron_lm(plan, script, folder):
 
 
 def check_torchtitan(plan, script, folder):
-    """Run torchtitan's command-line parser and build its `ParallelDims`."""
+    """Check an exported script with torchtitan's argument parser and `ParallelDims`."""
     from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.config import ConfigManager
     from torchtitan.distributed import ParallelDims
@@ -128,7 +128,7 @@ def check_torchtitan(plan, script, folder):
 
 
 def check_deepspeed(plan, text, _):
-    """Build a `DeepSpeedConfig` and run the checks of AutoEP."""
+    """Check an exported config with `DeepSpeedConfig` and DeepSpeed's AutoEP validation."""
     from deepspeed.module_inject.auto_ep_config import validate_autoep_config
     from deepspeed.runtime.config import DeepSpeedConfig
 
@@ -158,7 +158,7 @@ def check_deepspeed(plan, text, _):
 
 
 def check_accelerate(plan, text, folder):
-    """Run `accelerate launch` up to process creation, and the Trainer's parser."""
+    """Check an exported config with the parsers of `accelerate launch` and the Trainer."""
     from accelerate import FullyShardedDataParallelPlugin, ParallelismConfig
     from accelerate.commands import launch
     from accelerate.commands.config import load_config_from_file

@@ -18,16 +18,16 @@ BREAKDOWN_KEYS = ("compute_s", "exposed_communication_s", "bubble_s", "host_s")
 
 
 def load_golden_entries():
-    """Return the file's entries, each with its inputs and expected values."""
+    """Return the golden test cases, each with its plan, overrides and expected values."""
     return tomllib.loads(GOLDEN_FILE.read_text("utf-8"))["prediction"]
 
 
-def entry_inputs(entry):
+def get_case_inputs(entry):
     return {key: entry[key] for key in INPUT_KEYS if key in entry}
 
 
-def predict_entry(entry):
-    """Return the current prediction for an entry."""
+def predict_golden_case(entry):
+    """Return the current step time, MFU, memory and traffic for a golden case's plan."""
     result = simulate(Plan.load(ROOT / entry["plan"], entry.get("set", ())))
     values = result.to_json()
     return {
@@ -41,11 +41,11 @@ def predict_entry(entry):
 
 
 def write_golden_file():
-    """Rewrite the file with current predictions for the same inputs."""
+    """Rewrite `predictions.toml` with the current predictions for the same plans."""
     blocks = [HEADER]
-    for entry in load_golden_entries():
-        lines = {**entry_inputs(entry), **predict_entry(entry)}
-        text = "\n".join(f"{key} = {json.dumps(value)}" for key, value in lines.items())
+    for golden_case in load_golden_entries():
+        values = {**get_case_inputs(golden_case), **predict_golden_case(golden_case)}
+        text = "\n".join(f"{key} = {json.dumps(value)}" for key, value in values.items())
         blocks.append(f"\n[[prediction]]\n{text}\n")
     GOLDEN_FILE.write_text("".join(blocks), "utf-8")
 

@@ -97,9 +97,9 @@ def thumbnail(path: Path) -> np.ndarray:
     """Downsample an image to greyscale by averaging square blocks."""
     grey = imread(path)[..., :3].mean(axis=2)
     block_size = grey.shape[1] // THUMBNAIL_WIDTH
-    rows, columns = (length // block_size for length in grey.shape)
-    blocks = grey[: rows * block_size, : columns * block_size].reshape(
-        rows, block_size, columns, block_size
+    height, width = (length // block_size for length in grey.shape)
+    blocks = grey[: height * block_size, : width * block_size].reshape(
+        height, block_size, width, block_size
     )
     return blocks.mean(axis=(1, 3))
 
@@ -132,13 +132,13 @@ def test_html_report_matches_its_reference_image(tmp_path):
     assert_matches_reference(render_thumbnail(page, tmp_path), "page")
 
 
-def test_different_plots_exceed_the_tolerance():
-    first, second = (
+def test_image_comparison_tells_two_different_plots_apart():
+    scaling_image, splits_image = (
         imread(REFERENCE_DIR / f"{name}.png")[..., 0] for name in ("scaling", "splits")
     )
-    rows, columns = map(min, first.shape, second.shape)
-    overlap = slice(rows), slice(columns)
-    assert image_difference(first[overlap], second[overlap]) > 2 * TOLERANCE
+    height, width = map(min, scaling_image.shape, splits_image.shape)
+    overlap = slice(height), slice(width)
+    assert image_difference(scaling_image[overlap], splits_image[overlap]) > 2 * TOLERANCE
 
 
 def regenerate_references(folder: Path) -> Iterator[Path]:

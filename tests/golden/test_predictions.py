@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.golden.predictions import load_golden_entries, predict_entry
+from tests.golden.predictions import load_golden_entries, predict_golden_case
 
 FAILURE_HINT = (
     "a headline number moved. If that is meant, say why in the commit, and run"
@@ -12,7 +12,7 @@ FAILURE_HINT = (
 
 @pytest.mark.parametrize("entry", load_golden_entries(), ids=lambda entry: entry["name"])
 def test_prediction_matches_golden_values(entry):
-    for name, value in predict_entry(entry).items():
+    for name, value in predict_golden_case(entry).items():
         expected = entry[name]
         if isinstance(value, float):
             # Only the last bits may differ between machines.

@@ -21,7 +21,7 @@ SHAPES = {  # ranks, micro-batches, chunks
 }
 
 
-def test_every_schedule_has_a_file():
+def test_every_pipeline_schedule_has_a_golden_file():
     assert set(SHAPES) == set(SCHEDULES) == {path.stem for path in SCHEDULES_DIR.iterdir()}
 
 

@@ -1,4 +1,4 @@
-"""Helpers that write the files of a job and import them."""
+"""Helpers that write a training job's scripts and configs and import them as a plan."""
 
 from rehearsal import import_plan
 
@@ -11,7 +11,7 @@ MEGATRON_COMMAND = f"torchrun --nproc_per_node 8 {GPT_ARGS}"
 
 
 def import_files(folder, files, *overrides):
-    """Write `files` and import them; those in a subfolder are only written."""
+    """Write `files` (text by name) and import the ones outside subfolders as a plan."""
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -20,8 +20,8 @@ def import_files(folder, files, *overrides):
 
 
 def plan_value(plan, key):
-    table, name = key.split(".")
-    return getattr(getattr(plan, table), "global_" if name == "global" else name)
+    section_name, name = key.split(".")
+    return getattr(getattr(plan, section_name), "global_" if name == "global" else name)
 
 
 def plan_values(plan, keys):

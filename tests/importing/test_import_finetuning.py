@@ -163,7 +163,9 @@ def test_axolotl_lora_job_imports_without_warnings(tmp_path):
     ],
     ids=range(17),
 )
-def test_yaml_settings_map_to_plan_keys(tmp_path, text, extra_yaml, expected):
+def test_finetuning_yaml_settings_import_as_the_expected_plan_values(
+    tmp_path, text, extra_yaml, expected
+):
     assert_plan_values(import_files(tmp_path, {"a.yaml": text + extra_yaml}), expected)
 
 
@@ -220,11 +222,13 @@ def test_yaml_settings_map_to_plan_keys(tmp_path, text, extra_yaml, expected):
         ),
     ],
 )
-def test_launch_script_and_its_configs_map_to_plan_keys(tmp_path, files, expected):
+def test_finetuning_script_with_configs_imports_as_the_expected_plan_values(
+    tmp_path, files, expected
+):
     assert_plan_values(import_files(tmp_path, files), expected)
 
 
-def test_arguments_after_a_config_are_read_as_further_configs(tmp_path):
+def test_import_reads_file_arguments_after_a_config_as_additional_configs(tmp_path):
     import_files(tmp_path, {"a.yml": AXOLOTL_CONFIG, "d.json": ZERO_3_CONFIG})
     result = import_plan(tmp_path / "a.yml", arguments=[str(tmp_path / "d.json")])
     assert result.plan.parallelism.zero == 3
@@ -250,11 +254,11 @@ def test_arguments_after_a_config_are_read_as_further_configs(tmp_path):
         ("frobnicate_layers: 4", "frobnicate_layers = 4: not recognized"),
     ],
 )
-def test_guessed_and_ignored_settings_produce_warnings(tmp_path, extra_yaml, warning):
+def test_import_warns_about_guessed_and_ignored_axolotl_settings(tmp_path, extra_yaml, warning):
     assert has_warning(import_files(tmp_path, {"a.yml": AXOLOTL_CONFIG + extra_yaml}), warning)
 
 
-def test_accelerate_export_round_trips_through_import(tmp_path):
+def test_accelerate_export_then_import_keeps_batch_sizes_zero_stage_and_dp_size(tmp_path):
     plan = import_files(tmp_path, {"a.sh": f"{TRAINER_COMMAND} --fsdp full_shard"}).plan
     config = export_plan(plan, "accelerate")
     command = config.partition("#   accelerate")[2].partition("\ncompute_environment")[0]

@@ -1,4 +1,4 @@
-"""Importing renamed checkpoints, built-in presets and the options of forks."""
+"""Import infers models, quantization and ZeRO stages from names, presets and fork options."""
 
 import pytest
 
@@ -49,7 +49,7 @@ def test_multimodal_checkpoint_imports_as_its_language_model(tmp_path):
         ("code_llama2_7b", "codellama-7b"),
     ],
 )
-def test_torchtune_builders_resolve_offline(tmp_path, builder, name):
+def test_torchtune_model_builder_names_import_as_built_in_models(tmp_path, builder, name):
     config = f"model:\n  _component_: torchtune.models.any.{builder}\nbatch_size: 1\n"
     assert import_files(tmp_path, {"job.yaml": config}).plan.model.name == name
 
@@ -69,7 +69,7 @@ def test_ms_swift_deepspeed_presets_set_zero_stage_and_offload(
     assert not has_warning(result, "was not found")
 
 
-def test_torchtitan_fork_with_custom_model_and_gradient_accumulation(tmp_path):
+def test_torchtitan_fork_import_guesses_model_and_counts_accumulation_in_global_batch(tmp_path):
     result = import_files(tmp_path, {"job.toml": TORCHTITAN_CONFIG})
     assert (result.plan.batch.micro, result.plan.batch.global_) == (3, 3 * 4 * 8)
     assert has_warning(result, 'model.name = "qwen2.5-1.5b" is assumed')
@@ -83,13 +83,13 @@ def test_vocab_size_is_guessed_from_the_script_name(tmp_path):
 
 def test_deprecated_moe_layer_recompute_flag_selects_the_moe_module(tmp_path):
     script = f"{MEGATRON_COMMAND} --swiglu --num-experts 4 --moe-layer-recompute"
-    layout = import_files(tmp_path, {"job.sh": script}).plan.parallelism
-    assert layout.recompute == "selective"
-    assert set(layout.recompute_modules) == {"core_attn", "moe"}
+    parallelism = import_files(tmp_path, {"job.sh": script}).plan.parallelism
+    assert parallelism.recompute == "selective"
+    assert set(parallelism.recompute_modules) == {"core_attn", "moe"}
 
 
 @pytest.mark.parametrize(("num_gpus", "global_batch_size"), [(8, 256), (3, 252)])
-def test_global_batch_is_inferred_when_divided_by_a_runtime_gpu_count(
+def test_global_batch_is_inferred_when_script_divides_it_by_a_runtime_gpu_count(
     tmp_path, num_gpus, global_batch_size
 ):
     script = """GPUS=$(nvidia-smi -L | wc -l)

@@ -58,7 +58,7 @@ def test_float_and_quoted_integers_give_the_same_plan(
     assert result.text == import_template(tmp_path, name, template).text
 
 
-def test_integer_override_may_be_written_as_a_float(tmp_path):
+def test_import_accepts_a_node_count_override_written_as_a_float(tmp_path):
     template = '{"train_micro_batch_size_per_gpu": 2}'
     result = import_template(tmp_path, "a.json", template, overrides=["cluster.nodes=4.0"])
     assert "global = 64" in result.text
@@ -68,7 +68,9 @@ def test_integer_override_may_be_written_as_a_float(tmp_path):
     ("enabled", "precision"),
     [("false", "fp32"), (0, "fp32"), ("True", "fp16"), (1, "fp16"), ("auto", "fp16")],
 )
-def test_boolean_may_be_quoted_or_numeric(tmp_path, enabled, precision):
+def test_deepspeed_fp16_enabled_flag_sets_precision_when_quoted_or_numeric(
+    tmp_path, enabled, precision
+):
     result = import_template(tmp_path, "a.json", json.dumps({"fp16": {"enabled": enabled}}))
     assert result.plan.training.precision == precision
 
@@ -82,6 +84,8 @@ def test_boolean_may_be_quoted_or_numeric(tmp_path, enabled, precision):
     ],
     ids=["fraction", "range", "word"],
 )
-def test_unreadable_number_is_listed_in_a_comment(tmp_path, name, template, comment):
+def test_invalid_number_in_a_config_is_listed_in_a_comment_of_the_imported_plan(
+    tmp_path, name, template, comment
+):
     lines = import_template(tmp_path, name, template).text.splitlines()
     assert any(line.startswith("#") and line.endswith(comment) for line in lines)

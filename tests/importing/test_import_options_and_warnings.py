@@ -86,7 +86,7 @@ def test_sbatch_header_sets_nodes_and_gpus_per_node(
         "SMALL=false; if $SMALL; then N=16; else N=512; fi",
     ],
 )
-def test_shell_assignment_forms_are_evaluated(tmp_path, line):
+def test_import_reads_batch_size_from_each_form_of_shell_assignment(tmp_path, line):
     script = f"{line}\nenv A=1 {MEGATRON_COMMAND} --global-batch-size $N"
     assert_plan_values(import_files(tmp_path, {"a.sh": script}), {"batch.global": 512})
 
@@ -136,7 +136,7 @@ def test_shell_assignment_forms_are_evaluated(tmp_path, line):
         ),
     ],
 )
-def test_megatron_options_map_to_plan_keys(tmp_path, options, expected):
+def test_megatron_options_import_as_the_expected_plan_values(tmp_path, options, expected):
     assert_plan_values(import_files(tmp_path, {"a.sh": f"{MEGATRON_COMMAND} {options}"}), expected)
 
 
@@ -148,7 +148,7 @@ def test_launcher_options_set_the_world_size(tmp_path, launcher, num_gpus):
     assert import_files(tmp_path, {"a.sh": f"{launcher} {GPT_ARGS}"}).plan.world_size == num_gpus
 
 
-def test_megatron_ties_embeddings_by_default(tmp_path):
+def test_megatron_import_ties_embeddings_unless_the_untie_flag_is_set(tmp_path):
     script = f"{MEGATRON_COMMAND} --swiglu"
     tied = import_files(tmp_path, {"a.sh": script}).plan.build_model()
     script += " --untie-embeddings-and-output-weights"
@@ -178,11 +178,11 @@ def test_megatron_ties_embeddings_by_default(tmp_path):
         ),
     ],
 )
-def test_settings_that_may_change_the_job_produce_warnings(tmp_path, script, warning):
+def test_import_warns_about_script_settings_that_it_cannot_reproduce(tmp_path, script, warning):
     assert has_warning(import_files(tmp_path, {"a.sh": script}), warning)
 
 
-def test_fully_specified_job_has_no_warnings(tmp_path):
+def test_fully_specified_megatron_script_imports_without_warnings(tmp_path):
     script = f"{MEGATRON_COMMAND} --lr 1e-4 --save $DIR --log-interval 5"
     assert not import_files(tmp_path, {"a.sh": script}, "cluster.gpu=h100").warnings
 
@@ -197,7 +197,7 @@ def test_fully_specified_job_has_no_warnings(tmp_path):
         ("a.yaml", "model_name_or_path: /scratch/ours\nbf16: true\n"),
     ],
 )
-def test_unknown_architecture_exits_with_code_2(tmp_path, name, text):
+def test_import_of_unknown_architecture_fails_unless_model_name_is_set(tmp_path, name, text):
     (tmp_path / name).write_text(text)
     command = ["import", str(tmp_path / name)]
     without_model = CliRunner().invoke(cli, command)
@@ -208,7 +208,7 @@ def test_unknown_architecture_exits_with_code_2(tmp_path, name, text):
     assert "warning: cluster.device" in with_model.stderr
 
 
-def test_arguments_are_imported_from_a_megatron_log(tmp_path):
+def test_megatron_log_arguments_import_as_the_expected_plan_values(tmp_path):
     (tmp_path / "job.log").write_bytes(
         MEGATRON_LOG.replace("\n", "\r").encode() + b"\xff progress bar\0"
     )
@@ -267,11 +267,13 @@ def test_deepspeed_config_is_read_from_a_here_document(tmp_path):
         ("enable_cpu_offload = true", {"training.offload_parameters": True}),
     ],
 )
-def test_torchtitan_parallelism_maps_to_plan_keys(tmp_path, text, expected):
+def test_torchtitan_parallelism_settings_import_as_the_expected_plan_values(
+    tmp_path, text, expected
+):
     assert_plan_values(import_files(tmp_path, {"a.toml": TORCHTITAN_CONFIG + text}), expected)
 
 
-def test_torchtitan_flavor_and_mx_converter_are_imported(tmp_path):
+def test_torchtitan_flavor_sets_model_size_and_mx_converter_sets_mxfp8(tmp_path):
     text = TORCHTITAN_CONFIG.replace('"8B"', '"0.6B"\nconverters = ["quantize.linear.mx"]')
     plan = import_files(tmp_path, {"a.toml": text.replace("llama3", "qwen3")}).plan
     assert plan.training.precision == "mxfp8"
@@ -311,7 +313,7 @@ def test_command_line_overrides_the_torchtitan_config(tmp_path):
         ({"zero_optimization": {"stage": 0}}, {"synchronization.overlap": False}),
     ],
 )
-def test_deepspeed_settings_map_to_plan_keys(tmp_path, content, expected):
+def test_deepspeed_settings_import_as_the_expected_plan_values(tmp_path, content, expected):
     result = import_files(tmp_path, {"a.json": json.dumps(content)}, "model.name=qwen3-0.6b")
     assert_plan_values(result, expected)
 

@@ -89,8 +89,8 @@ selective_ac_option = "2"
 """
 
 
-def import_tables(tmp_path, name, text, *overrides):
-    """Import a file, check that the plan is valid, and return its tables and text."""
+def import_as_toml(tmp_path, name, text, *overrides):
+    """Import a file, check that the plan is valid, and return it as a dict and as TOML text."""
     file = tmp_path / name
     file.write_text(text)
     result = import_plan(file, overrides)
@@ -98,8 +98,8 @@ def import_tables(tmp_path, name, text, *overrides):
     return tomllib.loads(result.text), result.text
 
 
-def test_megatron_script_with_bash_arrays(tmp_path):
-    plan, text = import_tables(tmp_path, "train_h100.sh", BASH_ARRAY_SCRIPT)
+def test_megatron_options_in_bash_arrays_import_as_model_batch_and_parallelism(tmp_path):
+    plan, text = import_as_toml(tmp_path, "train_h100.sh", BASH_ARRAY_SCRIPT)
     assert plan["model"] == {
         "family": "llama",
         "layers": 32,
@@ -143,14 +143,14 @@ def test_megatron_script_with_bash_arrays(tmp_path):
     ],
 )
 def test_nccl_variables_disable_p2p_and_nvls(tmp_path, old_text, new_text):
-    plan, text = import_tables(tmp_path, "run.sh", BASH_ARRAY_SCRIPT.replace(old_text, new_text))
+    plan, text = import_as_toml(tmp_path, "run.sh", BASH_ARRAY_SCRIPT.replace(old_text, new_text))
     assert plan["cluster"]["peer_to_peer"] is False
     assert plan["cluster"]["switch_sums"] is False
     assert "peer_to_peer = false  # NCCL_P2P_DISABLE=1" in text
 
 
-def test_slurm_script_with_arguments_in_string_variables(tmp_path):
-    plan, text = import_tables(tmp_path, "bloom.slurm", SLURM_STRING_SCRIPT)
+def test_slurm_script_options_in_string_variables_import_as_parallelism_and_cluster(tmp_path):
+    plan, text = import_as_toml(tmp_path, "bloom.slurm", SLURM_STRING_SCRIPT)
     assert plan["model"]["family"] == "gpt"
     assert plan["parallelism"] == {
         "pipeline": 12,
@@ -165,21 +165,21 @@ def test_slurm_script_with_arguments_in_string_variables(tmp_path):
     assert "even at ZeRO stage 0" in text
 
 
-def test_runtime_only_values_are_listed_in_comments(tmp_path):
+def test_option_with_an_unset_shell_variable_is_skipped_and_listed_in_a_comment(tmp_path):
     text = BASH_ARRAY_SCRIPT.replace(
         "--tensor-model-parallel-size 4", "--tensor-model-parallel-size $T"
     )
-    plan, text = import_tables(tmp_path, "run.sh", text)
+    plan, text = import_as_toml(tmp_path, "run.sh", text)
     assert "tensor" not in plan["parallelism"]
     assert re.search(r"# The value is only known .*:\n#   --tensor-model-parallel-size \$T\n", text)
 
 
-def test_sourced_script_in_the_same_folder_is_read(tmp_path):
+def test_import_uses_variables_from_a_sourced_script_in_the_same_folder(tmp_path):
     (tmp_path / "sizes.sh").write_text("export LAYERS=12\n")
     text = 'source $(dirname "$0")/sizes.sh\n' + BASH_ARRAY_SCRIPT.replace(
         "layers 32", "layers $LAYERS"
     )
-    plan, _ = import_tables(tmp_path, "run.sh", text)
+    plan, _ = import_as_toml(tmp_path, "run.sh", text)
     assert plan["model"]["layers"] == 12
 
 
@@ -192,8 +192,9 @@ def test_sourced_script_in_the_same_folder_is_read(tmp_path):
         ("--hidden-size 4096", "--hidden-size 1e400"),
     ],
 )
-def test_invalid_numbers_are_reported(tmp_path, valid_option, invalid_option):
-    """The plan is still written, with an error or a comment about the value."""
+def test_invalid_megatron_option_value_gives_an_error_or_a_comment(
+    tmp_path, valid_option, invalid_option
+):
     file = tmp_path / "run.sh"
     file.write_text(BASH_ARRAY_SCRIPT.replace(valid_option, invalid_option))
     result = import_plan(file)
@@ -203,7 +204,7 @@ def test_invalid_numbers_are_reported(tmp_path, valid_option, invalid_option):
 def test_control_characters_are_replaced_in_comments(tmp_path):
     """TOML forbids control characters, even in comments."""
     text = BASH_ARRAY_SCRIPT.replace("blue", "'a\x1b[31m\x7f\n[model]\nlayers = 1'")
-    plan, text = import_tables(tmp_path, "a\nb.sh", text)
+    plan, text = import_as_toml(tmp_path, "a\nb.sh", text)
     assert plan["model"]["layers"] == 32
     assert "--colour-of-the-logs a?[31m? [model] layers = 1\n" in text
 
@@ -216,13 +217,13 @@ def test_moe_layer_freq_gives_the_number_of_leading_dense_layers(pattern, num_de
     assert _count_leading_dense_layers(pattern) == num_dense_layers
 
 
-def test_megatron_moe_options_are_imported(tmp_path):
+def test_megatron_moe_options_set_experts_top_k_ep_size_and_dense_layers(tmp_path):
     moe_options = "--num-experts 8 --moe-router-topk 2 --moe-layer-freq 2"
     moe_options += " --expert-model-parallel-size 4"
     text = BASH_ARRAY_SCRIPT.replace("--swiglu", f"--swiglu {moe_options}").replace(
         "size 4 ", "size 1 "
     )
-    plan, text = import_tables(tmp_path, "run.sh", text)
+    plan, text = import_as_toml(tmp_path, "run.sh", text)
     assert (plan["model"]["experts"], plan["model"]["top_k"]) == (8, 2)
     assert plan["parallelism"]["expert"] == 4
     assert plan["model"]["dense_layers"] == 16
@@ -230,7 +231,7 @@ def test_megatron_moe_options_are_imported(tmp_path):
 
 
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
-def test_deepspeed_config_is_imported_at_every_zero_stage(tmp_path, stage):
+def test_deepspeed_import_keeps_zero_stage_batch_sizes_and_offload(tmp_path, stage):
     zero_config = {"stage": stage, "offload_optimizer": {"device": "cpu"}, "round_robin": True}
     content = {
         "train_batch_size": 64,
@@ -240,7 +241,7 @@ def test_deepspeed_config_is_imported_at_every_zero_stage(tmp_path, stage):
         "bf16": {"enabled": True},
         "optimizer": {"type": "AdamW", "params": {"lr": 1}},
     }
-    plan, text = import_tables(tmp_path, "ds_config.json", json.dumps(content))
+    plan, text = import_as_toml(tmp_path, "ds_config.json", json.dumps(content))
     assert plan["batch"] == {"micro": 2, "global": 64}
     assert plan["parallelism"]["zero"] == stage
     assert plan["training"] == {
@@ -257,14 +258,14 @@ def test_deepspeed_config_is_imported_at_every_zero_stage(tmp_path, stage):
 
 def test_deepspeed_json_template_with_placeholders_is_imported(tmp_path):
     text = '{"train_batch_size": GBSIZE, // of all\n "fp16": {"enabled": true,},}'
-    plan, text = import_tables(tmp_path, "ds.json", text, "model.name=gpt2", "cluster.nodes=2")
+    plan, text = import_as_toml(tmp_path, "ds.json", text, "model.name=gpt2", "cluster.nodes=2")
     assert plan["model"]["name"] == "gpt2"
     assert plan["cluster"]["nodes"] == 2
     assert "#   train_batch_size = GBSIZE" in text
 
 
-def test_torchtitan_config_is_imported(tmp_path):
-    plan, text = import_tables(tmp_path, "llama3_8b.toml", TORCHTITAN_CONFIG)
+def test_torchtitan_import_sets_model_batch_checkpointing_and_cluster(tmp_path):
+    plan, text = import_as_toml(tmp_path, "llama3_8b.toml", TORCHTITAN_CONFIG)
     assert plan["title"] == "Llama 3 8B training"
     assert plan["model"] == {"name": "llama3-8b", "sequence_length": 8192}
     assert plan["batch"] == {"micro": 1, "global": 64}
@@ -276,10 +277,10 @@ def test_torchtitan_config_is_imported(tmp_path):
     assert "#   checkpoint.interval = 500" in text
 
 
-def test_guessed_node_count_doubles_until_the_job_fits(tmp_path):
+def test_guessed_node_count_doubles_until_the_job_fits_in_gpu_memory(tmp_path):
     text = TORCHTITAN_CONFIG.partition("\n")[2].replace("8B", "70B")
     text = text.replace('"selective"', '"full"')
-    plan, text = import_tables(tmp_path, "llama3_70b.toml", text)
+    plan, text = import_as_toml(tmp_path, "llama3_70b.toml", text)
     assert plan["cluster"]["nodes"] > 1
     assert plan["batch"]["global"] == 8 * plan["cluster"]["nodes"]
     assert "doubled until the job fits" in text
@@ -314,14 +315,14 @@ def test_unsupported_files_are_rejected_with_a_reason(tmp_path, name, text, prob
         ("t.toml", TORCHTITAN_CONFIG),
     ],
 )
-def test_loading_a_library_file_as_a_plan_suggests_import(tmp_path, name, text):
+def test_loading_a_launch_script_or_library_config_as_a_plan_suggests_import(tmp_path, name, text):
     file = tmp_path / name
     file.write_text(text)
     with pytest.raises(PlanError, match="`simulate import`"):
         Plan.load(file)
 
 
-def test_import_command_prints_a_plan(tmp_path):
+def test_import_command_prints_a_toml_plan_with_the_override_applied(tmp_path):
     file = tmp_path / "run.sh"
     file.write_text(BASH_ARRAY_SCRIPT)
     result = CliRunner().invoke(cli, ["import", str(file), "--set", "cluster.nodes=4"])

@@ -47,7 +47,7 @@ start now
 """
 
 
-def test_expanded_commands_match_bash(tmp_path):
+def test_shell_interpreter_expands_commands_as_bash_does(tmp_path):
     trace = interpret_script(SCRIPT)
     command_lines = [" ".join(command[1:]) for command in trace.commands]
     expected_output = [line for line in command_lines if line.startswith(("run", "--kind"))]
@@ -76,13 +76,13 @@ def test_expanded_commands_match_bash(tmp_path):
         "A=$(( $(touch {file}; echo 1) + 1 ))",
     ],
 )
-def test_commands_are_never_executed(tmp_path, text):
+def test_shell_interpreter_never_executes_the_scripts_commands(tmp_path, text):
     file = tmp_path / "made"
     interpret_script(text.format(file=file))
     assert not file.exists()
 
 
-def test_unknown_values_display_as_written():
+def test_unresolved_shell_values_are_displayed_as_the_script_writes_them():
     (command,) = interpret_script("echo --nodes $(hostname | wc -l) --size $N").commands
     words = [display_text(word) for word in command]
     assert words == ["echo", "--nodes", "$(hostname | wc -l)", "--size", "$N"]
@@ -101,7 +101,7 @@ def test_unknown_values_display_as_written():
         "cat <<EOT",
     ],
 )
-def test_pathological_scripts_terminate(text):
+def test_shell_interpreter_terminates_on_recursive_or_malformed_scripts(text):
     with suppress(ShellLimitError):
         assert interpret_script(text)
 
@@ -123,7 +123,7 @@ def test_shift_loop_consumes_positional_arguments():
 
 
 @pytest.mark.parametrize("expression", ["1 in 2", "1 is 1"])
-def test_python_only_comparisons_are_unknown_values(expression):
+def test_python_operators_in_shell_arithmetic_are_left_unevaluated(expression):
     (command,) = interpret_script(f"echo $(({expression}))").commands
     assert display_text(command[1]) == f"$(({expression}))"
 

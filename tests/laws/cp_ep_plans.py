@@ -1,12 +1,12 @@
-"""Small transformers with context and expert parallelism."""
+"""Small Llama plans with context parallelism (CP) and expert parallelism (EP) for tests."""
 
 from hypothesis import strategies as st
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.laws.small_plans import RECOMPUTE_MODES, small_plan_tables
+from tests.laws.small_plans import RECOMPUTE_MODES, small_plan_sections
 
 SEQ_LEN, HIDDEN, VOCAB = 32, 64, 128
 HEADS, KV_HEADS, HEAD_DIM = 8, 4, 8
@@ -30,16 +30,16 @@ def make_cp_ep_plan(
     """Build a small Llama plan with context and expert parallelism.
 
     `whole` disables tensor parallelism within experts. `experts` and `model` hold further model
-    keys, and `options` go to `small_plan_tables`.
+    keys, and `options` go to `small_plan_sections`.
     """
     world_size = context
     for axis in ("tensor", "data", "pipeline"):
         world_size *= options.get(axis, 1)
     per_node = options.pop("per_node", world_size)
-    tables = small_plan_tables(**options)
-    tables["model"] |= {"family": "llama", "feed_forward": FFN_HIDDEN, "kv_heads": KV_HEADS}
-    tables["model"] |= (experts or {}) | (model or {})
-    tables["parallelism"] |= {
+    sections = small_plan_sections(**options)
+    sections["model"] |= {"family": "llama", "feed_forward": FFN_HIDDEN, "kv_heads": KV_HEADS}
+    sections["model"] |= (experts or {}) | (model or {})
+    sections["parallelism"] |= {
         "context": context,
         "expert": expert,
         "context_method": method,
@@ -47,17 +47,17 @@ def make_cp_ep_plan(
         "expert_imbalance": imbalance,
     }
     if whole:
-        tables["parallelism"]["expert_tensor"] = 1
-    tables["cluster"] |= {"nodes": world_size // per_node, "devices_per_node": per_node}
-    return Plan.from_mapping(tables)
+        sections["parallelism"]["expert_tensor"] = 1
+    sections["cluster"] |= {"nodes": world_size // per_node, "devices_per_node": per_node}
+    return Plan.from_mapping(sections)
 
 
 def comm_totals(plan, **job_options):
-    """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
-    rows = build_comm_table(
+    """Return the bytes and call count of each collective, by `(pattern, parallel axis)`."""
+    comm_rows = build_comm_table(
         build_job(freeze_plan(plan), **job_options).workload, plan.parallelism.parallel_dims
     )
-    return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
+    return {(row.op, row.axis): (row.bytes, row.count) for row in comm_rows}
 
 
 @st.composite

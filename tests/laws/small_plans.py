@@ -1,4 +1,4 @@
-"""Random plans that are small enough to simulate rank by rank, and their hardware."""
+"""Small plans for property tests, and helpers that rescale their hardware."""
 
 from dataclasses import fields, is_dataclass, replace
 from typing import get_args, get_type_hints
@@ -8,15 +8,12 @@ from hypothesis import strategies as st
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
-from rehearsal.simulator.prediction.step.job import (
-    build_cost_model,
-    build_job,
-)
+from rehearsal.simulator.prediction.step.job import build_cost_model, build_job
 
 RECOMPUTE_MODES = ("none", "selective", "full")
 
 
-def small_plan_tables(
+def small_plan_sections(
     *,
     tensor=1,
     pipeline=1,
@@ -40,7 +37,7 @@ def small_plan_tables(
     adapters=1,
     device="a100-sxm4-80gb",
 ):
-    """Return the TOML tables of a small GPT plan."""
+    """Return a small GPT plan as a dict of config sections."""
     world_size = tensor * pipeline * data
     per_node = per_node or world_size
     return {
@@ -76,7 +73,7 @@ def small_plan_tables(
 
 
 def make_small_plan(**options):
-    return Plan.from_mapping(small_plan_tables(**options))
+    return Plan.from_mapping(small_plan_sections(**options))
 
 
 @st.composite
@@ -135,24 +132,24 @@ def make_networked_plan(
     """Build a plan with one GPU per node, by default on 10 Gbit/s Ethernet.
 
     `order` is the ring order, `network` holds further network keys, and `options` go to
-    `small_plan_tables`.
+    `small_plan_sections`.
     """
-    tables = small_plan_tables(**({"per_node": 1} | options), device=device)
-    tables["cluster"]["network"] = {"topology": topology, "link": link}
-    tables["cluster"]["network"] |= network or {}
-    tables["synchronization"] |= {"algorithm": algorithm}
+    sections = small_plan_sections(**({"per_node": 1} | options), device=device)
+    sections["cluster"]["network"] = {"topology": topology, "link": link}
+    sections["cluster"]["network"] |= network or {}
+    sections["synchronization"] |= {"algorithm": algorithm}
     if topology != "switch":
-        tables["synchronization"] |= {"ring_order": order}
+        sections["synchronization"] |= {"ring_order": order}
     if nodes:
-        tables["cluster"]["nodes"] = nodes
+        sections["cluster"]["nodes"] = nodes
     if background:
-        tables["cluster"]["background"] = list(background)
-    return Plan.from_mapping(tables)
+        sections["cluster"]["background"] = list(background)
+    return Plan.from_mapping(sections)
 
 
 @st.composite
-def random_layouts(draw, max_degree=3):
-    """Draw options of `make_networked_plan` with at least two ranks."""
+def random_parallel_options(draw, max_degree=3):
+    """Draw parallel sizes and other `make_networked_plan` options for at least two GPUs."""
     tensor, pipeline = draw(st.sampled_from([1, 2])), draw(st.integers(1, max_degree))
     is_pure_dp = tensor * pipeline == 1
     data = draw(st.integers(1 + is_pure_dp, max_degree))
@@ -173,7 +170,7 @@ def random_layouts(draw, max_degree=3):
 
 
 def profile_with_slowdown(plan, slowdown=0.0, **overrides):
-    """Return the plan's profile with another overlap slowdown, by default none."""
+    """Return the plan's calibration profile with a compute/communication overlap slowdown."""
     profile = freeze_plan(plan).profile
     return replace(profile, overlap_slowdown=slowdown, **overrides)
 
@@ -183,15 +180,14 @@ def step_time(job, engine="analytical"):
 
 
 def build_job_on_hardware(plan, transform):
-    """Build the plan's job after applying `transform` to its cluster and profile."""
+    """Build the plan's job after applying `transform` to its cluster and calibration profile."""
     job = build_job(freeze_plan(plan))
     cluster, profile = transform(job.cluster), transform(job.profile)
     links = (cluster.fabric, cluster.network)
     assert all(link is not None for link in links)
     resolved = replace(job.resolved, built_cluster=cluster, profile=profile)
     cost_model = replace(
-        build_cost_model(resolved),
-        peak_flops=cluster.device.peak[plan.training.precision],
+        build_cost_model(resolved), peak_flops=cluster.device.peak[plan.training.precision]
     )
     timings = {sequence: cost_model.sequence_timing(sequence) for sequence in job.timings}
     return replace(job, resolved=resolved, cost_model=cost_model, timings=timings)

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, random_plans
 
@@ -21,18 +21,18 @@ GRAD_NORM_BYTES = 4  # one fp32 value
 
 
 def comm_totals(plan):
-    """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
+    """Return the bytes and call count of each collective, by `(pattern, parallel axis)`."""
     parallelism = plan.parallelism
-    rows = build_comm_table(build_job(freeze_plan(plan)).workload, parallelism.parallel_dims)
-    return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
+    comm_rows = build_comm_table(build_job(freeze_plan(plan)).workload, parallelism.parallel_dims)
+    return {(row.op, row.axis): (row.bytes, row.count) for row in comm_rows}
 
 
-def test_one_device_sends_nothing():
+def test_single_gpu_plan_has_no_communication():
     assert comm_totals(make_small_plan()) == {}
 
 
 @pytest.mark.parametrize(("recompute", "per_block"), [("none", 4), ("full", 6)])
-def test_tensor_parallel_has_four_or_six_all_reduces_per_block(recompute, per_block):
+def test_tensor_parallel_has_four_all_reduces_per_block_or_six_with_recompute(recompute, per_block):
     """Megatron-LM, arXiv:1909.08053, figure 4: f and g, each once per direction.
 
     A block all-reduces b·s·h·e bytes after projection and fc2 in the forward pass, and after fc1
@@ -47,7 +47,7 @@ def test_tensor_parallel_has_four_or_six_all_reduces_per_block(recompute, per_bl
         )
     )
     num_activation_reduces, num_loss_reduces = per_block * layers + 2, 3
-    size = (
+    total_bytes = (
         m
         * d
         * (
@@ -56,13 +56,13 @@ def test_tensor_parallel_has_four_or_six_all_reduces_per_block(recompute, per_bl
         )
     )
     assert totals["all-reduce", "tensor"] == (
-        size,
+        total_bytes,
         m * d * (num_activation_reduces + num_loss_reduces),
     )
     assert ("all-gather", "tensor") not in totals
 
 
-def test_selective_recomputation_repeats_no_message():
+def test_selective_recomputation_adds_no_communication():
     baseline = comm_totals(make_small_plan(tensor=4, layers=2, recompute="none"))
     assert comm_totals(make_small_plan(tensor=4, layers=2, recompute="selective")) == baseline
 
@@ -122,11 +122,11 @@ def test_pipeline_sends_activations_forward_and_gradients_back(schedule, chunks,
             sequence=sequence,
         )
     )
-    crossings = 2 * (p * chunks - 1) * m * d
-    size = b * SEQ_LEN * HIDDEN * DTYPE_BYTES
-    assert totals["send", "pipeline"] == (crossings * size, crossings * t)
+    num_crossings = 2 * (p * chunks - 1) * m * d
+    activation_bytes = b * SEQ_LEN * HIDDEN * DTYPE_BYTES
+    assert totals["send", "pipeline"] == (num_crossings * activation_bytes, num_crossings * t)
     if not sequence:
-        assert totals["all-gather", "tensor"] == (crossings * size, crossings)
+        assert totals["all-gather", "tensor"] == (num_crossings * activation_bytes, num_crossings)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -147,7 +147,7 @@ def test_data_parallel_all_reduces_every_gradient_once(overlap):
     assert count == t if not overlap else count > t
 
 
-def test_gradient_precision_sets_the_bytes_of_data_parallelism():
+def test_fp32_gradients_double_the_all_reduce_bytes_of_fp16():
     fp16_totals = comm_totals(make_small_plan(data=2))["all-reduce", "data"]
     fp32_plan = make_small_plan(data=2).replace({"training.gradient_precision": "fp32"})
     fp32_totals = comm_totals(fp32_plan)["all-reduce", "data"]
@@ -162,14 +162,14 @@ def test_tied_embedding_is_all_reduced_across_first_and_last_stage():
     assert ("all-reduce", "embedding") not in comm_totals(make_small_plan(tensor=t, data=d))
 
 
-def test_gradient_norm_is_one_value_per_replica():
+def test_gradient_norm_all_reduce_sends_one_fp32_value_per_replica():
     totals = comm_totals(make_small_plan(tensor=2, pipeline=2, data=3))
     assert totals["all-reduce", "model"] == (3 * GRAD_NORM_BYTES, 3)
 
 
 @given(random_plans(max_degree=3, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_unfolding_keeps_wire_bytes(plan):
+def test_simulating_every_rank_gives_the_same_communication_bytes(plan):
     parallelism = plan.parallelism
     folded = build_job(freeze_plan(plan)).workload
     unfolded = unfold_workload(folded, parallelism.parallel_dims)
@@ -180,12 +180,12 @@ def test_unfolding_keeps_wire_bytes(plan):
 
 @given(random_plans(), st.integers(2, 3))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_more_microbatches_send_more_but_reduce_gradients_once(plan, factor):
+def test_more_microbatches_scale_tp_and_pp_bytes_but_not_gradient_all_reduce(plan, factor):
     larger = plan.replace({"batch.global": factor * plan.batch.global_})
-    before, after = comm_totals(plan), comm_totals(larger)
-    assert set(before) == set(after)
+    base_totals, scaled_totals = comm_totals(plan), comm_totals(larger)
+    assert set(base_totals) == set(scaled_totals)
     # This row mixes the per-micro-batch loss with the per-step norm gradients.
-    before.pop(("all-reduce", "tensor"), None)
-    for (pattern, axis), (size, count) in before.items():
+    base_totals.pop(("all-reduce", "tensor"), None)
+    for (pattern, axis), (size, count) in base_totals.items():
         multiplier = factor if axis in {"pipeline", "tensor"} else 1
-        assert after[pattern, axis] == (multiplier * size, multiplier * count)
+        assert scaled_totals[pattern, axis] == (multiplier * size, multiplier * count)

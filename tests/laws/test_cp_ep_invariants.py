@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.metrics import compute_breakdown
+from rehearsal.simulator.prediction.results.step_breakdown import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import MOE_KEYS, comm_totals, make_cp_ep_plan, random_cp_ep_plans
 from tests.laws.small_plans import (
     build_job_on_hardware,
     rescale_quantities,
-    small_plan_tables,
+    small_plan_sections,
     step_time,
 )
 
@@ -27,7 +27,7 @@ RTOL = 1e-9  # the sums are the same, in another order
 
 @given(random_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=25)
-def test_event_engine_equals_analytical(plan):
+def test_event_and_analytical_engines_give_the_same_op_end_times(plan):
     job = build_job(freeze_plan(plan))
     analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
     for expected, actual in zip(analytical.spans, event.spans, strict=True):
@@ -36,7 +36,7 @@ def test_event_engine_equals_analytical(plan):
 
 @given(random_cp_ep_plans(max_degree=2))
 @settings(derandomize=True, deadline=None, max_examples=12)
-def test_folding_changes_nothing(plan):
+def test_simulating_every_rank_keeps_step_time_breakdown_and_bytes(plan):
     folded, unfolded = build_job(freeze_plan(plan)), build_job(freeze_plan(plan), is_folded=False)
     assert len(unfolded.workload.sim_ranks) == plan.world_size
     folded_timeline, unfolded_timeline = (
@@ -57,7 +57,7 @@ def test_folding_changes_nothing(plan):
 
 
 def twice_as_fast(record):
-    """Double every rate and halve every time constant, by unit annotation."""
+    """Return a cluster or calibration profile with all rates doubled and times halved."""
     return rescale_quantities(record, type(record), {"s": 0.5, "B": 1.0, "FLOP": 1.0, "W": 1.0})
 
 
@@ -97,8 +97,8 @@ def test_cp_and_ep_volumes_do_not_depend_on_the_schedule(schedule, chunks):
         experts=MOE_KEYS,
     )
     job = build_job(freeze_plan(plan))
-    times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
-    assert times[1] == pytest.approx(times[0], rel=RTOL)
+    step_times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
+    assert step_times[1] == pytest.approx(step_times[0], rel=RTOL)
     no_pipeline = comm_totals(
         make_cp_ep_plan(context=2, data=2, expert=2, layers=4, microbatches=4, experts=MOE_KEYS)
     )
@@ -112,38 +112,41 @@ def test_cp_and_ep_volumes_do_not_depend_on_the_schedule(schedule, chunks):
     st.sampled_from(["analytical", "event"]),
 )
 @settings(derandomize=True, deadline=None, max_examples=8)
-def test_star_equals_switch(options, method, engine):
+def test_star_topology_has_the_step_time_of_a_non_blocking_network(options, method, engine):
     plan = make_cp_ep_plan(per_node=1, method=method, experts=MOE_KEYS, hidden=512, **options)
     star = plan.replace({"cluster.network.topology": "star"})
-    times = [simulate(variant, engine=engine).step_time_s for variant in (plan, star)]
-    assert times[1] == pytest.approx(times[0], rel=RTOL)
+    step_times = [simulate(variant, engine=engine).step_time_s for variant in (plan, star)]
+    assert step_times[1] == pytest.approx(step_times[0], rel=RTOL)
 
 
 @pytest.mark.parametrize("rotation", [1, 3])
-def test_rotating_the_ring_order_changes_nothing(rotation):
+def test_rotating_the_ring_order_keeps_the_step_time(rotation):
     plan = make_cp_ep_plan(per_node=1, context=2, data=2, expert=4, experts=MOE_KEYS)
     ring = plan.replace({"cluster.network.topology": "ring"})
     rotated = ring.replace({"synchronization.ring_order": [(n + rotation) % 4 for n in range(4)]})
-    times = [simulate(variant, engine="event").step_time_s for variant in (ring, rotated)]
-    assert times[1] == pytest.approx(times[0], rel=RTOL)
+    step_times = [simulate(variant, engine="event").step_time_s for variant in (ring, rotated)]
+    assert step_times[1] == pytest.approx(step_times[0], rel=RTOL)
 
 
-def test_parallel_sizes_of_one_change_nothing():
-    base_tables = small_plan_tables(data=2, layers=2, microbatches=3)
-    tables = small_plan_tables(data=2, layers=2, microbatches=3)
-    tables["parallelism"] |= {
+def test_context_and_expert_sizes_of_one_keep_the_step_time_and_bytes():
+    base_sections = small_plan_sections(data=2, layers=2, microbatches=3)
+    explicit_sections = small_plan_sections(data=2, layers=2, microbatches=3)
+    explicit_sections["parallelism"] |= {
         "context": 1,
         "context_method": "all-gather",
         "context_balanced": False,
         "expert": 1,
     }
-    base_plan, explicit_plan = Plan.from_mapping(base_tables), Plan.from_mapping(tables)
+    base_plan, explicit_plan = (
+        Plan.from_mapping(base_sections),
+        Plan.from_mapping(explicit_sections),
+    )
     assert comm_totals(base_plan) == comm_totals(explicit_plan)
-    times = [
+    step_times = [
         simulate_timeline(build_job(freeze_plan(variant)), "analytical").step_time
         for variant in (base_plan, explicit_plan)
     ]
-    assert times[0] == times[1]
+    assert step_times[0] == step_times[1]
 
 
 def test_cp_or_expert_imbalance_lengthens_the_step():

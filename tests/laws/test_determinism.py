@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def make_plan():
-    """Build a plan that uses every set and dict: buckets, joint ops and sends."""
+    """Build a plan with gradient buckets, collectives and sends, to expose hash-order bugs."""
     return make_small_plan(
         tensor=2,
         pipeline=2,
@@ -35,13 +35,13 @@ def trace_bytes(plan, path, **options):
 
 
 def test_the_same_plan_twice_gives_the_same_trace(tmp_path):
-    first = trace_bytes(make_plan(), tmp_path / "first.json")
-    second = trace_bytes(make_plan(), tmp_path / "again.json")
-    assert first == second
+    first_trace = trace_bytes(make_plan(), tmp_path / "first.json")
+    second_trace = trace_bytes(make_plan(), tmp_path / "again.json")
+    assert first_trace == second_trace
 
 
 @pytest.mark.parametrize("is_folded", [True, False])
-def test_the_hash_seed_changes_nothing(tmp_path, is_folded):
+def test_trace_is_identical_under_any_python_hash_seed(tmp_path, is_folded):
     expected_trace = trace_bytes(make_plan(), tmp_path / "here.json", is_folded=is_folded)
     plan_path = tmp_path / "plan.toml"
     plan_path.write_text(make_plan().dump(), encoding="utf-8")
@@ -76,7 +76,7 @@ def test_cli_writes_the_same_trace_as_the_api(tmp_path):
     assert trace_path.read_bytes() == expected_trace
 
 
-def test_a_compressed_trace_has_no_time_stamp(tmp_path):
-    first = trace_bytes(make_plan(), tmp_path / "first.json.gz")
-    second = trace_bytes(make_plan(), tmp_path / "again.json.gz")
-    assert first == second
+def test_gzipped_trace_is_byte_identical_across_runs(tmp_path):
+    first_trace = trace_bytes(make_plan(), tmp_path / "first.json.gz")
+    second_trace = trace_bytes(make_plan(), tmp_path / "again.json.gz")
+    assert first_trace == second_trace

@@ -1,4 +1,4 @@
-"""Approximations on routed networks agree with the per-message simulation."""
+"""Modelling a collective as one network flow agrees with simulating each of its messages."""
 
 from dataclasses import replace
 
@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping import rings, routing
+from rehearsal.simulator.engines.mapping import ring_planning, workload_routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
-from rehearsal.simulator.engines.network.phases import staggered_time
+from rehearsal.simulator.engines.network.collective_phases import staggered_time
 from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
 from rehearsal.simulator.prediction.results.links import compute_link_bytes
 from rehearsal.topologies.graphs import build_topology
@@ -23,7 +23,7 @@ LINK = {"bandwidth": 1e10, "latency": 1e-6}
 
 
 @pytest.mark.parametrize("seed", [0, 3, 7, 9, 12, 16, 19, 23, 30, 38, 45, 52, 60, 63])
-def test_flow_error_is_below_one_percent_unless_reported(seed):
+def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(seed):
     relative_errors = measure_approximation_errors(seed)
     assert abs(relative_errors.default) < (0.03 if relative_errors.is_reported else 0.01)
     assert abs(relative_errors.one_flow) < 0.03
@@ -47,7 +47,9 @@ def simulate_on_all_links(traffic, *, expanded):
 
 @pytest.mark.parametrize("multipath", ["split", "hashed"])
 @pytest.mark.parametrize("degraded_links", [{}, {36: 0.2}, {41: 0.1}])
-def test_one_bundled_flow_takes_as_long_as_its_messages(multipath, degraded_links):
+def test_all_to_all_as_one_flow_has_the_time_and_link_bytes_of_separate_messages(
+    multipath, degraded_links
+):
     network = build_topology("fat-tree", k=4, **LINK).with_degraded_links(degraded_links)
     routed_network, group = RoutedNetwork(network=network, spread=multipath), range(1, 12)
     time, bytes_per_link = simulate_on_all_links(all_to_all(routed_network, group), expanded=True)
@@ -62,12 +64,14 @@ def test_identical_collectives_on_identical_pods_are_simulated_once():
     slow_link = network.links_between(18, network.num_hosts + 6)[0]
     routed_network = RoutedNetwork(network=network.with_degraded_links({slow_link: 0.5}))
     simulate_isolated.cache_clear()
-    pods = [range(first, first + 9) for first in (0, 9, 18)]
-    first, second, slowed = (all_to_all(routed_network, pod).isolated_time() for pod in pods)
-    assert first == second < slowed
+    pods = [range(first_host, first_host + 9) for first_host in (0, 9, 18)]
+    first_pod_time, second_pod_time, slowed_pod_time = (
+        all_to_all(routed_network, pod).isolated_time() for pod in pods
+    )
+    assert first_pod_time == second_pod_time < slowed_pod_time
     assert simulate_isolated.cache_info().misses == 2
     delayed = replace(all_to_all(routed_network, pods[0]), base_latency=1.0)
-    assert delayed.isolated_time() == pytest.approx(first + 1.0)
+    assert delayed.isolated_time() == pytest.approx(first_pod_time + 1.0)
 
 
 def make_moe_plan(**changes):
@@ -87,7 +91,7 @@ def make_moe_plan(**changes):
     )
 
 
-def test_single_flow_approximation_is_reported_and_keeps_bottlenecks():
+def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     healthy = simulate(make_moe_plan())
     (note,) = healthy.to_json()["network"]["approximate"]
     assert "shares links as one flow" in note
@@ -104,9 +108,9 @@ def test_single_flow_approximation_is_reported_and_keeps_bottlenecks():
     assert failed.step_time_s > healthy.step_time_s
 
 
-def test_step_with_few_messages_is_simulated_round_by_round(monkeypatch):
+def test_collectives_are_not_reduced_to_one_flow_below_the_event_limit(monkeypatch):
     plan = make_moe_plan().replace({"parallelism.expert": 16, "batch.global": 32})
-    monkeypatch.setattr(routing, "MAX_EVENTS", 10**9)
+    monkeypatch.setattr(workload_routing, "MAX_EVENTS", 10**9)
     forms = {traffic.form for traffic in simulate(plan).routed.traffic.values()}
     assert "whole" not in forms
 
@@ -121,11 +125,11 @@ def test_step_with_few_messages_is_simulated_round_by_round(monkeypatch):
 )
 def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch, changes):
     plan = make_moe_plan(oversubscription=2).replace({"model.layers": 12} | changes)
-    monkeypatch.setattr(routing, "MAX_EVENTS", 0)
-    monkeypatch.setattr(routing, "MAX_CALLS", 10**9)
+    monkeypatch.setattr(workload_routing, "MAX_EVENTS", 0)
+    monkeypatch.setattr(workload_routing, "MAX_CALLS", 10**9)
     unmerged = simulate(plan)
     expected, num_ops = unmerged.to_json(), len(unmerged.routed.workload.ops)
-    monkeypatch.setattr(routing, "MAX_CALLS", 0)
+    monkeypatch.setattr(workload_routing, "MAX_CALLS", 0)
     merged = simulate(plan)
     actual = merged.to_json()
     assert len(merged.routed.workload.ops) < num_ops / 2
@@ -138,8 +142,8 @@ def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch
         assert totals[0] == pytest.approx(totals[1])
 
 
-def test_is_expanded_disables_layer_merging(monkeypatch):
-    monkeypatch.setattr(routing, "MAX_CALLS", 0)
+def test_simulating_every_message_disables_merging_of_identical_layers(monkeypatch):
+    monkeypatch.setattr(workload_routing, "MAX_CALLS", 0)
     plan = make_moe_plan().replace({"model.layers": 4, "batch.global": 32})
     assert simulate(plan).routed.merged_passes
     assert not simulate(plan, is_expanded=True).routed.merged_passes
@@ -171,18 +175,20 @@ def test_closed_form_for_staggered_messages_matches_simulation(multipath):
 @pytest.mark.parametrize(
     "network", [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}], ids=str
 )
-def test_identical_rings_can_share_one_ring_order_search(monkeypatch, network):
-    tables = make_moe_plan().model_dump(by_alias=True, exclude_unset=True)
-    tables["cluster"]["nodes"] = 16
-    tables["cluster"]["network"] |= network
+def test_sharing_one_ring_order_search_across_identical_rings_costs_under_1_percent(
+    monkeypatch, network
+):
+    sections = make_moe_plan().model_dump(by_alias=True, exclude_unset=True)
+    sections["cluster"]["nodes"] = 16
+    sections["cluster"]["network"] |= network
     if "groups" in network:
-        del tables["cluster"]["network"]["leaves"]
-    tables["model"] = {"name": "llama3-8b", "layers": 2}
-    tables["parallelism"] = {"zero": 3, "shard": 16}
-    plan = Plan.model_validate(tables)
+        del sections["cluster"]["network"]["leaves"]
+    sections["model"] = {"name": "llama3-8b", "layers": 2}
+    sections["parallelism"] = {"zero": 3, "shard": 16}
+    plan = Plan.model_validate(sections)
     shared = simulate(plan)
     orders = shared.to_json()["network"]["ring_orders"]
     assert sum(len(order) == 16 for order in orders) == 8
-    monkeypatch.setattr(rings, "_MAX_SEARCHES_SWITCHED", 100)
-    routing._machine_cache.cache_clear()
+    monkeypatch.setattr(ring_planning, "_MAX_SEARCHES_SWITCHED", 100)
+    workload_routing._get_topology_cache.cache_clear()
     assert shared.step_time_s < 1.01 * simulate(plan).step_time_s

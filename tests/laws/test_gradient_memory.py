@@ -18,32 +18,34 @@ LIBRARIES_WITH_ZERO = [None, *sorted(set(get_args(Library)) - {"tensorflow", "mx
 def peak_breakdown(
     library, devices, microbatches, micro=1, model=None, *, foreach=False, **parallelism
 ):
-    tables = {
+    sections = {
         "model": {"name": "llama3-8b", "sequence_length": 2048, **(model or {})},
         "batch": {"global": devices * microbatches * micro, "micro": micro},
         "parallelism": parallelism,
         "training": {"foreach": foreach} | ({"library": library} if library else {}),
         "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": devices},
     }
-    return find_step_peak(partition_plan(freeze_plan(Plan.model_validate(tables)))).breakdown
+    return find_step_peak(partition_plan(freeze_plan(Plan.model_validate(sections)))).breakdown
 
 
 @pytest.mark.parametrize("library", LIBRARIES_WITH_ZERO)
 @pytest.mark.parametrize(("devices", "microbatches"), [(2, 1), (8, 4)])
 def test_a_higher_zero_stage_needs_no_more_memory(library, devices, microbatches):
-    stages = [peak_breakdown(library, devices, microbatches, zero=zero) for zero in range(4)]
-    for lower, higher in pairwise(stages):
+    memory_by_zero_stage = [
+        peak_breakdown(library, devices, microbatches, zero=zero) for zero in range(4)
+    ]
+    for lower, higher in pairwise(memory_by_zero_stage):
         assert higher.states <= lower.states
         assert higher.total <= lower.total * (1 + 1e-12)
 
 
 @pytest.mark.parametrize("library", [None, "megatron-lm", "torchtitan"])
-def test_zero_2_needs_no_more_than_zero_1_in_a_pipeline(library):
+def test_zero2_needs_no_more_memory_than_zero1_in_a_pipeline(library):
     zero1, zero2 = (peak_breakdown(library, 8, 4, zero=zero, pipeline=2) for zero in (1, 2))
     assert zero2.total <= zero1.total * (1 + 1e-12)
 
 
-def test_deepspeed_zero2_holds_only_buckets_with_any_accumulation():
+def test_deepspeed_zero2_keeps_gradients_sharded_with_or_without_accumulation():
     one_microbatch, eight_microbatches = (
         peak_breakdown("deepspeed", 8, m, zero=2, recompute="full") for m in (1, 8)
     )
@@ -53,7 +55,7 @@ def test_deepspeed_zero2_holds_only_buckets_with_any_accumulation():
 
 
 @pytest.mark.parametrize("library", ["ddp", "hf-ddp", "hf-ddp-5"])
-def test_one_device_has_no_ddp_buckets(library):
+def test_ddp_on_one_gpu_has_half_the_gradient_memory_because_it_has_no_buckets(library):
     single_gpu, replicated = (peak_breakdown(library, devices, 2) for devices in (1, 2))
     assert replicated.gradients == 2 * single_gpu.gradients
 
@@ -71,7 +73,7 @@ def test_megatron_keeps_its_gradient_buffer_between_steps():
     assert one_microbatch.gradients == two_microbatches.gradients
 
 
-def test_fine_tuning_mistral_7b_fits_one_a100():
+def test_mistral_7b_fine_tuning_memory_matches_the_67_gib_measured_on_an_a100():
     """The benchmarks of fms-acceleration measured 67.5 GiB allocated.
 
     That is five copies of the weights, in the step of Adam's foreach implementation.

@@ -1,16 +1,16 @@
-"""Spatial parallelism: halo exchange bytes, engine agreement and folding."""
+"""The bytes and time of halo exchanges under spatial parallelism."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import build_op_graph
+from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.cost_model import compute_peak_traffic
 from rehearsal.simulator.primitives.workload import Transfer
@@ -39,8 +39,10 @@ def make_plan(tensor, data=1, *, micro=2, per_node=None, topology="switch", micr
 
 
 def halo_totals(plan):
-    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
-    return {(row.op, row.axis): (row.bytes, row.count) for row in rows}[
+    comm_rows = build_comm_table(
+        build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims
+    )
+    return {(row.op, row.axis): (row.bytes, row.count) for row in comm_rows}[
         "neighbour-exchange", "tensor"
     ]
 
@@ -82,7 +84,7 @@ def test_halo_bytes_of_two_ranks_match_the_window_overlap(data, micro, m):
     assert count == 2 * data * m * (len(halos) + 3)  # contrast norm: 2 exchanges
 
 
-def test_one_rank_exchanges_nothing():
+def test_single_gpu_plan_has_no_halo_exchange():
     assert (
         build_comm_table(
             build_job(freeze_plan(make_plan(1))).workload, make_plan(1).parallelism.parallel_dims
@@ -105,42 +107,44 @@ def test_inter_node_halo_bytes_exclude_intra_node_sends():
     topology=st.sampled_from(["switch", "star"]),
 )
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_engines_agree_and_folding_changes_nothing(tensor, data, is_spread, topology):
+def test_step_time_is_equal_in_both_engines_and_with_every_rank_simulated(
+    tensor, data, is_spread, topology
+):
     plan = make_plan(tensor, data, per_node=1 if is_spread else None, topology=topology)
     step_times, comm_tables = [], []
     for is_folded in (True, False):
         job = build_job(freeze_plan(plan), is_folded=is_folded)
-        graph = build_graph(job.workload, job.timings)
-        step_times += [max(longest_path(graph).end), max(simulate_events(graph).end)]
+        graph = build_op_graph(job.workload, job.timings)
+        step_times += [max(compute_longest_path(graph).end), max(simulate_events(graph).end)]
         comm_tables.append(build_comm_table(job.workload, plan.parallelism.parallel_dims))
     assert step_times == pytest.approx([step_times[0]] * 4, rel=1e-9)
     assert comm_tables[0] == comm_tables[1]
 
 
-def test_halo_exchange_takes_as_long_on_a_star_as_on_a_switch():
+def test_halo_exchange_takes_as_long_on_a_star_as_on_a_non_blocking_network():
     """Port bandwidth is the only limit on both topologies."""
     switch_job, star_job = (
         build_job(freeze_plan(make_plan(16, per_node=1, topology=topology)))
         for topology in ("switch", "star")
     )
-    times = [
-        max(longest_path(build_graph(job.workload, job.timings)).end)
+    step_times = [
+        max(compute_longest_path(build_op_graph(job.workload, job.timings)).end)
         for job in (switch_job, star_job)
     ]
-    assert times[0] == pytest.approx(times[1], rel=2e-3)
+    assert step_times[0] == pytest.approx(step_times[1], rel=2e-3)
 
 
-def test_unfolding_keeps_halo_bytes():
+def test_simulating_every_rank_gives_the_same_halo_bytes():
     plan = make_plan(4, data=2)
     dims = plan.parallelism.parallel_dims
     folded = build_job(freeze_plan(plan)).workload
     assert build_comm_table(unfold_workload(folded, dims), dims) == build_comm_table(folded, dims)
 
 
-def test_coates_model_on_64_gpus_takes_1_5_times_the_single_gpu_step():
+def test_coates_11b_on_64_gpus_takes_under_1_6_times_the_185m_single_gpu_step():
     """Coates et al. report "similar" times; Ethernet would be 20 times slower."""
     single_gpu = make_plan(1, micro=96)
-    large = single_gpu.replace(
+    large_plan = single_gpu.replace(
         {
             "model.name": "coates-11.2b",
             "parallelism.tensor": 64,
@@ -148,10 +152,10 @@ def test_coates_model_on_64_gpus_takes_1_5_times_the_single_gpu_step():
             "cluster.devices_per_node": 4,
         }
     )
-    slow = large.replace({"cluster.network.link": "ethernet-1"})
-    times = []
-    for plan in (single_gpu, large, slow):
+    ethernet_plan = large_plan.replace({"cluster.network.link": "ethernet-1"})
+    step_times = []
+    for plan in (single_gpu, large_plan, ethernet_plan):
         job = build_job(freeze_plan(plan))
-        times.append(max(longest_path(build_graph(job.workload, job.timings)).end))
-    assert 1 < times[1] / times[0] < 1.6
-    assert 15 < times[2] / times[0] < 25
+        step_times.append(max(compute_longest_path(build_op_graph(job.workload, job.timings)).end))
+    assert 1 < step_times[1] / step_times[0] < 1.6
+    assert 15 < step_times[2] / step_times[0] < 25

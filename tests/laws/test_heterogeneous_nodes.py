@@ -18,36 +18,36 @@ def make_plan(changes=None, *, device_by_node=None):
     node_overrides = [
         {"nodes": [node], "device": name} for node, name in (device_by_node or {}).items()
     ]
-    tables = {
+    sections = {
         "model": {"name": "llama3-8b"},
         "batch": {"global": 32},
         "cluster": {"device": H100, "nodes": 2, "devices_per_node": 8},
         "run": {"tokens": 1e11, "region": price_and_carbon.region_names()[0]},
     }
-    tables["cluster"] |= {"stragglers": node_overrides} if node_overrides else {}
-    return Plan.model_validate(tables).replace(changes or {})
+    sections["cluster"] |= {"stragglers": node_overrides} if node_overrides else {}
+    return Plan.model_validate(sections).replace(changes or {})
 
 
 def simulate_plan(*args, **kwargs):
     return simulate(make_plan(*args, **kwargs), engine="analytical")
 
 
-def test_replacing_every_node_equals_a_cluster_of_that_device():
+def test_overriding_every_nodes_gpu_matches_a_uniform_cluster_of_that_gpu():
     mixed = simulate_plan(SHARDED, device_by_node={0: A100, 1: A100})
     homogeneous = simulate_plan({**SHARDED, "cluster.device": A100})
     assert mixed.memory == homogeneous.memory
     assert mixed.memory_device == homogeneous.memory_device
     # Only the links are still those of H100 nodes.
-    ratio = mixed.step_time_s / homogeneous.step_time_s
-    assert ratio == pytest.approx(1, rel=0.05)
-    assert mixed.mfu * ratio == pytest.approx(homogeneous.mfu)
-    assert mixed.device_flop_per_s * ratio == pytest.approx(homogeneous.device_flop_per_s)
+    step_time_ratio = mixed.step_time_s / homogeneous.step_time_s
+    assert step_time_ratio == pytest.approx(1, rel=0.05)
+    assert mixed.mfu * step_time_ratio == pytest.approx(homogeneous.mfu)
+    assert mixed.device_flop_per_s * step_time_ratio == pytest.approx(homogeneous.device_flop_per_s)
     for name in ("money", "energy_j", "carbon_kg"):
         rate = getattr(homogeneous.cost, name) / homogeneous.cost.time_s
         assert getattr(mixed.cost, name) / mixed.cost.time_s == pytest.approx(rate)
 
 
-def test_mixed_nodes_add_up_their_prices_power_and_peaks():
+def test_mixed_nodes_sum_their_prices_power_and_peak_flops():
     result, homogeneous = simulate_plan(SHARDED, device_by_node={1: A100}), simulate_plan(SHARDED)
     devices, cost = [catalogue.get_device(name) for name in (H100, A100)], result.cost
     hourly_price = sum(8 * price_and_carbon.hourly_price(device.name).value for device in devices)
@@ -80,7 +80,7 @@ def test_one_device_without_a_price_makes_the_cost_unknown():
         },
     ],
 )
-def test_the_smaller_device_runs_out_of_memory(changes):
+def test_status_is_out_of_memory_if_one_node_has_too_small_a_gpu(changes):
     assert simulate_plan(changes).status == "completed"
     result = simulate_plan(changes, device_by_node={0: A100_40GB})
     report = result.to_json()
@@ -93,12 +93,12 @@ def test_the_smaller_device_runs_out_of_memory(changes):
     assert report["remedy"]["memory_peak_bytes"] <= capacity
 
 
-def test_oom_advice_fits_the_smaller_device():
+def test_oom_advice_makes_the_plan_fit_on_the_smaller_gpu():
     change = simulate_plan(SHARDED, device_by_node={0: A100_40GB}).to_json()["remedy"]["change"]
     assert simulate_plan({**SHARDED, **change}, device_by_node={0: A100_40GB}).status == "completed"
 
 
-def test_a_node_only_has_to_hold_its_own_pipeline_stages():
+def test_small_gpu_runs_out_of_memory_on_the_first_pipeline_stages_but_not_the_last():
     pipelined = {"batch.micro": 1, "parallelism.pipeline": 4, "parallelism.zero": 1}
     pipelined |= {"model.sequence_length": 6144}
     small_first, small_last = (
@@ -109,13 +109,13 @@ def test_a_node_only_has_to_hold_its_own_pipeline_stages():
     assert small_last.memory_rank >= 2
 
 
-def test_a_precision_that_another_device_lacks_is_refused():
+def test_fp8_raises_if_any_node_has_a_gpu_without_fp8():
     with pytest.raises(PlanError, match=f"{A100} does not support fp8"):
         make_plan({"training.precision": "fp8"}, device_by_node={0: A100})
 
 
 @pytest.mark.parametrize("scheme", ["parameter-server", "asynchronous"])
-def test_dedicated_servers_cost_money_and_energy(scheme):
+def test_dedicated_parameter_servers_add_to_price_and_power(scheme):
     def hourly_cost_and_power(**keys):
         changes = {f"synchronization.{key}": value for key, value in keys.items()}
         changes |= {"synchronization.scheme": scheme, "model.name": "gpt2-xl"}
@@ -132,7 +132,7 @@ def test_dedicated_servers_cost_money_and_energy(scheme):
         )
 
 
-def test_a_plan_sets_the_price_and_power_of_its_servers():
+def test_server_price_and_server_power_keys_set_the_parameter_server_cost():
     server_keys = {"synchronization.scheme": "parameter-server", "model.name": "gpt2-xl"}
     server_keys |= {"synchronization.dedicated_servers": True, "run.cooling": 0}
     cost = simulate_plan({**server_keys, "run.server_price": 3, "run.server_power": "1 kW"}).cost

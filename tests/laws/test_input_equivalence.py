@@ -1,4 +1,4 @@
-"""A plan gives the same prediction however it reaches the simulator."""
+"""Edited files, TOML round trips and NumPy values all give the expected prediction."""
 
 import gc
 import json
@@ -13,7 +13,7 @@ from rehearsal import Plan, PlanError, learn, scale, search, simulate
 from rehearsal.simulator.prediction.sweeping import cache
 from tests.conftest import clear_caches
 
-TABLES = {
+PLAN_SECTIONS = {
     "model": {"name": "gpt2"},
     "batch": {"global": 64, "micro": 4},
     "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "devices_per_node": 2},
@@ -78,8 +78,8 @@ FILE_CASES = {
 
 
 def plan_with_file(kind, path):
-    key, _, _, _, other_keys = FILE_CASES[kind]
-    return Plan.from_mapping(TABLES, {**other_keys, key: path})
+    plan_key, _, _, _, other_keys = FILE_CASES[kind]
+    return Plan.from_mapping(PLAN_SECTIONS, {**other_keys, plan_key: path})
 
 
 @pytest.fixture
@@ -89,14 +89,14 @@ def _cache_immediately(monkeypatch):
 
 @pytest.mark.usefixtures("_cache_immediately")
 @pytest.mark.parametrize("kind", FILE_CASES)
-def test_sweep_rereads_an_edited_file(kind, tmp_path):
-    key, name, fast_content, slow_content, _ = FILE_CASES[kind]
+def test_sweep_predicts_a_new_step_time_after_an_input_file_is_edited(kind, tmp_path):
+    plan_key, name, fast_content, slow_content, _ = FILE_CASES[kind]
     plan_file, swept_file = tmp_path / f"own-{name}", tmp_path / name
     plan_file.write_text(fast_content)
     plan = plan_with_file(kind, plan_file)
 
     def swept_step_time(**options):
-        return scale(plan, {key: [swept_file]}, **options).rows[0]["step_time_s"]
+        return scale(plan, {plan_key: [swept_file]}, **options).rows[0]["step_time_s"]
 
     swept_file.write_text("not yet valid")
     assert swept_step_time() is None
@@ -107,19 +107,19 @@ def test_sweep_rereads_an_edited_file(kind, tmp_path):
 
 
 @pytest.mark.usefixtures("_cache_immediately")
-def test_sweep_rereads_the_edited_base_of_a_profile(tmp_path):
+def test_sweep_rereads_an_edited_base_calibration_profile(tmp_path):
     base, profile = tmp_path / "base.toml", tmp_path / "profile.toml"
     profile.write_text(f'base = "{base.as_posix()}"\nbasis = "a test"\n')
-    times = []
+    step_times = []
     for efficiency in (0.8, 0.2):
         base.write_text(PROFILE_TOML.format(efficiency))
         sweep = scale(plan_with_file("profile", profile), {"batch.micro": [2]})
-        times.append(sweep.rows[0]["step_time_s"])
-    assert times[0] < times[1]
+        step_times.append(sweep.rows[0]["step_time_s"])
+    assert step_times[0] < step_times[1]
 
 
 @pytest.mark.parametrize("kind", FILE_CASES)
-def test_plan_still_works_after_its_files_are_deleted(kind, tmp_path):
+def test_prediction_is_unchanged_after_the_plans_input_files_are_deleted(kind, tmp_path):
     path = tmp_path / FILE_CASES[kind][1]
     path.write_text(FILE_CASES[kind][2])
     plan = plan_with_file(kind, path)
@@ -139,9 +139,9 @@ def test_plan_still_works_after_its_files_are_deleted(kind, tmp_path):
     assert simulate(pickle.loads(pickled)).to_json() == expected
 
 
-def sparse_plan(seed):
+def random_plan_with_defaults(seed):
     """Build a plan that leaves most keys at their interdependent defaults."""
-    pick = random.Random(seed).choice
+    choose = random.Random(seed).choice
     choices = {
         "model.name": ["gpt2", "llama3-8b", "llama2-7b", "resnet50"],
         "batch.micro": [None, None, 1, 4],
@@ -153,14 +153,14 @@ def sparse_plan(seed):
         "parallelism.zero": [None, None, 0, 1],
         "parallelism.recompute": [None, None, "none"],
     }
-    sampled = {key: pick(values) for key, values in choices.items()}
+    sampled = {key: choose(values) for key, values in choices.items()}
     explicit = {key: value for key, value in sampled.items() if value is not None}
     return Plan.from_mapping({"batch": {"global": 64}}, explicit)
 
 
 @pytest.mark.parametrize("seed", range(24))
 def test_dumped_plan_gives_the_same_prediction(seed):
-    plan = sparse_plan(seed)
+    plan = random_plan_with_defaults(seed)
     result = simulate(plan)
     for dumped in (plan, result.plan):
         reloaded = Plan.from_mapping(tomllib.loads(dumped.dump()))
@@ -176,17 +176,19 @@ def test_dumped_plan_gives_the_same_prediction(seed):
         ("fsdp", 4, "parallelism.recompute", "none"),
     ],
 )
-def test_plans_that_predict_differently_are_not_equal(library, micro, key, default):
+def test_plan_with_an_explicit_default_differs_from_one_that_leaves_it_automatic(
+    library, micro, key, default
+):
     changes = {"name": "llama3-8b", "library": library, "micro": micro}
-    plan = Plan.from_mapping(TABLES).replace(nodes=2, devices_per_node=8, **changes)
+    plan = Plan.from_mapping(PLAN_SECTIONS).replace(nodes=2, devices_per_node=8, **changes)
     explicit_plan = plan.replace({key: default})
     assert explicit_plan.model_dump() == plan.model_dump()
     assert simulate(explicit_plan).step_time_s != simulate(plan).step_time_s
     assert explicit_plan != plan
 
 
-def test_numpy_values_in_a_plan():
-    plan = Plan.from_mapping(TABLES)
+def test_numpy_values_give_the_same_plan_as_python_values():
+    plan = Plan.from_mapping(PLAN_SECTIONS)
     values = {
         "cluster.nodes": np.int64(2),
         "cluster.jitter": np.float32(0.5),
@@ -199,12 +201,12 @@ def test_numpy_values_in_a_plan():
     python_values = json.loads(json.dumps(values, default=lambda value: value.tolist()))
     assert plan.replace(values).dump() == plan.replace(python_values).dump()
     batch = {"global": np.int64(64), "micro": np.int8(4)}
-    assert Plan.from_mapping({**TABLES, "batch": batch}) == plan
+    assert Plan.from_mapping({**PLAN_SECTIONS, "batch": batch}) == plan
     assert plan.replace(nodes=np.int32(2)) == plan.replace(nodes=2)
 
 
-def test_numpy_values_in_scale_search_and_simulate():
-    plan = Plan.from_mapping(TABLES)
+def test_sweep_search_and_simulate_give_the_same_json_for_numpy_arguments():
+    plan = Plan.from_mapping(PLAN_SECTIONS)
 
     def same_json(first, second):
         return json.dumps(first.to_json()) == json.dumps(second.to_json())
@@ -225,13 +227,15 @@ def test_numpy_values_in_scale_search_and_simulate():
     assert same_json(simulate(with_jitter, seed=np.int64(3)), simulate(with_jitter, seed=3))
 
 
-def test_numpy_values_in_learn():
-    plan = Plan.from_mapping(TABLES)
+def test_learn_gives_the_same_json_for_numpy_arguments():
+    plan = Plan.from_mapping(PLAN_SECTIONS)
     options = {"over": {"cluster.nodes": [2]}, "rates": [0.1, 0.2], "batches": 3}
     arrays = {
         "over": {"cluster.nodes": np.array([2])},
         "rates": np.array([0.1, 0.2]),
         "batches": np.int64(3),
     }
-    first, second = (learn(plan, problem="quadratic", **kwargs) for kwargs in (options, arrays))
-    assert json.dumps(first.to_json()) == json.dumps(second.to_json())
+    python_result, numpy_result = (
+        learn(plan, problem="quadratic", **kwargs) for kwargs in (options, arrays)
+    )
+    assert json.dumps(python_result.to_json()) == json.dumps(numpy_result.to_json())

@@ -1,4 +1,4 @@
-"""Peak memory against a brute-force reference, and its invariants."""
+"""Peak GPU memory equals a brute-force replay of the schedule and obeys basic bounds."""
 
 import pytest
 from hypothesis import given, settings
@@ -28,10 +28,10 @@ def reference_peak_bytes(job, rank):
     peak_bytes = 0.0
     for stage, kind, microbatch in job.schedule[rank]:
         layers = job.stages[stage].stage.layers
-        order = range(len(layers)) if kind == "F" else reversed(range(len(layers)))
-        for index in order:
+        layer_indices = range(len(layers)) if kind == "F" else reversed(range(len(layers)))
+        for index in layer_indices:
             layer_memory = memory_by_layer[layers[index]]
-            key = (stage, microbatch, index)
+            activation_key = (stage, microbatch, index)
             transient_bytes = {
                 "F": 0.0,
                 "B": layer_memory.recomputed + layer_memory.backward_peak,
@@ -40,11 +40,11 @@ def reference_peak_bytes(job, rank):
             }
             peak_bytes = max(peak_bytes, sum(saved_by_key.values()) + transient_bytes[kind])
             if kind == "F":
-                saved_by_key[key] = layer_memory.saved
+                saved_by_key[activation_key] = layer_memory.saved
             elif kind == "I":
-                saved_by_key[key] = layer_memory.saved_for_wgrad
+                saved_by_key[activation_key] = layer_memory.saved_for_wgrad
             else:
-                del saved_by_key[key]
+                del saved_by_key[activation_key]
             peak_bytes = max(peak_bytes, sum(saved_by_key.values()))
     assert not saved_by_key
     return peak_bytes
@@ -52,7 +52,7 @@ def reference_peak_bytes(job, rank):
 
 @given(random_plans())
 @HYPOTHESIS_SETTINGS
-def test_peak_matches_the_brute_force_reference(plan):
+def test_peak_memory_matches_a_brute_force_replay_of_the_schedule(plan):
     job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown = find_peak(job).breakdown
     transient_bytes = memory_breakdown.activations + memory_breakdown.working
@@ -65,7 +65,7 @@ def test_peak_matches_the_brute_force_reference(plan):
 
 @given(random_cp_ep_plans())
 @HYPOTHESIS_SETTINGS
-def test_peak_matches_the_reference_with_context_and_expert_parallelism(plan):
+def test_peak_memory_matches_brute_force_with_context_and_expert_parallelism(plan):
     job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown, rank, _ = find_peak(job)
     expected = reference_peak_bytes(job, rank)
@@ -75,7 +75,7 @@ def test_peak_matches_the_reference_with_context_and_expert_parallelism(plan):
 
 
 @pytest.mark.parametrize("schedule", ["zb-v", "dualpipe"])
-def test_peak_matches_the_reference_with_two_stages_per_rank(schedule):
+def test_peak_memory_matches_brute_force_with_two_stages_per_rank(schedule):
     plan = make_small_plan(pipeline=4, schedule=schedule, microbatches=8, layers=8)
     job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown, rank, _ = find_peak(job)
@@ -101,7 +101,7 @@ def test_more_microbatches_never_need_less_memory(schedule, microbatches):
 
 @given(random_plans())
 @HYPOTHESIS_SETTINGS
-def test_states_allocated_reserved_and_total_are_ordered(plan):
+def test_memory_increases_from_model_states_to_allocated_to_reserved_to_total(plan):
     memory_breakdown = peak_breakdown_and_rank(schedule_plan(freeze_plan(plan)))[0]
     assert (
         0

@@ -1,4 +1,4 @@
-"""Model-parallel dense layers: message sizes, engine agreement and folding.
+"""Krizhevsky's model-parallel dense layers: message sizes, memory and step time.
 
 There are d replicas and m micro-batches of b samples. The dense layers have the widths w0 (their
 input), w1, ..., wn (the logits).
@@ -9,14 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import build_dense_chunks
-from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 
 DTYPE_BYTES = 4  # fp32
@@ -45,8 +45,10 @@ def make_plan(scheme="in-turn", data=4, micro=8, microbatches=1, **rule):
 
 
 def comm_totals(plan):
-    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
-    return {row.op: (row.bytes, row.count) for row in rows}
+    comm_rows = build_comm_table(
+        build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims
+    )
+    return {row.op: (row.bytes, row.count) for row in comm_rows}
 
 
 @pytest.mark.parametrize("updates", ["once", "each-portion"])
@@ -101,7 +103,7 @@ def test_in_slices_scheme_gathers_a_slice_from_each_replica():
     )
 
 
-def test_all_schemes_send_the_same_bytes():
+def test_all_three_activation_exchange_schemes_send_the_same_total_bytes():
     bytes_by_scheme = {
         scheme: sum(size for size, _ in comm_totals(make_plan(scheme)).values())
         for scheme in SCHEMES
@@ -141,20 +143,22 @@ def test_all_at_once_scheme_needs_the_most_activation_memory():
     )
 
 
-def test_per_chunk_updates_cost_extra_optimizer_passes():
-    times = {}
+def test_updating_dense_weights_after_every_chunk_adds_optimizer_time():
+    gpu_times = {}
     for updates in ("once", "each-portion"):
         job = build_job(freeze_plan(make_plan("in-turn", data=4, updates=updates)))
-        graph = build_graph(job.workload, job.timings)
-        times[updates] = sum(
+        graph = build_op_graph(job.workload, job.timings)
+        gpu_times[updates] = sum(
             busy * len(ranks) for busy, ranks in zip(graph.device_time, graph.ranks, strict=True)
         )
         dense_chunks = job.stages[0].dense_chunks
     # An fp32 momentum step accesses 24 bytes per weight; 4 chunks add 3 such steps.
-    rate = job.profile.memory_efficiency * job.cluster.device.memory_bandwidth
-    extra_memory_time = 3 * 24 * dense_chunks.num_params / rate
+    memory_bandwidth = job.profile.memory_efficiency * job.cluster.device.memory_bandwidth
+    extra_memory_time = 3 * 24 * dense_chunks.num_params / memory_bandwidth
     launch_time = (dense_chunks.num_chunks) * job.profile.kernel_time
-    assert times["each-portion"] - times["once"] == pytest.approx(extra_memory_time + launch_time)
+    assert gpu_times["each-portion"] - gpu_times["once"] == pytest.approx(
+        extra_memory_time + launch_time
+    )
 
 
 @given(
@@ -164,7 +168,9 @@ def test_per_chunk_updates_cost_extra_optimizer_passes():
     is_node=st.booleans(),
 )
 @settings(derandomize=True, deadline=None, max_examples=25)
-def test_engines_agree_and_folding_changes_nothing(scheme, data, microbatches, is_node):
+def test_step_time_is_equal_in_both_engines_and_with_every_rank_simulated(
+    scheme, data, microbatches, is_node
+):
     plan = make_plan(scheme, data, 8, microbatches)
     if is_node and data > 1:
         node = {"topology": "pcie-dual-root", "switches": 2}
@@ -172,22 +178,22 @@ def test_engines_agree_and_folding_changes_nothing(scheme, data, microbatches, i
     step_times = []
     for is_folded in (True, False):
         job = build_job(freeze_plan(plan), is_folded=is_folded)
-        graph = build_graph(job.workload, job.timings)
-        step_times += [max(longest_path(graph).end), max(simulate_events(graph).end)]
+        graph = build_op_graph(job.workload, job.timings)
+        step_times += [max(compute_longest_path(graph).end), max(simulate_events(graph).end)]
     assert step_times == pytest.approx([step_times[0]] * 4, rel=1e-9)
 
 
-def test_unfolding_keeps_dense_chunk_bytes():
+def test_simulating_every_rank_gives_the_same_dense_layer_message_bytes():
     plan = make_plan("in-slices", microbatches=2)
     dims = plan.parallelism.parallel_dims
     folded = build_job(freeze_plan(plan)).workload
     assert build_comm_table(unfold_workload(folded, dims), dims) == build_comm_table(folded, dims)
 
 
-def test_next_chunk_is_prefetched_during_the_current_one():
+def test_next_chunk_of_activations_arrives_while_the_current_one_computes():
     job = build_job(freeze_plan(make_plan("in-turn", data=4)))
-    graph = build_graph(job.workload, job.timings)
-    times = longest_path(graph)
+    graph = build_op_graph(job.workload, job.timings)
+    times = compute_longest_path(graph)
     spans = {
         op.name: (ready, end)
         for op, ready, end in zip(job.workload.ops, times.ready, times.end, strict=True)

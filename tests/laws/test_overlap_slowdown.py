@@ -1,4 +1,4 @@
-"""Overlapped messages slow kernels: worked examples and invariants."""
+"""Concurrent communication slows compute kernels: worked examples and invariants."""
 
 import pytest
 from hypothesis import given, settings
@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -17,11 +17,11 @@ from tests.laws.small_plans import (
     make_networked_plan,
     make_small_plan,
     profile_with_slowdown,
-    random_layouts,
+    random_parallel_options,
     random_plans,
 )
 
-ENGINES = pytest.mark.parametrize("engine", [longest_path, simulate_events])
+ENGINES = pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
 RTOL = 1e-9  # sums in another order, and a fixed point to 1e-13 of the step
 durations = st.floats(0.01, 10.0)
 slowdowns = st.floats(0.0, 3.0)
@@ -46,13 +46,13 @@ def run_ops(engine, slowdown, *op_specs):
         )
     )
     sim_ranks = tuple(SimulatedRank(0, rank, 0, 1) for rank in range(3))
-    return engine(build_graph(Workload(sim_ranks, ops), timings, slowdown))
+    return engine(build_op_graph(Workload(sim_ranks, ops), timings, slowdown))
 
 
 @ENGINES
 @given(c=durations, m=durations, slowdown=slowdowns)
 @settings(derandomize=True, deadline=None, max_examples=25)
-def test_one_kernel_and_one_message_match_the_closed_form(engine, c, m, slowdown):
+def test_kernel_overlapping_one_message_ends_at_the_closed_form_time(engine, c, m, slowdown):
     # Both start at 0, and the kernel runs at 1 / (1 + k) until the message ends. It finishes at c
     # (1 + k) if that is before m. Otherwise c - m / (1 + k) remains at m. In both cases it ends at
     # c + min(m, c (1 + k)) k / (1 + k).
@@ -68,7 +68,7 @@ def test_one_kernel_and_one_message_match_the_closed_form(engine, c, m, slowdown
 
 
 @ENGINES
-def test_two_concurrent_messages_slow_a_kernel_like_one(engine):
+def test_two_concurrent_messages_slow_a_kernel_no_more_than_one_does(engine):
     # The 4 s kernel overlaps messages during [0, 3]: 1.5 s are done, 2.5 s remain.
     sends = [("data", message_timing(2.0, 0.0), ()), ("tensor", message_timing(3.0, 0.0), ())]
     op_times = run_ops(engine, 1.0, *sends, ("compute", kernel_timing(4.0, 0.0), ()))
@@ -95,7 +95,7 @@ def test_messages_on_the_compute_stream_slow_no_kernels(engine):
 
 
 @ENGINES
-def test_launch_bound_kernels_hide_the_slowdown(engine):
+def test_overlap_slowdown_does_not_delay_launch_bound_kernels(engine):
     # Ten kernels of 1 s, launched every 3 s, end at 31. At half the rate they take 20 s in total,
     # so the host is still the bottleneck.
     kernels = kernel_timing(1.0, 3.0).repeat(10)
@@ -104,7 +104,7 @@ def test_launch_bound_kernels_hide_the_slowdown(engine):
 
 
 @ENGINES
-def test_kernels_slowed_by_an_inline_message_are_not_slowed_twice(engine):
+def test_kernels_that_already_overlap_a_message_are_not_slowed_twice(engine):
     # 4 s of kernels overlap a 2 s message: 1 s is done at 2, and 3 s remain. Another 5 s message
     # slows those 3 of the 5 s evenly, to the rate 1 / 1.6: 3.125 s done.
     inline_overlap = message_timing(2.0, 0.0).overlapped_with(kernel_timing(4.0, 0.0), 1.0)
@@ -119,7 +119,7 @@ def test_kernels_slowed_by_an_inline_message_are_not_slowed_twice(engine):
 
 @given(random_plans(), st.floats(0.01, 3.0), st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=25)
-def test_engines_agree_with_overlap_slowdown(plan, slowdown, has_host):
+def test_op_end_times_with_overlap_slowdown_are_equal_in_both_engines(plan, slowdown, has_host):
     host_overheads = ("host_forward", "host_backward", "host_message", "host_pass")
     job = job_with_slowdown(
         plan, slowdown, **({} if has_host else dict.fromkeys(host_overheads, 0.0))
@@ -133,7 +133,7 @@ def test_engines_agree_with_overlap_slowdown(plan, slowdown, has_host):
 
 @given(random_plans(max_degree=2, max_microbatches=3), st.floats(0.01, 1.0))
 @settings(derandomize=True, deadline=None, max_examples=15)
-def test_engines_agree_with_overlap_slowdown_when_unfolded(plan, slowdown):
+def test_step_time_with_slowdown_is_equal_in_both_engines_with_every_rank_simulated(plan, slowdown):
     job = job_with_slowdown(plan, slowdown, is_folded=False)
     expected, actual = (
         simulate_timeline(job, "analytical").step_time,
@@ -153,7 +153,7 @@ def test_overlap_slowdown_never_makes_a_step_faster_than_none(plan, slowdown):
 
 
 @ENGINES
-def test_a_larger_slowdown_can_make_a_step_faster(engine):
+def test_larger_overlap_slowdown_can_shorten_a_step_through_a_scheduling_anomaly(engine):
     # This is a scheduling anomaly. Rank 1's kernel overlaps a message for 2 s and ends at 3 + 2 k /
     # (1 + k), when rank 0 starts to send. With k = 0.1 that is at 35 / 11, during rank 0's kernel
     # in [3, 4], which rank 2 waits for. With k = 1 it is at 4, after that kernel, so rank 2 starts
@@ -170,9 +170,9 @@ def test_a_larger_slowdown_can_make_a_step_faster(engine):
     assert pytest.approx([14.0, 14.0 + 0.1 * (4 - 35 / 11), 14.0]) == ends
 
 
-@given(random_layouts(), st.floats(0.05, 1.0))
+@given(random_parallel_options(), st.floats(0.05, 1.0))
 @settings(derandomize=True, deadline=None, max_examples=15)
-def test_engines_agree_with_slowdown_on_an_uncontended_ring(options, slowdown):
+def test_step_time_with_slowdown_is_equal_in_both_engines_on_an_uncontended_ring(options, slowdown):
     # The all-reduces run on one stream, so they never contend.
     pure_dp = {"tensor": 1, "pipeline": 1, "data": options["data"] + 1}
     plan = make_networked_plan("ring", **(options | pure_dp | {"sequence": False}))

@@ -8,13 +8,13 @@ import tomllib
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
+from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
     build_sharded_segments,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.units import get_unit_spans
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
@@ -43,9 +43,9 @@ def make_zero_plan(zero, *rules, **options):
 
 
 def comm_totals(plan, engine):
-    """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
-    rows = simulate(plan, engine=engine).ledger
-    return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
+    """Return the bytes and call count of each collective, by `(pattern, parallel axis)`."""
+    comm_rows = simulate(plan, engine=engine).ledger
+    return {(row.op, row.axis): (row.bytes, row.count) for row in comm_rows}
 
 
 @BOTH_ENGINES
@@ -118,7 +118,7 @@ def test_zero1_and_zero2_layers_in_fsdp_gather_after_the_optimizer(zero, engine)
 
 
 @BOTH_ENGINES
-def test_embedding_and_head_can_be_excluded_from_zero1(engine):
+def test_embedding_and_head_excluded_from_zero1_are_all_reduced_instead(engine):
     """The blocks use a distributed optimizer, and the rest is all-reduced."""
     plan = make_zero_plan(1, *UNSHARDED_ENDS)
     assert comm_totals(plan, engine) == {
@@ -137,11 +137,11 @@ def test_model_states_follow_each_layers_zero_stage(zero):
         build_job(freeze_plan(make_zero_plan(3, {"blocks": ":2", "zero": zero})))
     )
     zero3_params = ROOT_PARAMS + (LAYERS - k) * BLOCK_PARAMS
-    fractions = [1 / DP_SIZE if zero >= stage else 1 for stage in (3, 2, 1)]
+    held_fractions = [1 / DP_SIZE if zero >= stage else 1 for stage in (3, 2, 1)]
     actual = (memory_breakdown.weights, memory_breakdown.gradients, memory_breakdown.optimizer)
     assert actual == tuple(
         size * (zero3_params / DP_SIZE + k * BLOCK_PARAMS * fraction)
-        for size, fraction in zip((4, GRAD_BYTES, ADAM_STATE_BYTES), fractions, strict=True)
+        for size, fraction in zip((4, GRAD_BYTES, ADAM_STATE_BYTES), held_fractions, strict=True)
     )
 
 
@@ -162,25 +162,28 @@ def test_prefetch_skips_unsharded_layers():
     segments = build_sharded_segments(
         sharding, job.schedule[0], get_unit_spans(freeze_plan(plan), sharding, job.stages)
     )
-    order = PrefetchOrder(sharding, segments)
+    prefetch_order = PrefetchOrder(sharding, segments)
     backward_indices = [
         index
         for index, segment in enumerate(segments)
         if segment.action.kind == "B" and segment.span.unit.zero_stage == 3
     ]
-    first, second, third, *_ = backward_indices
-    assert (second, third) == (first + 2, first + 4)  # unsharded block between
-    assert order.next_indices(second, 1) == [third]
-    assert order.earlier_index(third, 2) == first
+    first_index, second_index, third_index, *_ = backward_indices
+    assert (second_index, third_index) == (
+        first_index + 2,
+        first_index + 4,
+    )  # unsharded block between
+    assert prefetch_order.next_indices(second_index, 1) == [third_index]
+    assert prefetch_order.earlier_index(third_index, 2) == first_index
 
 
 @pytest.mark.parametrize("zero", [1, 2, 3])
-def test_zero_stage_0_on_all_layers_equals_ddp(zero):
+def test_zero_stage_0_on_all_layers_has_the_bytes_and_memory_of_ddp(zero):
     """Both all-reduce the same bytes and hold the same model states."""
     all_unsharded = make_zero_plan(zero, {"match": "*", "zero": 0})
-    ddp_table = simulate(make_zero_plan(0)).ledger
+    ddp_comm_rows = simulate(make_zero_plan(0)).ledger
     (row,) = [comm_row for comm_row in simulate(all_unsharded).ledger if comm_row.axis == "data"]
-    assert row.bytes == ddp_table[0].bytes
+    assert row.bytes == ddp_comm_rows[0].bytes
     fp16_params = all_unsharded.replace({"training.parameter_precision": "fp16"})
     overridden, ddp = (
         peak_breakdown_and_rank(build_job(freeze_plan(variant)))[0]

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.mapping.mesh import PlacedMesh
+from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from tests.laws.small_plans import make_networked_plan, make_small_plan
@@ -21,7 +21,7 @@ MESH = PlacedMesh(ParallelDims(tensor=2, data=2, pipeline=2, is_pp_before_dp=Tru
         ("model", [(0, 1, 2, 3), (4, 5, 6, 7)]),
     ],
 )
-def test_devices_are_numbered_by_replica(axis, groups):
+def test_tp_pp_dp_order_puts_each_replica_on_consecutive_gpus(axis, groups):
     pattern = "send" if axis == "pipeline" else "all-reduce"
     message = Message("a message", pattern, axis, 8.0, (0, 1))
     assert MESH.groups(message, [SimulatedRank(0, 0, 0, 4)]) == groups
@@ -37,15 +37,17 @@ def test_pipeline_sends_are_faster_within_a_node(engine):
     assert pp_first.step_time_s < simulate(dp_first, engine=engine).step_time_s
 
 
-def test_engines_agree_on_the_pp_first_order():
+def test_tp_pp_dp_order_gives_the_same_step_time_in_both_engines():
     pp_first = make_small_plan(tensor=2, pipeline=2, data=4, per_node=4, microbatches=4).replace(
         PP_FIRST_ORDER
     )
-    times = [simulate(pp_first, engine=engine).step_time_s for engine in ("analytical", "event")]
-    assert times[0] == pytest.approx(times[1], rel=1e-9)
+    step_times = [
+        simulate(pp_first, engine=engine).step_time_s for engine in ("analytical", "event")
+    ]
+    assert step_times[0] == pytest.approx(step_times[1], rel=1e-9)
 
 
-def test_adjacent_stages_send_over_fewer_links_on_a_ring():
+def test_tp_pp_dp_order_shrinks_the_pipeline_bubble_on_a_ring():
     """On a ring, a replica's two stages are one hop apart instead of four."""
     options = {"pipeline": 2, "data": 4, "hidden": 2048, "microbatches": 16}
     dp_first = make_networked_plan("ring", **options)

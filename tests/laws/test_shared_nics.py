@@ -1,4 +1,4 @@
-"""Messages on different streams share a node's NICs, also on the ideal switch."""
+"""Messages on different streams share a node's NICs, even on a non-blocking network."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def test_hsdp_across_nodes_is_bound_by_its_total_nic_bytes(micro_batches):
     assert sum(components) == pytest.approx(result.step_time_s)
 
 
-def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
+def test_middle_pipeline_stage_is_bound_by_both_directions_sharing_one_nic():
     result = simulate(make_plan(32, 1, pipeline=3, schedule="zb-h2"))
     assert result.step_time_s >= 2 * 32 * (1024 * 4096 * 2) / LINE_RATE
 
@@ -53,31 +53,31 @@ def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
         {"parallelism.context": 4, "cluster.network.adapters_per_node": 1},
     ],
 )
-def test_switch_matches_an_idle_star_for_small_groups(keys):
+def test_small_group_step_time_is_equal_on_a_non_blocking_network_and_a_star(keys):
     network = {"link": "ethernet-100", "adapters_per_node": 2}
-    tables = {
+    sections = {
         "model": {"name": "gpt2", "layers": 2, "attention": "flash"},
         "batch": {"global": 8, "micro": 1},
         "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 2},
     }
-    tables["cluster"]["network"] = network
-    switch = Plan.from_mapping(tables, keys)
-    star = switch.replace({"cluster.network.topology": "star"})
+    sections["cluster"]["network"] = network
+    non_blocking_plan = Plan.from_mapping(sections, keys)
+    star = non_blocking_plan.replace({"cluster.network.topology": "star"})
     expected = simulate(star, engine="analytical").step_time_s
-    assert simulate(switch).step_time_s == pytest.approx(expected, rel=0.01)
+    assert simulate(non_blocking_plan).step_time_s == pytest.approx(expected, rel=0.01)
 
 
 def test_adjacent_senders_share_a_nic_even_if_other_nics_are_idle():
     def send_time(nics):
-        tables = {
+        sections = {
             "model": {"name": "llama2-7b", "layers": 4},
             "batch": {"global": 8, "micro": 1},
             "parallelism": {"pipeline": 4},
             "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 4},
         }
-        tables["cluster"]["network"] = {"link": "roce-25", "adapters_per_node": nics}
-        rows = simulate(Plan.from_mapping(tables)).to_json()["messages"]
-        return sum(row["alone_s"] for row in rows if row["op"] == "send")
+        sections["cluster"]["network"] = {"link": "roce-25", "adapters_per_node": nics}
+        messages = simulate(Plan.from_mapping(sections)).to_json()["messages"]
+        return sum(row["alone_s"] for row in messages if row["op"] == "send")
 
     assert send_time(2) == pytest.approx(send_time(1))
     assert send_time(4) == pytest.approx(send_time(1) / 2, rel=0.05)

@@ -1,4 +1,4 @@
-"""Steps wait for the slowest GPU: longer with more GPUs, less with more passes."""
+"""The wait for the slowest GPU grows with more GPUs and shrinks with more micro-batches."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_kernels_take_as_long_as_on_the_slowest_device(data, microbatches):
 
 
 @pytest.mark.parametrize(("data", "microbatches"), [(8, 1), (8, 16), (64, 1)])
-def test_noise_between_passes_averages_out(data, microbatches):
+def test_random_straggler_slowdown_follows_the_gpu_and_microbatch_count_formula(data, microbatches):
     profile = load_profile("generic")
     single_gpu_time, multi_gpu_time = (
         simulate(
@@ -50,11 +50,11 @@ def test_parameter_servers_have_no_straggler_penalty():
     assert multi_gpu_time == pytest.approx(single_gpu_time, rel=1e-9)
 
 
-def test_straggler_delay_does_not_scale_with_node_crowding():
-    step = {"device_step.time": "100 ms"}
-    single_gpu_time = compute_time(step)
-    straggler_delay = compute_time(step, data=8, per_node=8) - single_gpu_time
-    crowded = compute_time(step | {"device_step.crowding": "1.5"}, data=8, per_node=8)
+def test_straggler_delay_is_not_multiplied_by_intra_node_contention():
+    measured_step_keys = {"device_step.time": "100 ms"}
+    single_gpu_time = compute_time(measured_step_keys)
+    straggler_delay = compute_time(measured_step_keys, data=8, per_node=8) - single_gpu_time
+    crowded = compute_time(measured_step_keys | {"device_step.crowding": "1.5"}, data=8, per_node=8)
     assert straggler_delay > 0
     assert crowded == pytest.approx(1.5 * single_gpu_time + straggler_delay, rel=1e-9)
 

@@ -29,7 +29,7 @@ def comm_bytes(plan):
     return {(row.op, row.axis): row.bytes for row in simulate(plan).ledger}
 
 
-def test_replicated_layer_pair_sends_nothing():
+def test_replicating_a_column_row_parallel_pair_removes_its_all_reduces():
     """A pair all-reduces its output forward and its input gradient backward.
 
     The first pair sends 8 x 256 x 4 bytes and needs no input gradient. The second sends 8 x 10 x 4
@@ -75,7 +75,7 @@ def test_replicated_layers_are_computed_by_every_tp_rank():
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_engines_agree_on_replicated_layers(engine):
+def test_replicated_layers_keep_time_and_bytes_when_every_rank_is_simulated(engine):
     plan = make_mlp_plan({"match": "fc[12]", "tensor": 1})
     folded = simulate(plan, engine=engine)
     unfolded = simulate(plan, engine="event", is_folded=False)

@@ -1,4 +1,4 @@
-"""An explicit key either changes the prediction or gets a note, never both.
+"""A user-set plan key either changes the prediction or is reported as unused, never both.
 
 `python -m tests.laws.test_unused_keys` tries every key on every job.
 """
@@ -13,7 +13,7 @@ import pytest
 
 from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -22,7 +22,7 @@ GPT = {"family": "gpt", "layers": 4, "hidden": 256, "heads": 4}
 GPT |= {"sequence_length": 256, "vocabulary": 1024}
 LLAMA = {**GPT, "family": "llama", "feed_forward": 512}
 TWO_NODES = {"nodes": 2, "devices_per_node": 2, "network": {"link": "roce-100"}}
-JOBS = {
+PLAN_SECTIONS_BY_NAME = {
     "one device": {"model": GPT, "cluster": {}},
     "one node": {"model": LLAMA, "cluster": {"devices_per_node": 4}},
     "nodes of one": {"model": GPT, "cluster": {**TWO_NODES, "devices_per_node": 1}},
@@ -60,8 +60,12 @@ TRAINING_KEYS = [
 
 @cache
 def make_plan(job_name):
-    tables = {"batch": {"global": 16, "micro": 2}, "cluster": TWO_NODES, **JOBS[job_name]}
-    return Plan.from_mapping(tables, {"cluster.device": "h100-sxm5-80gb"})
+    sections = {
+        "batch": {"global": 16, "micro": 2},
+        "cluster": TWO_NODES,
+        **PLAN_SECTIONS_BY_NAME[job_name],
+    }
+    return Plan.from_mapping(sections, {"cluster.device": "h100-sxm5-80gb"})
 
 
 def rounded_prediction(plan):
@@ -83,8 +87,8 @@ def get_value(plan, key):
 
 
 def get_field(key):
-    table, _, name = key.rpartition(".")
-    fields = SECTIONS[table].model_fields
+    section, _, name = key.rpartition(".")
+    fields = SECTIONS[section].model_fields
     return next(
         field for field_name, field in fields.items() if (field.alias or field_name) == name
     )
@@ -98,7 +102,10 @@ def candidate_values(key):
 
 
 def find_violation(job_name, key, rng):
-    """Check the note for one valid change of a key; return None if there is none."""
+    """Change one key, and describe any mismatch between its effect and its "no effect" note.
+
+    Return "" if they match, and None if the key has no other valid value.
+    """
     values = [
         candidate for candidate in candidate_values(key) if candidate != get_field(key).default
     ]
@@ -121,7 +128,7 @@ def find_violation(job_name, key, rng):
 
 
 def any_value_has_effect(job_name, key):
-    """Return whether a key without a default only restated its derived value."""
+    """Return whether some other value of an automatically derived key changes the prediction."""
     if get_value(make_plan(job_name), key) not in (None, "auto") and not make_plan(
         job_name
     ).is_written(key):
@@ -137,21 +144,21 @@ def any_value_has_effect(job_name, key):
     return False
 
 
-@pytest.mark.parametrize("job_name", JOBS)
-def test_a_key_changes_the_prediction_or_gets_a_note(job_name):
+@pytest.mark.parametrize("job_name", PLAN_SECTIONS_BY_NAME)
+def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     rng = random.Random(job_name)
     problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
     assert [problem for problem in problems if problem] == []
     assert problems.count("") >= 3
 
 
-def test_requirement_tables_name_only_schema_keys():
-    tables = [module._ALWAYS_USED, *(requirement.keys for requirement in module._REQUIREMENTS)]
+def test_unused_key_rules_list_only_keys_that_exist_in_the_plan_schema():
+    key_lists = [module._ALWAYS_USED, *(requirement.keys for requirement in module._REQUIREMENTS)]
     listed_keys = {
-        f"{table}.{key_name}"
-        for keys in tables
-        for table in keys
-        for key_name in keys[table].split()
+        f"{section}.{key_name}"
+        for keys in key_lists
+        for section in keys
+        for key_name in keys[section].split()
     }
     assert listed_keys <= set(plan_keys())
 
@@ -192,11 +199,13 @@ def printed_notes(path, capsys):
     return json.loads(out)["notes"], err
 
 
-def test_the_command_notes_each_unused_key(tmp_path, capsys):
+def test_cli_prints_a_no_effect_note_for_each_unused_key(tmp_path, capsys):
     path = tmp_path / "plan.toml"
     path.write_text(PLAN_WITH_UNUSED_KEYS)
-    tables = tomllib.loads(PLAN_WITH_UNUSED_KEYS)
-    keys = {f"{table}.{key}" for table in ("parallelism", "training") for key in tables[table]}
+    sections = tomllib.loads(PLAN_WITH_UNUSED_KEYS)
+    keys = {
+        f"{section}.{key}" for section in ("parallelism", "training") for key in sections[section]
+    }
 
     notes, err = printed_notes(path, capsys)
 
@@ -227,31 +236,31 @@ def test_benchmark_plans_get_unused_key_notes_too(table, tmp_path, capsys):
     assert note in err
 
 
-def test_a_large_graph_is_tried_on_a_switch():
+def test_unused_training_key_is_found_on_a_128_node_ring():
     plan = make_plan("ring").replace(nodes=128, global_=256, autocast=True, offload=False)
     assert list(find_unused_keys(freeze_plan(plan))) == ["training.autocast"]
 
 
-def test_array_entry_without_effect_gets_a_note():
+def test_layer_rule_without_effect_is_reported_as_unused():
     plan = make_plan("tensor").replace(
         {"parallelism.layers": [{"match": "*", "recompute": "none"}]}
     )
     assert list(find_unused_keys(freeze_plan(plan))) == ["parallelism.layers[0]"]
 
 
-def test_defaults_and_derived_values_get_no_note():
+def test_default_and_derived_values_are_not_reported_as_unused():
     plan = make_plan("tensor").replace(data=2, attention="materialized", fabric="nvlink-4")
     assert find_unused_keys(freeze_plan(Plan.from_mapping(tomllib.loads(plan.dump())))) == {}
 
 
 if __name__ == "__main__":
-    for job_name in JOBS:
+    for job_name in PLAN_SECTIONS_BY_NAME:
         for plan_key in TRAINING_KEYS:
             if problem := find_violation(job_name, plan_key, random.Random(plan_key)):
                 sys.stdout.write(f"{problem}\n")
 
 
-def test_deep_pipeline_with_overlapped_passes_skips_the_trial_predictions(monkeypatch):
+def test_unused_key_check_does_not_rerun_predictions_for_a_deep_dualpipe_plan(monkeypatch):
     plan = Plan.from_mapping(
         {
             "model": {"name": "deepseek-v3"},

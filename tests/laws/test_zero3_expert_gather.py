@@ -6,15 +6,15 @@ from rehearsal import Plan, simulate
 
 
 @pytest.mark.parametrize("expert", [2, 4])
-def test_gathering_by_weight_reduces_the_same_gradients_as_by_layer(expert):
+def test_per_weight_and_per_layer_all_gathers_send_the_same_bytes_with_experts(expert):
     def comm_bytes(gather):
-        tables = {
+        sections = {
             "model": {"name": "mixtral-8x7b", "layers": 2},
             "batch": {"global": 4, "micro": 1},
             "parallelism": {"expert": expert, "zero": 3, "gather": gather},
             "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4},
         }
-        result = simulate(Plan.from_mapping(tables))
+        result = simulate(Plan.from_mapping(sections))
         assert all(row["bytes"] > 0 for row in result.to_json()["messages"])
         return {(row.op, row.axis): row.bytes for row in result.ledger}
 

@@ -51,7 +51,7 @@ def test_plans_share_one_table_and_one_plot(run_learn, tmp_path):
     assert "local-sgd" in (tmp_path / "a.svg").read_text("utf-8")
 
 
-def test_one_plan_is_compared_under_several_schemes_and_links(run_learn):
+def test_scheme_and_over_options_give_one_result_per_scheme_and_link(run_learn):
     options = ("--problem", "quadratic", "--batches", "99", "--rate", "0.9", "--json")
     options += ("--scheme", "all-reduce", "--scheme", "local-sgd period=5")
     options += ("--over", "cluster.network.link=ethernet-1,infiniband-edr")
@@ -99,7 +99,7 @@ def test_unsupported_options_fail_without_a_traceback(run_learn, options, messag
     assert "Traceback" not in err
 
 
-def test_too_many_gradients_are_rejected_before_training(run_learn):
+def test_learn_rejects_runs_above_the_gradient_computation_limit(run_learn):
     options = ("--batches", "300000", "--problem", "quadratic")
     code, _, err = run_learn("all-reduce", options=options)
     assert code == 2

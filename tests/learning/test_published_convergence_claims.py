@@ -9,7 +9,7 @@ def test_excessive_learning_rate_records_a_divergence_time(train):
     assert curve.reaches(1e-9) is None
 
 
-def test_asynchronous_sgd_needs_a_staleness_aware_learning_rate(train):
+def test_asynchronous_sgd_diverges_unless_learning_rate_is_divided_by_staleness(train):
     # Zhang et al., arXiv:1511.05950
     changes = {"cluster__nodes": 16, "batches": 200}
     assert train("asynchronous", 0.5, **changes).diverged_at is not None
@@ -19,15 +19,15 @@ def test_asynchronous_sgd_needs_a_staleness_aware_learning_rate(train):
     assert staleness_aware.final_loss < 2 * synchronous.final_loss + 0.01
 
 
-def test_outer_momentum_hurts_asynchronous_diloco(train):
+def test_outer_momentum_lowers_diloco_loss_but_raises_asynchronous_diloco_loss(train):
     # Liu et al., arXiv:2401.09135: even with equal speeds
     changes = {"period": 8, "batches": 400, "cluster__nodes": 8}
-    loss = {
+    final_losses = {
         (scheme, momentum): train(
             scheme, 0.05, hyperparameters=Hyperparameters(outer_momentum=momentum), **changes
         ).final_loss
         for scheme in ("diloco", "asynchronous-diloco")
         for momentum in (0.0, 0.9)
     }
-    assert loss["diloco", 0.9] < loss["diloco", 0.0]
-    assert loss["asynchronous-diloco", 0.9] > loss["asynchronous-diloco", 0.0]
+    assert final_losses["diloco", 0.9] < final_losses["diloco", 0.0]
+    assert final_losses["asynchronous-diloco", 0.9] > final_losses["asynchronous-diloco", 0.0]

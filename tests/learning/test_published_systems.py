@@ -18,14 +18,14 @@ def time_to_target(name, changes, *, lr, batch_size, max_batches):
     return target_point.time
 
 
-def test_easgd_speedup_is_the_square_root_of_32_nodes():
+def test_easgd_on_32_nodes_reaches_target_loss_about_sqrt_32_times_faster():
     # Bordes, HPC for AI at Facebook, 2016: roughly the root of N, up to 32.
     def time_on_nodes(num_nodes, **settings):
-        keys = {"cluster.nodes": num_nodes, "synchronization.workers": num_nodes}
-        keys |= {"batch.global": 512 * num_nodes, "synchronization.servers": 2 * num_nodes}
-        keys |= {"training.optimizer": "sgd"}
+        overrides = {"cluster.nodes": num_nodes, "synchronization.workers": num_nodes}
+        overrides |= {"batch.global": 512 * num_nodes, "synchronization.servers": 2 * num_nodes}
+        overrides |= {"training.optimizer": "sgd"}
         settings["batch_size"] = 2 * num_nodes
-        return time_to_target("easgd-facebook-128gpu", keys, **settings)
+        return time_to_target("easgd-facebook-128gpu", overrides, **settings)
 
     single_node_time, multi_node_time = (
         time_on_nodes(1, lr=0.16, max_batches=3000),
@@ -34,23 +34,23 @@ def test_easgd_speedup_is_the_square_root_of_32_nodes():
     assert single_node_time / multi_node_time == pytest.approx(32**0.5, rel=0.25)
 
 
-def test_distbelief_methods_converge_in_the_published_order():
+def test_downpour_and_sandblaster_times_to_target_loss_rank_as_in_distbelief_paper():
     # Section 5 of Dean et al., 2012, from slow to fast. Here 200 Sandblaster replicas process the
     # samples of 2,000.
-    def downpour_time(replicas, optimizer, **settings):
-        keys = {"cluster.nodes": 4 * replicas, "synchronization.servers": replicas}
-        keys |= {"batch.global": 100 * replicas, "training.optimizer": optimizer}
-        name = "downpour-distbelief-1000machines"
-        return time_to_target(name, keys, batch_size=replicas, **settings)
+    def downpour_time(num_replicas, optimizer, **settings):
+        overrides = {"cluster.nodes": 4 * num_replicas, "synchronization.servers": num_replicas}
+        overrides |= {"batch.global": 100 * num_replicas, "training.optimizer": optimizer}
+        plan_name = "downpour-distbelief-1000machines"
+        return time_to_target(plan_name, overrides, batch_size=num_replicas, **settings)
 
     sandblaster_changes = {"cluster.nodes": 100, "batch.global": 20000}
     sandblaster_changes |= {"synchronization.portions": 200, "synchronization.n_push": 1}
-    name = "sandblaster-distbelief-1000machines"
+    plan_name = "sandblaster-distbelief-1000machines"
     times = [
         downpour_time(1, "sgd", lr=0.08, max_batches=4500),
         downpour_time(20, "sgd", lr=0.04, max_batches=320),
         downpour_time(20, "adagrad", lr=2, max_batches=120),
-        time_to_target(name, sandblaster_changes, lr=1, batch_size=20000, max_batches=28),
+        time_to_target(plan_name, sandblaster_changes, lr=1, batch_size=20000, max_batches=28),
         downpour_time(200, "adagrad", lr=2, max_batches=25),
     ]
     assert times == sorted(times, reverse=True)
@@ -75,9 +75,9 @@ DBLIFE = {
 def test_hogwild_speedup_depends_on_gradient_sparsity(changes, min_speedup, max_speedup):
     def time_with_threads(num_threads):
         single_core = {"cluster.cores": 1, "cluster.devices_per_node": 1, "batch.global": 1}
-        keys = changes | (single_core | {"cluster.fabric": None} if num_threads == 1 else {})
+        overrides = changes | (single_core | {"cluster.fabric": None} if num_threads == 1 else {})
         settings = {"lr": 0.08, "batch_size": num_threads, "max_batches": 6000 // num_threads}
-        return time_to_target("hogwild-rcv1-10threads", keys, **settings)
+        return time_to_target("hogwild-rcv1-10threads", overrides, **settings)
 
     assert min_speedup < time_with_threads(1) / time_with_threads(10) < max_speedup
 
@@ -86,7 +86,7 @@ CACHE_LINES_PER_SAMPLE = 2 * (1 + 29 / 8)  # two unaligned rows of 30 values
 
 
 def matrix_completion_changes(hogwild_time, num_ratings):
-    """Return plan changes for a matrix whose factors do not fit in the caches.
+    """Return plan overrides for matrix completion whose factors do not fit in the CPU caches.
 
     A cache line arrives from memory in 65 or 106 ns, depending on the socket (Molka et al., 2009,
     from memory). `hogwild_time` is for 20 epochs with ten threads.

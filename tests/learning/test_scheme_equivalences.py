@@ -31,7 +31,9 @@ def assert_same_losses(reference, curve, updates_per_step=1):
         ("sandblaster", {"portions": 4, "backup_portions": 0}, 1),
     ],
 )
-def test_degenerate_schemes_match_synchronous_sgd(train, scheme, changes, updates_per_step):
+def test_schemes_configured_without_staleness_give_the_losses_of_synchronous_sgd(
+    train, scheme, changes, updates_per_step
+):
     assert_same_losses(train("all-reduce"), train(scheme, **changes), updates_per_step)
 
 
@@ -40,7 +42,7 @@ def test_local_sgd_with_period_one_is_as_fast_as_all_reduce(train):
     assert local_sgd.updates_per_s == pytest.approx(all_reduce.updates_per_s, rel=0.02)
 
 
-def test_diloco_without_momentum_is_local_sgd(train):
+def test_diloco_without_outer_momentum_gives_the_losses_of_local_sgd(train):
     no_momentum = Hyperparameters(outer_rate=1.0, outer_momentum=0.0)
     local_sgd, diloco = (
         train(scheme, hyperparameters=no_momentum, period=4) for scheme in ("local-sgd", "diloco")
@@ -48,24 +50,24 @@ def test_diloco_without_momentum_is_local_sgd(train):
     assert_same_losses(local_sgd, diloco)
 
 
-def test_asynchronous_diloco_with_a_full_quorum_is_diloco(train):
+def test_asynchronous_diloco_waiting_for_all_workers_gives_the_losses_of_diloco(train):
     diloco = train("diloco", period=4)
     asynchronous = train("asynchronous-diloco", period=4, quorum=4)
     assert_same_losses(diloco, asynchronous)
 
 
-def test_asynchronous_diloco_with_a_long_grace_period_is_diloco(train):
+def test_asynchronous_diloco_with_a_long_grace_period_gives_the_losses_of_diloco(train):
     diloco = train("diloco", period=4)
     asynchronous = train("asynchronous-diloco", period=4, grace="1 h")
     assert_same_losses(diloco, asynchronous)
 
 
-def test_n_softsync_with_n_equal_to_workers_is_asynchronous_sgd(train):
+def test_n_softsync_with_n_equal_to_worker_count_gives_the_losses_of_asynchronous_sgd(train):
     asynchronous, softsync = (train("asynchronous", 0.1, **keys) for keys in ({}, {"softsync": 4}))
     assert asynchronous.points == softsync.points
 
 
-def test_hierarchical_local_sgd_with_singleton_groups_is_local_sgd(train):
+def test_hierarchical_local_sgd_with_one_worker_per_group_matches_flat_local_sgd(train):
     flat = train("local-sgd", period=4)
     hierarchical = train("local-sgd", period=1, groups=4, global_period=4)
     assert_same_losses(flat, hierarchical)
@@ -87,7 +89,7 @@ def test_single_worker_matches_plain_sgd_under_any_scheme(train, scheme):
     assert_same_losses(reference, curve)
 
 
-def test_the_same_seed_gives_the_same_curve(train):
+def test_the_same_seed_gives_the_same_loss_curve_despite_jitter(train):
     changes = {"cluster__jitter": 0.2}
     first, second = (train("asynchronous", 0.1, **changes) for _ in range(2))
     assert first.points == second.points

@@ -1,24 +1,24 @@
-"""The effect of each event on the parameters, for every scheme."""
+"""How parameter reads, pushes and averages change the model under each update rule."""
 
 import numpy as np
 import pytest
 
+from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.learn import learn, record_run
 from rehearsal.simulator.analyses.learning.optimizers import lbfgs
-from rehearsal.simulator.analyses.learning.problems.digits import Digits
-from rehearsal.simulator.analyses.learning.problems.quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.problems.digits_mlp import Digits
+from rehearsal.simulator.analyses.learning.problems.noisy_quadratic import Quadratic
 from rehearsal.simulator.analyses.learning.problems.registry import PROBLEMS
 from rehearsal.simulator.analyses.learning.replay import replay
-from rehearsal.simulator.analyses.learning.sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
-from rehearsal.simulator.analyses.learning.task import Hyperparameters, TrainingTask
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, RunHistory
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, RunHistory
 from tests.learning.conftest import DEFAULT_HYPERPARAMETERS
 
 
 @pytest.fixture
 def make_algorithm(make_plan):
-    """Build a scheme's algorithm with a zero learning rate, and its run's events."""
+    """Return a builder of a scheme's update rule (learning rate 0) and its simulated events."""
 
     def build(scheme, hyperparameters=DEFAULT_HYPERPARAMETERS, **changes):
         run_config = record_run(make_plan(scheme, **changes), num_batches=8, seed=0)
@@ -30,7 +30,7 @@ def make_algorithm(make_plan):
     return build
 
 
-def test_elastic_exchange_conserves_the_sum_of_worker_and_centre(make_algorithm):
+def test_easgd_exchange_conserves_the_sum_of_worker_and_centre_parameters(make_algorithm):
     elastic, _ = make_algorithm("elastic-averaging")
     model = elastic.models[2]
     model.parameters = model.parameters + 8.0
@@ -42,7 +42,9 @@ def test_elastic_exchange_conserves_the_sum_of_worker_and_centre(make_algorithm)
 
 
 @pytest.mark.parametrize(("alpha", "worker", "centre"), [(0.0, 9.0, 1.0), (1.0, 1.0, 9.0)])
-def test_elastic_exchange_with_moving_rate_zero_or_one(make_algorithm, alpha, worker, centre):
+def test_easgd_moving_rate_zero_keeps_and_one_swaps_worker_and_centre_parameters(
+    make_algorithm, alpha, worker, centre
+):
     elastic, _ = make_algorithm("elastic-averaging", Hyperparameters(elastic=4 * alpha))
     model = elastic.models[2]
     model.parameters = model.parameters + 8.0
@@ -65,7 +67,7 @@ def test_gossip_on_an_exponential_graph_reaches_consensus_in_log_p_steps(make_al
     assert np.array(gossip.push_sum_states)[:, :-1] == pytest.approx(3.5)
 
 
-def test_push_sum_conserves_mass_on_an_irregular_graph(make_algorithm):
+def test_push_sum_gossip_conserves_total_weight_and_mean_on_an_irregular_graph(make_algorithm):
     changes = {"exchange": "sgp", "neighbors": "wheel", "cluster__nodes": 8}
     gossip, events = make_algorithm("gossip", **changes)
     gossip.push_sum_states = [
@@ -82,7 +84,7 @@ def test_push_sum_conserves_mass_on_an_irregular_graph(make_algorithm):
     assert gossip.shared_parameters == pytest.approx(3.5)
 
 
-def test_ad_psgd_swap_averages_both_workers(make_algorithm):
+def test_ad_psgd_exchange_sets_both_workers_to_their_mean_parameters(make_algorithm):
     ad_psgd, _ = make_algorithm("gossip", exchange="ad-psgd")
     ad_psgd.models[1].parameters = ad_psgd.models[1].parameters + 2.0
     ad_psgd.handle_event(ParameterEvent(0.0, "swap", 1, 0, target=2))
@@ -111,7 +113,7 @@ def test_lbfgs_converges_on_an_ill_conditioned_quadratic():
 
 
 def test_overlapped_gossip_applies_the_gradient_of_the_sent_parameters(make_algorithm):
-    """The mix is x / 2 + peer / 2 and the step subtracts x / 2, leaving peer / 2."""
+    """Averaging gives x / 2 + peer / 2 and the SGD step subtracts x / 2, leaving peer / 2."""
     changes = {"exchange": "sgp", "neighbors": "ring", "prefetch": 1}
     gossip, events = make_algorithm("gossip", **changes)
     for model in gossip._models:
@@ -164,7 +166,9 @@ JITTER_AND_ADAM = {"cluster__jitter": 0.3, "training__optimizer": "adam"}
         ("gossip", {"exchange": "ad-psgd"}),
     ],
 )
-def test_prefetched_steps_equal_sequential_steps(make_plan, scheme, changes):
+def test_batched_gradient_prefetching_gives_the_same_parameters_as_sequential_steps(
+    make_plan, scheme, changes
+):
     stack_sizes = []
 
     class StackedDigits(Digits):
@@ -191,7 +195,7 @@ def test_prefetched_steps_equal_sequential_steps(make_plan, scheme, changes):
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_stacked_gradients_equal_per_row_gradients(name):
+def test_batched_gradients_equal_gradients_computed_one_by_one(name):
     problem, rng = PROBLEMS[name](0), np.random.default_rng(0)
     parameters = problem.start + rng.normal(0, 0.1, (3, len(problem.start)))
     samples = rng.integers(problem.samples, size=(3, 300))
@@ -199,7 +203,7 @@ def test_stacked_gradients_equal_per_row_gradients(name):
     assert problem.gradients(parameters, samples) == pytest.approx(np.array(per_row))
 
 
-def test_best_learning_rate_has_a_full_curve_in_any_order(make_plan):
+def test_best_learning_rate_is_trained_to_the_end_whatever_the_order_of_rates(make_plan):
     plan, rates = make_plan("all-reduce"), [0.3, 1.0, 0.1]
     single, *sweeps = (
         learn(plan, problem="quadratic", rates=learning_rates, target=0.1, batches=60).plans[0]
@@ -220,7 +224,9 @@ def test_best_learning_rate_has_a_full_curve_in_any_order(make_plan):
         ("stale-synchronous", {"bound": 0}),
     ],
 )
-def test_extrapolated_history_equals_the_simulated_history(make_plan, monkeypatch, scheme, changes):
+def test_extrapolated_parameter_events_equal_fully_simulated_ones(
+    make_plan, monkeypatch, scheme, changes
+):
     plan = make_plan(scheme, **changes)
     extrapolated = record_run(plan, num_batches=150, seed=0).history
     assert extrapolated._extrapolated[1] > 30

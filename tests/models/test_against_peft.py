@@ -1,11 +1,11 @@
-"""LoRA, quantization and the catalogue against PEFT, bitsandbytes and Transformers."""
+"""Parameter counts and quantized sizes match PEFT, bitsandbytes and Transformers."""
 
 import json
 
 import pytest
 
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.open_weights import OPEN_WEIGHTS, build_config
+from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, build_config
 from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -75,7 +75,7 @@ def build_rehearsal_model(folder, model_type, **keys):
         ("deepseek_v3", ["q_a_proj", "kv_b_proj", "down_proj"]),
     ],
 )
-def test_trainable_parameters_equal_those_of_peft(tmp_path, model_type, targets):
+def test_lora_trainable_parameter_count_matches_peft(tmp_path, model_type, targets):
     peft = pytest.importorskip("peft")
     base = build_hf_model(model_type, **CONFIGS[model_type])
     peft_model = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=targets))
@@ -87,9 +87,7 @@ def test_trainable_parameters_equal_those_of_peft(tmp_path, model_type, targets)
     ("weight_format", "is_double_quantized"),
     [("nf4", False), ("nf4", True), ("fp4", False), ("int8", False)],
 )
-def test_quantized_weights_take_the_bytes_of_bitsandbytes(
-    tmp_path, weight_format, is_double_quantized
-):
+def test_quantized_weight_bytes_match_bitsandbytes(tmp_path, weight_format, is_double_quantized):
     functional = pytest.importorskip("bitsandbytes.functional")
     torch = pytest.importorskip("torch")
     tensors = []
@@ -111,8 +109,8 @@ def test_quantized_weights_take_the_bytes_of_bitsandbytes(
     assert weight_bytes == pytest.approx(sum(tensor.nbytes for tensor in tensors), rel=1e-3)
 
 
-@pytest.mark.parametrize("name", [record.name for record in OPEN_WEIGHTS])
-def test_catalogue_models_have_the_parameters_of_transformers(name):
+@pytest.mark.parametrize("name", [record.name for record in OPEN_WEIGHT_MODELS])
+def test_catalogue_parameter_counts_match_hugging_face_transformers(name):
     hf_model = build_hf_model(**build_config(name))
     assert create_model(name).parameters == sum(
         parameter.numel() for parameter in hf_model.parameters()

@@ -14,13 +14,15 @@ def unmasked_area(block):
 
 
 def ring_blocks(cp_size, **mask_options):
-    """Return the score blocks of all ring steps."""
+    """Return the attention-score blocks that one rank computes in all ring-attention steps."""
     first, later = ring_score_blocks(48, cp_size, **mask_options)
     return [first] + [later] * (cp_size - 1)
 
 
 @given(st.sampled_from([1, 2, 3, 4, 6, 8]), st.booleans(), st.booleans())
-def test_ring_steps_add_up_to_the_full_score_block(cp_size, is_causal, is_balanced):
+def test_ring_attention_steps_together_compute_all_of_a_ranks_scores(
+    cp_size, is_causal, is_balanced
+):
     mask_options = {"is_causal": is_causal, "is_balanced": is_balanced}
     ring_area = sum(map(unmasked_area, ring_blocks(cp_size, **mask_options)))
     assert ring_area == pytest.approx(unmasked_area(full_score_block(48, cp_size, **mask_options)))
@@ -30,7 +32,7 @@ def test_ring_steps_add_up_to_the_full_score_block(cp_size, is_causal, is_balanc
 
 
 @pytest.mark.parametrize("cp_size", [2, 4, 8])
-def test_load_balancing_evens_out_the_causal_triangle(cp_size):
+def test_load_balancing_gives_each_cp_rank_an_equal_share_of_causal_scores(cp_size):
     balanced_area = unmasked_area(full_score_block(48, cp_size, is_causal=True))
     last_rank_area = unmasked_area(full_score_block(48, cp_size, is_causal=True, is_balanced=False))
     assert cp_size * balanced_area == pytest.approx(48 * 48 / 2)
@@ -38,7 +40,7 @@ def test_load_balancing_evens_out_the_causal_triangle(cp_size):
 
 
 def count_unmasked_chunks(cp_rank, key_chunks, cp_size):
-    """Count the area that a rank's two of 2 c chunks compute, chunk by chunk."""
+    """Count the unmasked chunk pairs between a CP rank's two query chunks and `key_chunks`."""
     query_chunks = (cp_rank, 2 * cp_size - 1 - cp_rank)
     return sum(
         1.0 if key < query else 0.5 if key == query else 0.0
@@ -48,7 +50,7 @@ def count_unmasked_chunks(cp_rank, key_chunks, cp_size):
 
 
 @pytest.mark.parametrize("cp_size", [1, 2, 3, 5])
-def test_every_balanced_ring_step_has_the_same_area(cp_size):
+def test_every_load_balanced_ring_attention_step_computes_equally_many_scores(cp_size):
     """A chunk attends fully to earlier chunks and half to itself, giving two per step."""
     for cp_rank in range(cp_size):
         for source_rank in range(cp_size):
@@ -74,7 +76,7 @@ def test_total_attention_flop_do_not_depend_on_cp_or_tp(cp_size, tp_size, is_cau
         assert executed[0] == pytest.approx(cp_size * tp_size * executed[1])
 
 
-def test_eager_ring_merge_bytes_match_a_manual_count():
+def test_eager_ring_attention_merge_kernel_bytes_match_a_manual_count():
     """8 heads of 16 features and 64 tokens are 8192 elements in bf16.
 
     A forward step upcasts (2 + 4 B per element), subtracts twice and multiplies (12, 12 and 8).

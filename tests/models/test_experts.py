@@ -65,7 +65,7 @@ def test_mixtral_flop_match_a_manual_count():
     assert expected == model.forward_flop()
 
 
-def test_top_k_of_all_experts_equals_one_wide_dense_mlp():
+def test_routing_to_all_experts_has_the_flop_of_one_wide_mlp_plus_the_router():
     dense = create_model("llama", {**DIMENSIONS, "feed_forward": 4 * 96})
     moe_keys = {**DIMENSIONS, "experts": 4, "top_k": 4}
     model = create_model("llama", moe_keys)
@@ -109,7 +109,7 @@ def test_grouped_gemm_dimensions_follow_ep_and_tp_sizes():
     assert (forward.inner, forward.columns) == (96 / 2, 64)
 
 
-def test_capacity_factor_pads_without_flop_or_drops_tokens():
+def test_capacity_factor_above_one_pads_rows_and_below_one_reduces_flop():
     balanced, padded, dropping = (
         _find_operators(
             create_model("llama", {**DIMENSIONS, **MOE_KEYS, "capacity_factor": factor}),
@@ -169,7 +169,7 @@ def test_tp_shards_qk_norms_but_not_their_weights():
     assert weights.forward(ShardSpec(samples=1)) == ()
 
 
-def test_leading_blocks_are_dense():
+def test_deepseek_v3_has_three_dense_blocks_before_its_moe_blocks():
     model = create_model("deepseek-v3")
     block_names = [layer.name for layer in model.layers if layer.role == "block"]
     assert block_names == ["dense block"] * 3 + ["block"] * 58
@@ -209,7 +209,7 @@ def test_tp_replicates_the_router_and_shards_the_experts():
         ("qwen3-30b-a3b", {"feed_forward": 8}, r"feed_forward: has no effect, bec"),
     ],
 )
-def test_invalid_moe_or_mla_dimension_names_the_key(name, overrides, message):
+def test_invalid_moe_or_mla_dimension_raises_error_naming_the_key(name, overrides, message):
     with pytest.raises(ValueError, match=message):
         create_model(name, overrides)
 

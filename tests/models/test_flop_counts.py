@@ -46,7 +46,7 @@ def test_cnn_flop_equal_torch_flop_counter(name, counts):
     assert backward_flop == model.backward_flop()
 
 
-def test_alexnet_multiply_adds_by_formula():
+def test_alexnet_forward_flop_match_a_manual_count():
     # output pixels x output channels x input channels x filter
     conv_macs = (
         55**2 * 64 * 3 * 11**2
@@ -59,7 +59,7 @@ def test_alexnet_multiply_adds_by_formula():
     assert 2 * (conv_macs + linear_macs) == create_model("alexnet").forward_flop()
 
 
-def test_vgg16_multiply_adds_by_formula():
+def test_vgg16_forward_flop_match_a_manual_count():
     conv_macs, in_channels = 0, 3
     groups = ((2, 64, 224), (2, 128, 112), (3, 256, 56), (3, 512, 28), (3, 512, 14))
     for num_convs, channels, size in groups:
@@ -70,7 +70,7 @@ def test_vgg16_multiply_adds_by_formula():
     assert 2 * (conv_macs + linear_macs) == create_model("vgg16").forward_flop()
 
 
-def test_resnet50_multiply_adds_by_formula():
+def test_resnet50_forward_flop_match_a_manual_count():
     total, in_channels, input_size = 112**2 * 64 * 3 * 7**2, 64, 56
     for num_blocks, width, size in ((3, 64, 56), (4, 128, 28), (6, 256, 14), (3, 512, 7)):
         for block in range(num_blocks):

@@ -52,7 +52,9 @@ def kernel_bytes(kernels, name):
         ("fc2", 0, 3 * S * H / T, 2 * S * (4 * H / T + H)),
     ],
 )
-def test_casts_and_transposes_of_a_block(name, forward_bytes, backward_bytes, transpose_bytes):
+def test_fp8_cast_and_transpose_bytes_of_each_linear_match_a_manual_count(
+    name, forward_bytes, backward_bytes, transpose_bytes
+):
     linear = OPERATORS[name]
     assert forward_bytes == total_bytes(forward_cast_kernels(linear, FP8_SHARD))
     assert backward_bytes == total_bytes(backward_cast_kernels(linear, FP8_SHARD))
@@ -77,7 +79,7 @@ def test_fused_casts_write_gemm_inputs_in_one_byte(name, elements):
     assert fp8_kernel.bytes_accessed == bf16_kernel.bytes_accessed - elements
 
 
-def test_bias_gradient_is_reduced_with_the_gradient_cast():
+def test_fp8_bias_gradient_is_fused_if_column_parallel_and_sharded_if_row_parallel():
     # Column-parallel: fused into the cast. Row-parallel: on the shard, before the all-gather.
     column_parallel_kernels = OPERATORS["fc1"].backward_weight(FP8_SHARD)
     assert len(column_parallel_kernels) == 1

@@ -9,7 +9,7 @@ from rehearsal.models.compressed_attention import IndexerScores
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.state_space import ChunkedScan, ChunkedScanShape
+from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 
 HYBRID_CONFIG = {
     "model_type": "nemotron_h",
@@ -43,7 +43,7 @@ def _total_flop(kernels):
         ("delta", 3 * 64 * 32 + 2 * 64 * 16 + 3 * 32 * 16),
     ],
 )
-def test_chunked_scan_flop_and_saved_bytes(rule, macs_per_token):
+def test_chunked_scan_flop_and_saved_bytes_match_a_manual_count(rule, macs_per_token):
     recurrence = ChunkedScanShape(
         rule, heads=8, head_dim=16, num_groups=2, state_dim=32, chunk_size=64
     )
@@ -123,7 +123,7 @@ def _count_parameters(**config):
     return build_from_config(json.dumps(config), {"sequence_length": 64}).parameters
 
 
-def test_legacy_config_keys_are_understood():
+def test_legacy_glm_and_minimax_config_keys_give_the_expected_parameter_counts():
     """Configs that predate a class in transformers use other key names."""
     file = Path(__file__).with_name("transformers-counts.json")
     records = json.loads(file.read_text("utf-8"))["models"][1::2]
@@ -137,7 +137,7 @@ def test_legacy_config_keys_are_understood():
     assert _count_parameters(**explicit_config) == minimax["parameters"]
 
 
-def test_compressed_attention_fraction_covers_window_and_compressed_keys():
+def test_deepseek_v4_attends_to_its_sliding_window_plus_compressed_keys():
     """4096 tokens, a window of 128, and compression by 128, or by 4 with top-64."""
     file = Path(__file__).with_name("transformers-counts.json")
     records = json.loads(file.read_text("utf-8"))["models"]

@@ -14,7 +14,7 @@ def _attention_operators(name, overrides=None):
     return operators[1 : names.index("attention residual")]
 
 
-def test_deepseek_v3_attention_parameters():
+def test_deepseek_v3_attention_parameter_count_matches_a_manual_count():
     h, a, q_rank, kv_rank, nope_dim, rope_dim, v_dim = 7168, 128, 1536, 512, 128, 64, 128
     query_parameters = h * q_rank + q_rank + q_rank * a * (nope_dim + rope_dim)
     kv_parameters = h * (kv_rank + rope_dim) + kv_rank + kv_rank * a * (nope_dim + v_dim)
@@ -22,7 +22,7 @@ def test_deepseek_v3_attention_parameters():
     assert expected == sum(op.parameters for op in _attention_operators("deepseek-v3"))
 
 
-def test_deepseek_v2_lite_attention_parameters():
+def test_deepseek_v2_lite_attention_parameter_count_matches_a_manual_count():
     # Queries are projected directly.
     h, a, kv_rank, nope_dim, rope_dim, v_dim = 2048, 16, 512, 128, 64, 128
     expected = h * a * (nope_dim + rope_dim) + a * v_dim * h
@@ -78,7 +78,7 @@ def test_value_head_dim_defaults_to_the_key_head_dim():
 
 
 @pytest.mark.parametrize(("name", "rank"), [("deepseek-v3", 1536), ("deepseek-v2-lite", 0)])
-def test_mla_saved_activation_bytes(name, rank):
+def test_mla_saved_activation_bytes_match_a_manual_count(name, rank):
     a = {"deepseek-v3": 128, "deepseek-v2-lite": 16}[name]
     h = {"deepseek-v3": 7168, "deepseek-v2-lite": 2048}[name]
     s = 4096

@@ -31,12 +31,12 @@ def locally_connected_operators(model):
 def test_forward_costs_one_multiply_add_per_weight(name):
     model = create_model(name)
     assert 2 * model.parameters == model.forward_flop()
-    first, *_ = locally_connected_operators(model)
+    first_operator, *_ = locally_connected_operators(model)
     # Both gradients cost as much, but the image needs none.
-    assert 4 * model.parameters - 2 * first.parameters == model.backward_flop()
+    assert 4 * model.parameters - 2 * first_operator.parameters == model.backward_flop()
 
 
-def test_le2012_parameters_match_a_manual_count():
+def test_le_2012_autoencoder_parameter_count_matches_a_manual_count():
     # 200 pixels give 183 positions of 18 x 18 x 3, pooled to 179; then 162 of 18 x 18 x 8, pooled
     # to 158; then 141.
     receptive_field = 18**2
@@ -47,7 +47,7 @@ def test_le2012_parameters_match_a_manual_count():
 
 
 @pytest.mark.parametrize(("name", "published"), COATES_MODELS.items())
-def test_coates_parameters_are_near_the_published_counts(name, published):
+def test_coates_autoencoder_parameter_counts_are_near_the_published_ones(name, published):
     model = create_model(name)
     # Integer channel counts come within 1.5 %; the smallest model is the farthest.
     assert published.published_parameters == pytest.approx(model.parameters, rel=0.015)
@@ -57,14 +57,14 @@ def test_coates_parameters_are_near_the_published_counts(name, published):
     assert expected == model.parameters
 
 
-def test_nine_layers_are_three_stacks_of_three():
+def test_autoencoder_repeats_filter_pool_and_contrast_layers_three_times():
     layers = create_model("coates-185m").layers
     assert [layer.name.split()[0] for layer in layers] == ["filters", "pool", "contrast"] * 3
     for layer, next_layer in zip(layers[2::3], layers[3::3], strict=False):
         assert layer.output_elements == next_layer.operators[0].input_elements
 
 
-def test_weights_are_read_once_for_any_batch_size():
+def test_locally_connected_layer_reads_its_weights_once_for_any_batch_size():
     operator = LocallyConnected("x", 3, 4, Window(5, 2), (6, 7), input_elements=3 * 15 * 17)
     (single_sample,) = operator.forward(ShardSpec(samples=1, dtype_bytes=4))
     (two_samples,) = operator.forward(ShardSpec(samples=2, dtype_bytes=4))
@@ -90,7 +90,7 @@ def test_each_output_position_is_one_matmul_of_the_batch():
     patches=st.lists(st.integers(1, 30), min_size=1, max_size=8),
 )
 @settings(derandomize=True, deadline=None, max_examples=50)
-def test_patches_overlap_by_window_size_minus_stride(size, stride, patches):
+def test_spatial_shards_read_inputs_overlapping_by_window_size_minus_stride(size, stride, patches):
     window = Window(size, stride)
     unsharded_extent = window.input_extent(sum(patches))
     total_patch_extent = sum(window.input_extent(patch_size) for patch_size in patches)
@@ -98,7 +98,7 @@ def test_patches_overlap_by_window_size_minus_stride(size, stride, patches):
     assert total_patch_extent - unsharded_extent == (len(patches) - 1) * (size - stride)
 
 
-def test_every_sublayer_has_a_consistent_sliding_window():
+def test_each_autoencoder_layers_sliding_window_matches_its_input_and_output_size():
     input_elements = IMAGE_SHAPE.elements
     for layer in create_model("coates-11.2b").layers:
         (operator,) = layer.operators
@@ -170,16 +170,16 @@ def test_halo_transfers_match_a_brute_force_count(window_and_padding, num_ranks)
     assert len(transfers) == len(expected)
 
 
-def test_four_consecutive_ranks_form_a_square():
+def test_four_consecutive_ranks_form_a_2x2_square_in_the_spatial_grid():
     cell_by_rank = {rank: cell for cell, rank in RankGrid(8, 8).rank_by_cell().items()}
     assert sorted(cell_by_rank) == list(range(64))
-    for first in range(0, 64, 4):
-        rows, columns = zip(*(cell_by_rank[first + i] for i in range(4)), strict=True)
+    for first_rank in range(0, 64, 4):
+        rows, columns = zip(*(cell_by_rank[first_rank + i] for i in range(4)), strict=True)
         assert max(rows) - min(rows) == max(columns) - min(columns) == 1
 
 
 @pytest.mark.parametrize("num_ranks", [4, 9, 64])
-def test_rank_cost_is_that_of_the_largest_patch(num_ranks):
+def test_spatially_sharded_weights_flop_and_memory_are_those_of_the_largest_shard(num_ranks):
     for operator in locally_connected_operators(create_model("coates-680m")):
         side = int(num_ranks**0.5)
         patch = [-(-length // side) for length in operator.output_size]

@@ -17,7 +17,7 @@ from rehearsal.models.operators import Split
 DIMENSIONS = {"layers": 2, "hidden": 64, "heads": 4, "sequence_length": 128, "vocabulary": 1000}
 
 
-def test_every_name_builds_and_is_described():
+def test_every_catalogue_model_builds_and_has_a_matching_description():
     for name in model_names():
         model, description = create_model(name), describe_model(name)
         assert name == model.name == description.name
@@ -25,7 +25,7 @@ def test_every_name_builds_and_is_described():
         assert description.source
 
 
-def test_families_build_from_all_their_dimensions():
+def test_custom_model_of_each_family_builds_when_all_dimensions_are_given():
     for family in ("gpt", "bert"):
         assert family == create_model(family, DIMENSIONS).name
     assert create_model("llama", DIMENSIONS | {"feed_forward": 96}).name == "llama"
@@ -34,7 +34,7 @@ def test_families_build_from_all_their_dimensions():
     assert create_model("lstm", lstm_dimensions | {"vocabulary": 1000}).num_blocks == 4
 
 
-def test_overrides_update_dependent_dimensions():
+def test_hidden_size_override_also_resizes_the_gpt2_mlp():
     model = create_model("gpt2", {"layers": 3, "hidden": 64, "heads": 4, "vocabulary": 100})
     # Feed-forward follows as 4 h; 1024 positions stay.
     expected = 3 * (12 * 64**2 + 13 * 64) + (100 + 1024) * 64 + 2 * 64
@@ -80,12 +80,12 @@ def test_heads_override_keeps_gqa_kv_heads_and_updates_mha_kv_heads():
         ("mine", {"family": "rnn"}, r"family: 'rnn' is not one of gpt, bert, llama, mlp"),
     ],
 )
-def test_invalid_override_names_the_key_and_a_fix(name, overrides, message):
+def test_invalid_override_raises_error_naming_the_key_and_a_fix(name, overrides, message):
     with pytest.raises(ValueError, match=message):
         create_model(name, overrides)
 
 
-def test_an_unknown_name_suggests_the_nearest():
+def test_unknown_model_name_raises_error_suggesting_similar_names():
     with pytest.raises(UnknownModel, match=r"unknown model 'resnet-50'; nearest: resnet50"):
         create_model("resnet-50")
     with pytest.raises(UnknownModel, match=r"known: lenet-5"):
@@ -100,7 +100,7 @@ def test_describe_model_rejects_a_family_name(family):
         describe_model(family)
 
 
-def test_importing_the_catalogue_imports_nothing_heavy():
+def test_importing_the_catalogue_loads_no_numpy_torch_scipy_or_pydantic():
     code = (
         "import sys, rehearsal.models.catalogue;"
         "print(sorted({'numpy', 'torch', 'scipy', 'pydantic'} & set(sys.modules)))"
@@ -111,7 +111,7 @@ def test_importing_the_catalogue_imports_nothing_heavy():
     assert process.stdout.strip() == "[]"
 
 
-def test_identical_layers_are_one_object():
+def test_identical_layers_of_a_model_share_one_layer_object():
     assert len({id(layer) for layer in create_model("gpt3-175b").layers}) == 3
     # The stem, the head, and a first and a repeated block per stage.
     assert len({id(layer) for layer in create_model("resnet152").layers}) == 10
@@ -127,7 +127,7 @@ BRANCHING_MODELS = ("unet", "amoebanet", "dlrm", "le2012", "coates", "lstm-imdb"
 
 
 @pytest.mark.parametrize("name", [n for n in model_names() if not n.startswith(BRANCHING_MODELS)])
-def test_each_layer_outputs_what_the_next_one_reads(name):
+def test_each_layers_output_size_equals_the_next_layers_input_size(name):
     model = create_model(name)
     if model.tokens_per_sample > 1:
         hidden_elements = model.layers[1].output_elements
@@ -145,7 +145,7 @@ def test_each_layer_outputs_what_the_next_one_reads(name):
         assert input_elements == layer.output_elements
 
 
-def test_only_transformers_have_embedding_and_head_roles():
+def test_gpt2_has_embedding_and_head_layers_while_vgg16_has_only_blocks():
     assert sorted(
         {layer.role for layer in create_model("gpt2").layers},
         key=["embedding", "block", "head"].index,

@@ -8,7 +8,7 @@ from rehearsal.models.autoencoder import COATES_MODELS
 from rehearsal.models.catalogue import create_model, model_names
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.lstm import LstmShape, apply_lstm_kernels, build_lstm
-from rehearsal.models.non_transformers import NON_TRANSFORMERS
+from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.operators import Convolution, Lstm
 
 # Parameters, multiply-adds of the forward pass and FLOP of the backward pass of one
@@ -81,7 +81,7 @@ COUNTED_ELSEWHERE = {"lenet-5", "le2012", "bn-inception", *COATES_MODELS}
 
 
 @pytest.mark.parametrize(("name", "counts"), TORCH_COUNTS.items())
-def test_parameters_and_flop_equal_torchs(name, counts):
+def test_parameter_and_flop_counts_match_pytorch(name, counts):
     parameters, multiply_adds, backward_flop = counts
     model = create_model(name)
     assert parameters == model.parameters
@@ -90,7 +90,7 @@ def test_parameters_and_flop_equal_torchs(name, counts):
 
 
 @pytest.mark.parametrize(("name", "counts"), RESNEXT_COUNTS.items())
-def test_resnext_equals_torchvision_except_for_grouped_wgrad(name, counts):
+def test_resnext_flop_match_torchvision_except_for_grouped_weight_gradients(name, counts):
     parameters, multiply_adds, backward_flop = counts
     model = create_model(name)
     assert parameters == model.parameters
@@ -107,7 +107,7 @@ def test_resnext_equals_torchvision_except_for_grouped_wgrad(name, counts):
 
 
 @pytest.mark.parametrize(("name", "printed"), TORCHGPIPE_PARAMETERS.items())
-def test_parameters_round_to_what_torchgpipe_prints(name, printed):
+def test_parameter_counts_round_to_those_in_torchgpipe_docs(name, printed):
     count = create_model(name).parameters
     millions, billions = count / 1e6, count / 1e9
     rounded = f"{millions:.1f}M" if printed.endswith("M") else f"{billions:.2f}B"
@@ -122,7 +122,7 @@ def test_saved_bytes_equal_torchs_except_for_norm_statistics(name, torch_bytes):
     assert torch_bytes * (1 - MAX_NORM_STATISTICS_FRACTION) <= saved_bytes <= torch_bytes
 
 
-def test_lenet_counts_match_the_paper():
+def test_lenet_parameter_and_connection_counts_match_lecun_1998():
     model = create_model("lenet-5")
     # C1 156, S2 12, C3 1,516, S4 32, C5 48,120, F6 10,164: "only 60,000".
     assert [layer.parameters for layer in model.layers] == [156 + 12, 1516 + 32, 48_120, 10_164]
@@ -134,7 +134,7 @@ def test_lenet_counts_match_the_paper():
     assert multiply_adds + biases + 5880 + 2000 + 840 == 340_908
 
 
-def test_zarembas_large_model_has_66_million_parameters():
+def test_large_ptb_lstm_parameter_count_matches_a_manual_count():
     vocabulary, hidden = 10_000, 1500
     # Both tables; two layers of four gates; two biases a layer and one at the end.
     tables = 2 * vocabulary * hidden + vocabulary
@@ -201,7 +201,7 @@ def test_fused_dlrm_interaction_reads_the_vectors_once():
     assert backward.bytes_accessed == 3 * 2 * (2 * input_elements + output_elements + 128)
 
 
-def test_bn_inception_equals_mxnet_except_for_convolution_biases():
+def test_bn_inception_parameter_count_matches_mxnet_apart_from_conv_biases():
     model = create_model("bn-inception")
     biases = sum(
         operator.channels_out
@@ -213,7 +213,7 @@ def test_bn_inception_equals_mxnet_except_for_convolution_biases():
     assert model.layers[-2].output_elements == 1024 * 7 * 7
 
 
-def test_every_non_transformer_has_expected_counts():
+def test_every_non_transformer_model_has_reference_parameter_and_flop_counts():
     convolutional = {"alexnet", "inception-v3", "inception-v3-no-aux"}
     convolutional |= {name for name in NON_TRANSFORMERS if name.startswith(("vgg", "resnet"))}
     assert set(NON_TRANSFORMERS) == {
@@ -226,14 +226,14 @@ def test_every_non_transformer_has_expected_counts():
 
 
 @pytest.mark.parametrize("name", ["alexnet", "vgg16", "resnet18", "resnet50"])
-def test_default_image_and_thinning_give_the_published_model(name):
+def test_default_image_size_and_channel_divisor_give_the_published_model(name):
     published = create_model(name)
     explicit = create_model(name, {"image": 224, "thinning": 1})
     assert published.parameters == explicit.parameters
     assert published.forward_flop() == explicit.forward_flop()
 
 
-def test_thinned_alexnet_by_formula():
+def test_alexnet_with_fewer_channels_has_the_manually_counted_parameters():
     # A 64 x 64 image is 15 x 15 after conv1, and 7, 3 and 1 after the poolings. Thinning by 16
     # gives 4, 12, 24, 16 and 16 channels, and 256 features.
     channels = (3, 4, 12, 24, 16, 16)

@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal.models.catalogue import create_model, model_names
-from rehearsal.models.non_transformers import NON_TRANSFORMERS
-from rehearsal.models.open_weights import OPEN_WEIGHTS
+from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS
 
 PUBLISHED_PARAMETERS = {
     # torchvision 0.28, sum of numel over parameters().
@@ -97,7 +97,7 @@ def test_parameters_equal_published_count(name, count):
 
 
 @pytest.mark.parametrize(("name", "published"), ACTIVE_BILLIONS.items())
-def test_active_parameters_are_the_published_billions(name, published):
+def test_moe_active_parameter_count_matches_the_published_figure(name, published):
     billions, excludes_embedding = published
     model = create_model(name)
     excluded_parameters = excludes_embedding * model.layers[0].parameters
@@ -114,9 +114,11 @@ def test_all_parameters_are_active_without_experts(name):
     assert sum(layer.expert_parameters for layer in model.layers) == 0
 
 
-@pytest.mark.parametrize(("name", "row"), MEGATRON_SC21.items())
-def test_megatron_count_is_the_papers_formula_plus_a_final_norm(name, row):
-    layers, hidden, billions = row
+@pytest.mark.parametrize(("name", "published_dimensions"), MEGATRON_SC21.items())
+def test_megatron_parameter_count_is_the_published_formula_plus_a_final_norm(
+    name, published_dimensions
+):
+    layers, hidden, billions = published_dimensions
     # P = 12 l h^2 (1 + 13 / (12 h) + (V + s) / (12 l h)), arXiv:2104.04473, equation 2, multiplied
     # out. It omits the 2 h parameters of the final norm.
     formula = 12 * layers * hidden**2 + 13 * layers * hidden + (51200 + 2048) * hidden
@@ -133,7 +135,9 @@ def test_megatron_count_is_the_papers_formula_plus_a_final_norm(name, row):
         ("bert-large", 24, 1024, 335_141_888, 336_226_108),
     ],
 )
-def test_bert_counts_encoder_pooler_and_both_heads(name, layers, hidden, encoder, pretraining):
+def test_bert_parameter_count_includes_encoder_pooler_and_both_heads(
+    name, layers, hidden, encoder, pretraining
+):
     vocabulary, positions = 30522, 512
     embedding = (vocabulary + positions + 2) * hidden + 2 * hidden
     blocks = layers * (12 * hidden**2 + 13 * hidden)
@@ -154,7 +158,7 @@ def test_bert_counts_encoder_pooler_and_both_heads(name, layers, hidden, encoder
         ("llama3-405b", (126, 16384, 53248, 1024, 128256)),
     ],
 )
-def test_llama_count_by_formula(name, dims):
+def test_llama_parameter_count_matches_a_manual_count(name, dims):
     layers, hidden, ffn_hidden, kv_width, vocabulary = dims
     attention = 2 * hidden**2 + 2 * hidden * kv_width
     block = attention + 3 * hidden * ffn_hidden + 2 * hidden
@@ -162,14 +166,14 @@ def test_llama_count_by_formula(name, dims):
     assert expected == create_model(name).parameters
 
 
-def test_mlp_count():
+def test_mlp_parameter_count_matches_a_manual_count():
     # 784 x 512 + 512, 512 x 10 + 10
     expected = 407_050
     assert expected == create_model("mlp", {"widths": [784, 512, 10]}).parameters
 
 
-def test_every_published_model_is_counted_here():
+def test_every_catalogue_model_has_a_reference_parameter_count():
     # Models that torchvision lacks are counted in test_non_transformers.py.
     counted = {*PUBLISHED_PARAMETERS, *MEGATRON_SC21, "bert-base", "bert-large"}
-    counted |= {record.name for record in OPEN_WEIGHTS}  # see test_against_peft.py
+    counted |= {record.name for record in OPEN_WEIGHT_MODELS}  # see test_against_peft.py
     assert counted | set(NON_TRANSFORMERS) == set(model_names())

@@ -15,7 +15,7 @@ RELATIVE_TOLERANCE = 1e-12  # for sums of a dozen floats
 
 @st.composite
 def block_dimensions(draw):
-    """Draw s, b, h, a, t with a dividing h and t dividing a."""
+    """Draw sequence length, batch, hidden size, heads and TP size that divide evenly."""
     t = draw(st.sampled_from([1, 2, 4, 8, 3]))
     a = t * draw(st.integers(1, 12))
     h = a * draw(st.integers(1, 16)) * 8
@@ -40,7 +40,7 @@ def _saved_bytes(operators, shard, *, is_selective=False):
 @pytest.mark.parametrize("family", ["gpt", "bert"])
 @given(dims=block_dimensions())
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_block_saves_what_korthikanti_counts(family, dims):
+def test_block_activation_bytes_match_the_formulas_of_korthikanti_et_al(family, dims):
     s, b, h, a, t = dims
     operators = _block_operators(family, s, h, a)
     sbh = s * b * h
@@ -63,7 +63,7 @@ def test_block_saves_what_korthikanti_counts(family, dims):
 @pytest.mark.parametrize("family", ["gpt", "bert"])
 @given(dims=block_dimensions())
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_selective_recomputation_leaves_34_sbh(family, dims):
+def test_selective_recomputation_saves_34_bytes_per_token_and_hidden_unit(family, dims):
     s, b, h, a, t = dims
     operators = _block_operators(family, s, h, a)
     saved_bytes = _saved_bytes(operators, ShardSpec(b, t), is_selective=True)
@@ -109,7 +109,7 @@ def test_flash_attention_saves_a_logsumexp_instead_of_the_scores():
     )
 
 
-def test_flash_attention_has_the_same_model_flop():
+def test_flash_and_materialized_attention_have_the_same_model_flop():
     dims = {"layers": 2, "hidden": 256, "heads": 4, "sequence_length": 512}
     dims |= {"vocabulary": 128}
     materialized = create_model("gpt", dims)
@@ -133,7 +133,7 @@ def test_head_saves_norm_input_gemm_input_and_fp32_logits(name):
     assert s * h / t + 2 * 8 * s == pytest.approx(embedding_bytes, rel=RELATIVE_TOLERANCE)
 
 
-def test_masks_do_not_scale_with_the_dtype():
+def test_dropout_mask_bytes_do_not_grow_with_the_activation_dtype():
     s, h, a = 128, 64, 4
     operators = _block_operators("gpt", s, h, a)
     # In 16 bits, 2 of the 34 s h bytes are masks, and 1 of the 5 a s^2.
@@ -156,7 +156,7 @@ def test_masks_do_not_scale_with_the_dtype():
         )
     ],
 )
-def test_alexnet_saves_every_tensor_once(name, num_elements, fixed_bytes):
+def test_alexnet_activation_bytes_count_each_saved_tensor_once(name, num_elements, fixed_bytes):
     operators = [op for layer in create_model(name).layers for op in layer.operators]
     assert 2 * num_elements + fixed_bytes == _saved_bytes(operators, ShardSpec(1))
     assert 4 * num_elements + fixed_bytes == _saved_bytes(operators, ShardSpec(1, dtype_bytes=4))

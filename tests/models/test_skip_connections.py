@@ -23,7 +23,7 @@ TORCHGPIPE_BALANCES = {
 
 
 @pytest.mark.parametrize(("name", "balance"), TORCHGPIPE_BALANCES.items())
-def test_layer_count_matches_torchgpipe_balance(name, balance):
+def test_layer_count_equals_the_sum_of_torchgpipe_stage_sizes(name, balance):
     assert sum(balance) == len(create_model(name).layers)
 
 
@@ -60,7 +60,7 @@ def test_full_recomputation_does_not_save_passthrough_skip_connections():
         assert saved_bytes == pytest.approx(expected, rel=1e-12)
 
 
-def test_unet_decoder_consumes_its_skip_connections():
+def test_unet_decoder_output_size_drops_each_skip_connection_once_it_is_used():
     layers = create_model("unet-5-64").layers
     concatenations = [layer for layer in layers if layer.name == "concatenation"]
     readers = [
@@ -76,7 +76,7 @@ def test_unet_decoder_consumes_its_skip_connections():
     assert layers[-1].output_elements == 192 * 192
 
 
-def test_amoebanet_cell_outputs_include_the_previous_cell():
+def test_amoebanet_cell_output_size_includes_the_previous_cells_output():
     layers = create_model("amoebanet-d-18-256").layers
     stem = layers[0].output_elements
     assert stem == 64 * 112**2

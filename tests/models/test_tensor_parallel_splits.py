@@ -80,7 +80,7 @@ def test_mlp_pairs_column_and_row_parallel_layers(num_matrices, splits):
 
 @given(widths=st.lists(st.integers(1, 300), min_size=2, max_size=8))
 @settings(derandomize=True, deadline=None, max_examples=50)
-def test_mlp_counts_follow_from_its_widths(widths):
+def test_mlp_parameter_and_flop_counts_follow_from_its_layer_widths(widths):
     model = build_mlp(widths)
     pairs = list(itertools.pairwise(widths))
     num_weights = sum(fan_in * fan_out for fan_in, fan_out in pairs)
@@ -96,7 +96,7 @@ def test_convolutional_models_do_not_support_tensor_parallelism():
     assert create_model("gpt2").supports_tensor_parallel
 
 
-def test_shard_spec_fields_may_be_arrays():
+def test_linear_flop_broadcast_over_arrays_of_batch_and_tp_sizes():
     samples = np.array([1.0, 2.0, 4.0])
     tp_size = np.array([1.0, 2.0, 4.0])
     linear = Linear("x", 16, 32, 64, split=Split.COLUMN)

@@ -1,4 +1,4 @@
-"""Check generated plans against the laws: `python -m tests.oracles FIRST STOP`.
+"""Check random plans against physical laws: `python -m tests.oracles FIRST STOP`.
 
 Each failing plan is printed as TOML, with its violations as comments. With `--log FILE`
 every finished seed is appended to FILE, and a second run skips the seeds that it holds.
@@ -13,13 +13,13 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.oracles.generator import generate_plan
-from tests.oracles.laws import PlanCase, find_violations
-from tests.oracles.public_api import is_collective, to_toml
+from tests.oracles.physical_laws import PlanCase, find_violations
+from tests.oracles.plan_generator import generate_plan
+from tests.oracles.simulator_access import is_collective, to_toml
 
 
 def check_seed(seed):
-    """Check one seed and return its log record."""
+    """Generate the random plan of a seed and return a record of the laws that it violates."""
     start_time = time.process_time()
     plan, features = generate_plan(seed)
     case = PlanCase(plan)
@@ -57,7 +57,7 @@ def format_summary(records):
 
 
 def _load_finished(log):
-    """Load the records of an earlier run, skipping a truncated line."""
+    """Load the per-seed results from an earlier run's log, skipping a truncated line."""
     lines = log.read_text().splitlines() if log and log.exists() else []
     records = [json.loads(line) for line in lines if line.endswith("}")]
     return {record["seed"]: record for record in records}

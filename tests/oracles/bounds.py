@@ -1,4 +1,4 @@
-"""Lower bounds on time, from a plan's dimensions and the data sheets alone.
+"""Lower bounds on the step time, from a plan's dimensions and vendor data sheets alone.
 
 Nothing here imports the simulator. `plan` is the generator's dict of dotted keys. `settings` is the
 loaded plan, read only for what libraries and defaults decide: dtypes, ZeRO stage, scheme and
@@ -37,7 +37,7 @@ class ModelSize(NamedTuple):
 
 
 def _with_dimensions(plan):
-    """Return the plan with the dimensions of a captured Llama filled in."""
+    """Return the plan with the model dimensions filled in if it loads the captured Llama."""
     if not plan.get("model.file", "").endswith("llama.json"):
         return plan
     return plan | {f"model.{key}": value for key, value in CAPTURED_LLAMA.items()}
@@ -170,7 +170,7 @@ class MinNicTraffic:
 
 
 def _link_rate(plan):
-    """Return the combined rate of a node's NICs, one link on a graph [B/s]."""
+    """Return the combined bandwidth of a node's NICs, treated as one network link [B/s]."""
     gbits = LINE_RATE_GBITS[plan["cluster.network.link"]]
     if "cluster.network.bandwidth" in plan:
         gbits = float(plan["cluster.network.bandwidth"].removesuffix(" Gbit/s"))
@@ -195,7 +195,7 @@ def _max_links_per_node(plan):
 
 
 def collective_seconds(plan):
-    """Return the bytes of a `[collective]` plan divided by the line rate."""
+    """Return a lower bound on a collective benchmark's time: its bytes over the line rate."""
     traffic = MinNicTraffic(plan)
     ranks = range(plan["cluster.nodes"] * plan["cluster.devices_per_node"])
     size = 1024 * int(plan["collective.size"].removesuffix(" KiB"))
@@ -232,7 +232,7 @@ def _rank_coordinates(settings):
     ]
 
 
-def _groups(ranks, key):
+def _group_ranks_by(ranks, key):
     """Return the indices of the ranks, grouped by `key`."""
     groups = defaultdict(list)
     for index, rank in enumerate(ranks):
@@ -265,7 +265,7 @@ def network_seconds(plan, settings):
         # A single replica needs no server. Otherwise each node may sum its replicas before it
         # pushes its model shard.
         num_model_shards = settings.parallelism.tensor * settings.parallelism.pipeline
-        _add_servers(traffic, plan, settings, pushes=plan["cluster.nodes"] / num_model_shards)
+        _add_servers(traffic, plan, settings, num_pushes=plan["cluster.nodes"] / num_model_shards)
     return traffic.seconds()
 
 
@@ -290,14 +290,14 @@ def _add_activations(traffic, ranks, plan, settings):
     layers = plan["model.layers"] / parallelism.pipeline
     # Two all-reduces forward and two backward; the experts' pair can be all-to-alls.
     num_calls = layers * (2 if "model.experts" in plan else 4) - ("model.adapter_rank" in plan)
-    for group in _groups(ranks, lambda rank: rank._replace(tensor=0)):
+    for group in _group_ranks_by(ranks, lambda rank: rank._replace(tensor=0)):
         traffic.add("all-reduce", group, num_calls * size)
 
     heads = plan["model.heads"]
     kv_bytes = 2 * size * plan.get("model.kv_heads", heads) / heads / parallelism.tensor
     # Without balancing, a causal mask lets early tokens ignore the later ones.
     if parallelism.context_balanced:
-        for group in _groups(
+        for group in _group_ranks_by(
             ranks, lambda rank: rank._replace(replica=rank.replica // parallelism.context)
         ):
             for pattern in ("all-gather", "reduce-scatter"):
@@ -317,12 +317,12 @@ def _add_activations(traffic, ranks, plan, settings):
         rank_in_stage = rank.replica * parallelism.tensor + rank.tensor
         return rank.worker, rank.stage, rank_in_stage // parallelism.expert
 
-    for group in _groups(ranks, expert_group_key):
+    for group in _group_ranks_by(ranks, expert_group_key):
         traffic.add(
             "all-to-all", group, layers * num_calls * copies_per_token * size / parallelism.tensor
         )
 
-    for group in _groups(ranks, lambda rank: rank._replace(stage=0)):
+    for group in _group_ranks_by(ranks, lambda rank: rank._replace(stage=0)):
         for pair in zip(group, group[1:], strict=False):  # noqa: RUF007
             traffic.add("broadcast", pair, size / parallelism.tensor)
             traffic.add("broadcast", pair[::-1], size / parallelism.tensor)
@@ -347,35 +347,37 @@ def _gradient_bytes(settings):
 
 
 def _stage_parameters(plan, settings):
-    """Return the dense and expert parameters per GPU that every stage has."""
-    parallelism, size = settings.parallelism, model_size(plan)
+    """Return a lower bound on the dense and expert parameters per GPU of any pipeline stage."""
+    parallelism, model_totals = settings.parallelism, model_size(plan)
     if "model.heads" not in plan:
-        return (size.dense_params if parallelism.pipeline == parallelism.tensor == 1 else 0), 0
+        return (
+            model_totals.dense_params if parallelism.pipeline == parallelism.tensor == 1 else 0
+        ), 0
     if parallelism.pipeline > 1:
-        size = model_size(plan | {"model.vocabulary": 0})
+        model_totals = model_size(plan | {"model.vocabulary": 0})
     num_shards = parallelism.pipeline * parallelism.tensor
-    return size.dense_params / num_shards, size.expert_params / num_shards
+    return model_totals.dense_params / num_shards, model_totals.expert_params / num_shards
 
 
 def _add_gradients(traffic, ranks, plan, settings):
     """Add the gradient reductions and parameter all-gathers within a worker."""
     parallelism, sync = settings.parallelism, settings.synchronization
-    dense, experts = _stage_parameters(plan, settings)
-    parameters = dense + (experts if parallelism.expert == 1 else 0)
-    gradients = parameters * _gradient_bytes(settings)
-    replicas = _groups(ranks, lambda rank: rank._replace(replica=0))
+    dense_params, expert_params = _stage_parameters(plan, settings)
+    parameters = dense_params + (expert_params if parallelism.expert == 1 else 0)
+    grad_bytes = parameters * _gradient_bytes(settings)
+    replicas = _group_ranks_by(ranks, lambda rank: rank._replace(replica=0))
     if parallelism.expert > 1 and parallelism.expert_tensor != 1 and not parallelism.zero:
-        for group in _groups(
+        for group in _group_ranks_by(
             ranks, lambda rank: rank._replace(replica=rank.replica % parallelism.expert)
         ):
             traffic.add(
-                "all-reduce", group, experts / parallelism.expert * _gradient_bytes(settings)
+                "all-reduce", group, expert_params / parallelism.expert * _gradient_bytes(settings)
             )
     if sync.dedicated_servers and sync.scheme in SYNCHRONOUS_SCHEMES:
         return  # the servers' hosts do the sending, see `_add_servers`
     if not parallelism.zero or sync.compression_between_nodes:
         for group in replicas:
-            traffic.add("all-reduce", group, gradients)
+            traffic.add("all-reduce", group, grad_bytes)
         return
     num_microbatches = plan["batch.global"] / parallelism.data / settings.batch.micro
     reduces_each = (
@@ -387,45 +389,51 @@ def _add_gradients(traffic, ranks, plan, settings):
         if parallelism.zero == 3 and parallelism.reshard and parallelism.pipeline == 1
         else 1
     )
-    weights = parameters * DTYPE_BYTES[settings.training.precision]
-    shard = min(parallelism.shard, max(map(len, replicas)))
-    for group in _groups(ranks, lambda rank: rank._replace(replica=rank.replica // shard)):
-        traffic.add("reduce-scatter", group, num_reductions * gradients)
-        traffic.add("all-gather", group, num_gathers * weights)
-    for group in _groups(ranks, lambda rank: rank._replace(replica=rank.replica % shard)):
-        traffic.add("all-reduce", group, num_reductions * gradients / shard)
+    weight_bytes = parameters * DTYPE_BYTES[settings.training.precision]
+    shard_size = min(parallelism.shard, max(map(len, replicas)))
+    for group in _group_ranks_by(
+        ranks, lambda rank: rank._replace(replica=rank.replica // shard_size)
+    ):
+        traffic.add("reduce-scatter", group, num_reductions * grad_bytes)
+        traffic.add("all-gather", group, num_gathers * weight_bytes)
+    for group in _group_ranks_by(
+        ranks, lambda rank: rank._replace(replica=rank.replica % shard_size)
+    ):
+        traffic.add("all-reduce", group, num_reductions * grad_bytes / shard_size)
 
 
 def _add_exchanges(traffic, ranks, plan, settings):
-    """Add the per-step exchanges of an asynchronous or local-update scheme."""
+    """Add the per-step weight traffic of asynchronous SGD, local SGD, DiLoCo or gossip."""
     sync = settings.synchronization
     workers, nodes = ranks[-1].worker + 1, plan["cluster.nodes"]
-    size = model_size(plan)
-    parameters = size.dense_params + size.expert_params
-    weights = parameters * DTYPE_BYTES[sync.payload or settings.training.precision]
+    model_totals = model_size(plan)
+    parameters = model_totals.dense_params + model_totals.expert_params
+    weight_bytes = parameters * DTYPE_BYTES[sync.payload or settings.training.precision]
     if sync.scheme in {"local-sgd", "diloco"}:
-        traffic.total_bytes += 2 * (min(workers, nodes) - 1) * weights / sync.period
+        traffic.total_bytes += 2 * (min(workers, nodes) - 1) * weight_bytes / sync.period
     elif sync.scheme == "gossip":
         # AD-PSGD exchanges as often as the links allow, however fast the steps are.
         if sync.exchange != "ad-psgd" and min(workers, nodes) > 1:
-            traffic.total_bytes += min(workers, nodes) * weights
+            traffic.total_bytes += min(workers, nodes) * weight_bytes
     elif sync.scheme == "project-adam":
         # Workers may push each layer's inputs and errors instead of its gradient.
         widths = plan["model.widths"]
         vectors = plan["batch.global"] * (sum(widths[:-1]) + sum(widths[1:]))
         pushes = min(workers / sync.n_push, vectors / parameters)
-        _add_servers(traffic, plan, settings, pushes=pushes)
+        _add_servers(traffic, plan, settings, num_pushes=pushes)
     elif sync.scheme in {"elastic-averaging", "asynchronous-diloco"}:
-        _add_servers(traffic, plan, settings, pushes=workers / sync.period)
+        _add_servers(traffic, plan, settings, num_pushes=workers / sync.period)
     else:
-        _add_servers(traffic, plan, settings, pushes=workers / sync.n_push)
+        _add_servers(traffic, plan, settings, num_pushes=workers / sync.n_push)
 
 
-def _add_servers(traffic, plan, settings, pushes):
+def _add_servers(traffic, plan, settings, num_pushes):
     """Add pushes of the whole model to the parameter servers."""
-    sync, nodes, size = (settings.synchronization, plan["cluster.nodes"], model_size(plan))
+    sync, nodes, model_totals = (settings.synchronization, plan["cluster.nodes"], model_size(plan))
     bytes_per_param = min(_gradient_bytes(settings), DTYPE_BYTES[settings.training.precision])
-    pushed_bytes = pushes * (size.dense_params + size.expert_params) * bytes_per_param
+    pushed_bytes = (
+        num_pushes * (model_totals.dense_params + model_totals.expert_params) * bytes_per_param
+    )
     servers = sync.servers or nodes
     if sync.dedicated_servers:
         if "cluster.network.topology" not in plan:

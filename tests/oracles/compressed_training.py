@@ -11,7 +11,7 @@ import torch
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from tests.oracles.single_process import params_to_numpy
+from tests.oracles.reference_training import params_to_numpy
 
 
 def scaled_sign(values):
@@ -19,7 +19,7 @@ def scaled_sign(values):
 
 
 class ReferenceCompressor:
-    """Averages gradients, one row per rank, under a plan's compression."""
+    """Compresses and averages the ranks' gradients in NumPy, with error feedback."""
 
     def __init__(self, sync, shapes):
         self.sync, self.shapes = sync, shapes
@@ -86,8 +86,8 @@ def train_reference(plan, steps, order=list, ranks_per_node=1):
     first average their gradients and then compress one shard each.
     """
     model, ranks = plan.build_model(), plan.world_size
-    network = build_module(model)
-    parameters = order(list(network.parameters()))
+    module = build_module(model)
+    parameters = order(list(module.parameters()))
     optimizer = make_optimizer(freeze_plan(plan), parameters)
     shapes = [param.shape for param in parameters]
     compressors = [ReferenceCompressor(plan.synchronization, shapes) for _ in range(ranks_per_node)]
@@ -96,7 +96,7 @@ def train_reference(plan, steps, order=list, ranks_per_node=1):
         rank_grads = []
         for batch in zip(inputs.chunk(ranks), targets.chunk(ranks), strict=True):
             grads = torch.autograd.grad(
-                get_loss_function(model)(network(batch[0]), batch[1]), parameters
+                get_loss_function(model)(module(batch[0]), batch[1]), parameters
             )
             rank_grads.append(np.concatenate([grad.flatten().double() for grad in grads]))
         node_means = np.reshape(rank_grads, (ranks // ranks_per_node, ranks_per_node, -1)).mean(1)
@@ -106,4 +106,4 @@ def train_reference(plan, steps, order=list, ranks_per_node=1):
         for parameter, param_grad in zip(parameters, param_grads, strict=True):
             parameter.grad = param_grad.view_as(parameter)
         optimizer.step()
-    return params_to_numpy(network)
+    return params_to_numpy(module)

@@ -1,71 +1,71 @@
-"""Seeded plans with link contention, small enough to simulate every message."""
+"""Random plans with link contention, small enough to simulate every message."""
 
 import random
 from typing import NamedTuple
 from unittest.mock import patch
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.engines.mapping import routing
+from rehearsal.simulator.engines.mapping import workload_routing
 
 
 def contended_plan(seed: int) -> Plan:
     """Build a plan of 8 to 32 GPUs that spends much of its step on a slow network."""
-    pick = random.Random(seed).choice
-    nodes, per_node = pick([(4, 2), (4, 4), (8, 1), (8, 2), (8, 4), (16, 1), (16, 2)])
-    pipeline, tensor = pick([1, 2, 2, 4]), pick([1, 1, 2])
+    choose = random.Random(seed).choice
+    nodes, per_node = choose([(4, 2), (4, 4), (8, 1), (8, 2), (8, 4), (16, 1), (16, 2)])
+    pipeline, tensor = choose([1, 2, 2, 4]), choose([1, 1, 2])
     data = nodes * per_node // (pipeline * tensor)
-    expert = min(pick([1, 1, 4, 8]), data)
+    expert = min(choose([1, 1, 4, 8]), data)
     model = {
         "family": "llama",
         "layers": 4,
-        "hidden": pick([1024, 2048]),
+        "hidden": choose([1024, 2048]),
         "heads": 16,
         "feed_forward": 4096,
         "vocabulary": 8192,
-        "sequence_length": pick([1024, 4096]),
+        "sequence_length": choose([1024, 4096]),
     }
     if expert > 1:
         model |= {"experts": 8, "top_k": 2}
-    oversubscription = pick([1, 2, 4])
-    network = pick(
+    oversubscription = choose([1, 2, 4])
+    network = choose(
         [
             {"topology": "fat-tree"},
-            {"topology": "leaf-spine", "leaves": pick([2, 4]), "spines": 2},
-            {"topology": "rail-optimized", "groups": pick([1, 2]), "spines": 2},
+            {"topology": "leaf-spine", "leaves": choose([2, 4]), "spines": 2},
+            {"topology": "rail-optimized", "groups": choose([1, 2]), "spines": 2},
             {"topology": "torus"},
             {"topology": "ring"},
         ]
     )
     if "spines" in network:
         network["oversubscription"] = oversubscription
-    if network["topology"] == "leaf-spine" and pick([False, False, True]):
+    if network["topology"] == "leaf-spine" and choose([False, False, True]):
         network["degraded"] = [{"link": ["switch 0", nodes + network["leaves"]], "factor": 0.5}]
     network |= {
         "link": "infiniband-ndr",
-        "bandwidth": pick(["25 Gbit/s", "100 Gbit/s", "400 Gbit/s"]),
+        "bandwidth": choose(["25 Gbit/s", "100 Gbit/s", "400 Gbit/s"]),
         "adapters_per_node": per_node,
-        "multipath": pick(["split", "split", "hashed"]),
-        "hop_latency": pick(["0 s", "0 s", "500 ns"]),
+        "multipath": choose(["split", "split", "hashed"]),
+        "hop_latency": choose(["0 s", "0 s", "500 ns"]),
     }
     cross_traffic = [{"from": 0, "to": nodes - 1, "rate": "20 Gbit/s"}]
     return Plan.model_validate(
         {
             "model": model,
-            "batch": {"global": data * pipeline * pick([1, 2]), "micro": 1},
+            "batch": {"global": data * pipeline * choose([1, 2]), "micro": 1},
             "parallelism": {
                 "tensor": tensor,
                 "sequence": tensor > 1,
                 "pipeline": pipeline,
                 "expert": expert,
-                "zero": pick([0, 1, 1, 3]) if pipeline == 1 else pick([0, 1]),
-                "overlap_sends": pipeline > 1 and pick([False, True]),
+                "zero": choose([0, 1, 1, 3]) if pipeline == 1 else choose([0, 1]),
+                "overlap_sends": pipeline > 1 and choose([False, True]),
             },
             "cluster": {
                 "device": "h100-sxm5-80gb",
                 "nodes": nodes,
                 "devices_per_node": per_node,
                 "network": network,
-                "background": pick([[], [], [], cross_traffic]),
+                "background": choose([[], [], [], cross_traffic]),
             },
         }
     )
@@ -89,13 +89,13 @@ class ApproximationErrors(NamedTuple):
 
 
 def measure_approximation_errors(seed: int) -> ApproximationErrors:
-    """Simulate one plan with every approximation."""
+    """Return each network approximation's step-time error on the random plan of a seed."""
     plan = contended_plan(seed)
     default = simulate(plan)
     is_reported = bool(default.to_json()["network"]["approximate"])
-    with patch.object(routing, "MAX_EVENTS", 0):
+    with patch.object(workload_routing, "MAX_EVENTS", 0):
         one_flow = simulate(plan)
-        with patch.object(routing, "MAX_CALLS", 0):
+        with patch.object(workload_routing, "MAX_CALLS", 0):
             merged = simulate(plan)
     exact = simulate(plan, is_expanded=True).step_time_s
     results = (default, one_flow, merged, simulate(plan, engine="analytical"))

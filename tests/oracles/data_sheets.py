@@ -1,4 +1,4 @@
-"""Vendor figures, typed in here so that the bounds do not depend on the catalogue."""
+"""Vendor peak FLOP/s, link rates and model sizes, independent of the simulator's own data."""
 
 
 def _peaks(*tflops):

@@ -1,4 +1,4 @@
-"""A slow reference engine that shares no code with the real ones.
+"""A slow reference simulator of op end times that shares no code with the real engines.
 
 Each rank has an ordered list of the ops that its host issues, and one per stream. The engine
 iterates over all ops to a fixed point:
@@ -28,7 +28,7 @@ def simulate_reference(workload, timings):  # noqa: C901 - nested, to stay on on
     host_free_times = {}  # by rank and op: when the host is done with it
 
     def host_arrival_time(rank, i):
-        """Return when a host reaches op i, or None if that is not yet known."""
+        """Return when a rank's CPU is free to launch op `i`, or None if that is not yet known."""
         earlier = [host_free_times.get((rank, j)) for j in predecessor[rank, i]]
         return earlier[0] if earlier else 0.0
 

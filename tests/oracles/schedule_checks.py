@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule, Schedule
-from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
+from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 
 _NO_PAIRS: Mapping[Action, Action] = MappingProxyType({})
 
@@ -59,7 +59,7 @@ def check_schedule(schedule: Schedule, pairs: OverlapPairs = _NO_PAIRS) -> None:
 
 
 def find_missing_passes(done: set[Action], num_stages: int) -> list[Action]:
-    """Return the passes that the step lacks."""
+    """Return the forward and backward passes of any micro-batch that are not in `done`."""
     missing_actions = []
     for microbatch in sorted({action.microbatch for action in done}):
         for stage in range(num_stages):

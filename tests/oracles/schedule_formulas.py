@@ -1,4 +1,4 @@
-"""Pipeline schedules as workloads, and the published closed forms for them."""
+"""Turn pipeline schedules into ops, and give their published bubble and memory formulas."""
 
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -45,10 +45,12 @@ def build_schedule_workload(schedule, times, send_time=0.0, pairs=None):
                 stream = "send-forward" if op_action.kind == "F" else "send-backward"
                 name = ("send", op_action)
                 pending_ops.append((name, rank, stream, sequences["send"], [action]))
-    index = {pending[0]: i for i, pending in enumerate(pending_ops)}
-    index |= {backward: index[forward] for backward, forward in forward_by_backward.items()}
+    index_by_name = {pending[0]: i for i, pending in enumerate(pending_ops)}
+    index_by_name |= {
+        backward: index_by_name[forward] for backward, forward in forward_by_backward.items()
+    }
     ops = tuple(
-        Op(str(name), (rank,), stream, sequence, tuple(index[dep] for dep in deps), False)
+        Op(str(name), (rank,), stream, sequence, tuple(index_by_name[dep] for dep in deps), False)
         for name, rank, stream, sequence, deps in pending_ops
     )
     sim_ranks = tuple(SimulatedRank(0, rank, 0, 1) for rank in range(len(schedule)))
@@ -101,7 +103,7 @@ def expected_bubble(name, pipeline, microbatches, chunks, times):
 
 
 def expected_in_flight(name, rank, pipeline, microbatches, chunks):
-    """Return a rank's peak in-flight chunks, or None if that depends on times."""
+    """Return a rank's peak number of in-flight forward passes, or None if it has no formula."""
     p, m, v = pipeline, microbatches, chunks
     if name == "gpipe":
         return m

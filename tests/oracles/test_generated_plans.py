@@ -1,4 +1,4 @@
-"""Generated plans obey the laws, and the checker is independent and able to fail."""
+"""Random plans obey physical bounds, and the checker is independent and can fail."""
 
 import ast
 import json
@@ -9,9 +9,9 @@ import pytest
 
 from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
-from tests.oracles.generator import FEATURES, FIRST_CPU_SEED, generate_plan
-from tests.oracles.laws import PlanCase, find_violations
-from tests.oracles.public_api import is_collective
+from tests.oracles.physical_laws import PlanCase, find_violations
+from tests.oracles.plan_generator import FEATURES, FIRST_CPU_SEED, generate_plan
+from tests.oracles.simulator_access import is_collective
 
 NUM_SEEDS, SEEDS_PER_TEST = 400, 50
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
@@ -64,14 +64,14 @@ HSDP = {
 
 
 @pytest.mark.parametrize("first", range(0, NUM_SEEDS, SEEDS_PER_TEST))
-def test_generated_plans_obey_the_laws(first):
+def test_random_plans_violate_no_physical_bound_or_invariant(first):
     records = map(check_seed, range(first, first + SEEDS_PER_TEST))
     failures = [format_failure(record) for record in records if record["violations"]]
     assert not failures, "\n".join(failures)
 
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-def test_plans_that_once_failed_obey_the_laws(seed):
+def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
     record = check_seed(seed)
     assert not record["violations"], format_failure(record)
 
@@ -86,7 +86,7 @@ def test_plans_that_once_failed_obey_the_laws(seed):
         for seed in seeds
     ],
 )
-def test_known_failures(seed, law):
+def test_known_failing_seeds_violate_only_their_expected_invariant(seed, law):
     record = check_seed(seed)
     violated = {name for name, _ in record["violations"]}
     if violated - {law}:  # not an AssertionError, so the mark does not hide it
@@ -94,7 +94,7 @@ def test_known_failures(seed, law):
     assert law not in violated
 
 
-def test_hogwild_and_project_adam_obey_the_laws():
+def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     seeds = range(FIRST_CPU_SEED, FIRST_CPU_SEED + 12)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
     assert schemes == {"hogwild", "project-adam"}
@@ -132,20 +132,20 @@ def _imports(module):
 
 
 @pytest.mark.parametrize(("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC_IMPORTS)])
-def test_checker_shares_no_code_with_lowering_or_timing(start, allowed):
+def test_invariant_checker_imports_only_the_simulators_public_api(start, allowed):
     project_packages = {"rehearsal", "simulator", "models", "topologies", "calibration", "tests"}
     modules, imported = [start], set()
     for module in modules:
         for name in _imports(module):
-            parts = name.split(".")
-            if parts[:2] == ["tests", "oracles"]:
-                modules += {parts[2]} - set(modules)
-            elif parts[0] in project_packages:
+            name_parts = name.split(".")
+            if name_parts[:2] == ["tests", "oracles"]:
+                modules += {name_parts[2]} - set(modules)
+            elif name_parts[0] in project_packages:
                 imported.add(name)
     assert imported == allowed
 
 
-def test_bounds_match_a_worked_hsdp_example():
+def test_compute_and_network_lower_bounds_match_a_hand_computed_hsdp_example():
     settings = PlanCase(HSDP).settings
     # Forward and weight gradient of two layers, and the second one's input gradient.
     flop = 24 * 5 * 2e6

@@ -1,12 +1,12 @@
-"""The longest-path engine, the event engine and the reference engine agree."""
+"""Both simulation engines give the same op end times as a brute-force reference."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
@@ -20,7 +20,7 @@ durations = st.integers(0, 40).map(lambda quarter: quarter / 4)
 
 @st.composite
 def random_workloads(draw, *, may_deadlock=False):
-    """Draw ops on up to three ranks, with joint ops, streams and blocking hosts.
+    """Draw a workload of ops on up to three ranks and several streams, with their timings.
 
     Dependencies point to earlier ops, or with `may_deadlock` to any op.
     """
@@ -58,15 +58,15 @@ def random_timings(draw):
 
 
 def run_all_engines(workload, timings):
-    graph = build_graph(workload, timings)
+    graph = build_op_graph(workload, timings)
     never_runs = -1.0
     reference_ends = [
         never_runs if end is None else end for end in simulate_reference(workload, timings)
     ]
-    return reference_ends, longest_path(graph).end, simulate_events(graph).end
+    return reference_ends, compute_longest_path(graph).end, simulate_events(graph).end
 
 
-def assert_equal(reference_ends, longest_path_ends, event_ends):
+def assert_end_times_equal(reference_ends, longest_path_ends, event_ends):
     # The three add the same numbers in different orders.
     assert longest_path_ends == pytest.approx(reference_ends, rel=1e-9)
     assert event_ends == pytest.approx(reference_ends, rel=1e-9)
@@ -74,35 +74,38 @@ def assert_equal(reference_ends, longest_path_ends, event_ends):
 
 @given(random_workloads())
 @settings(derandomize=True, deadline=None, max_examples=400)
-def test_engines_equal_the_reference_on_random_workloads(case):
+def test_op_end_times_equal_the_reference_engine_on_random_workloads(case):
     reference_ends, longest_path_ends, event_ends = run_all_engines(*case)
     assert min(reference_ends) >= 0
-    assert_equal(reference_ends, longest_path_ends, event_ends)
+    assert_end_times_equal(reference_ends, longest_path_ends, event_ends)
 
 
 @given(random_workloads(may_deadlock=True))
 @settings(derandomize=True, deadline=None, max_examples=400)
 def test_engines_deadlock_where_the_reference_does(case):
-    assert_equal(*run_all_engines(*case))
+    assert_end_times_equal(*run_all_engines(*case))
 
 
 @given(random_workloads())
 @settings(derandomize=True, deadline=None, max_examples=100)
-def test_both_engines_agree_on_when_ops_are_ready(case):
-    graph = build_graph(*case)
-    longest_path_ready, event_ready = longest_path(graph).ready, simulate_events(graph).ready
+def test_analytical_and_event_engines_give_the_same_op_ready_times(case):
+    graph = build_op_graph(*case)
+    longest_path_ready, event_ready = (
+        compute_longest_path(graph).ready,
+        simulate_events(graph).ready,
+    )
     assert event_ready == pytest.approx(longest_path_ready, rel=1e-9)
 
 
 @given(random_plans(max_degree=3, max_microbatches=3), st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=60)
-def test_engines_equal_the_reference_on_random_plans(plan, is_folded):
+def test_op_end_times_equal_the_reference_engine_on_random_plans(plan, is_folded):
     is_small = plan.world_size <= 4 and plan.num_microbatches <= 2
     job = build_job(freeze_plan(plan), is_folded=is_folded or not is_small)
-    assert_equal(*run_all_engines(job.workload, job.timings))
+    assert_end_times_equal(*run_all_engines(job.workload, job.timings))
 
 
-def test_reference_engine_matches_a_worked_example():
+def test_reference_engine_gives_the_hand_computed_end_times_on_two_ranks():
     # Each rank runs a 3 s kernel, launched in 1 s on rank 0 and in 3 s on rank 1. They finish at 4
     # and 6. A joint op of 2 s with no launch time follows.
     fast, slow = KernelSequence("fast", "message", ()), KernelSequence("slow", "message", ())

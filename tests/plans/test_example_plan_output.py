@@ -23,11 +23,11 @@ def test_example_plan_succeeds_or_reports_oom(plan):
     assert exit_line in {"exit code 0", "exit code 3"}
 
 
-def test_there_is_no_expected_output_without_a_plan():
+def test_every_expected_output_file_belongs_to_an_example_plan():
     assert sorted(EXPECTED_DIR.glob("*.txt")) == sorted(map(expected_output_path, example_plans()))
 
 
-def test_oversubscription_changes_the_leaf_spine_example():
+def test_step_time_of_the_leaf_spine_example_grows_with_oversubscription():
     (file,) = (plan for plan in example_plans() if plan.stem == "gpt-1.3b-leaf-spine")
     plan = Plan.load(file)
     lower_ratio_time, default_time, higher_ratio_time = (

@@ -8,7 +8,7 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 
 @pytest.fixture
 def simulate_scheme():
-    """Return a function that simulates ResNet-50 on eight nodes.
+    """Return a function that simulates ResNet-50 on 8 nodes under a synchronization scheme.
 
     Its keyword arguments override plan keys, with `__` in place of `.`.
     """

@@ -21,7 +21,7 @@ HALF_SLOWER = {  # four of eight workers are 18 % slower
 }
 
 
-def test_workers_run_at_their_own_speed(simulate_scheme):
+def test_throughput_is_sum_of_worker_speeds_instead_of_slowest_speed(simulate_scheme):
     synchronous, asynchronous = (
         simulate_scheme("diloco", **FOUR_SPEEDS).run,
         simulate_scheme(SCHEME, **FOUR_SPEEDS).run,
@@ -41,13 +41,13 @@ def test_slowest_worker_staleness_is_sum_of_relative_speeds(simulate_scheme):
     assert staleness[3] == pytest.approx(expected, rel=0.05)
 
 
-def test_dynamic_steps_equalize_staleness(simulate_scheme):
+def test_scaling_local_steps_by_worker_speed_equalizes_staleness(simulate_scheme):
     result = simulate_scheme(SCHEME, **FOUR_SPEEDS, **{SYNC + "dynamic_steps": True})
     staleness = result.to_json()["run"]["by_worker"]["staleness_mean"]
     assert staleness == pytest.approx([3, 3, 3, 3], rel=0.1)
 
 
-def test_long_grace_period_equals_full_quorum(simulate_scheme):
+def test_long_grace_period_gives_same_step_time_as_waiting_for_all_workers(simulate_scheme):
     long_grace = simulate_scheme(SCHEME, **FOUR_SPEEDS, **{SYNC + "grace": "1 h"})
     full_quorum = simulate_scheme(SCHEME, **FOUR_SPEEDS, **{SYNC + "quorum": 4})
     assert long_grace.step_time_s == pytest.approx(full_quorum.step_time_s)

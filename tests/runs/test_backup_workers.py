@@ -8,7 +8,7 @@ import pytest
 SYNC = "synchronization__"
 
 
-def test_equal_workers_waste_the_work_of_the_backups(simulate_scheme):
+def test_equally_fast_workers_drop_one_gradient_per_backup_worker(simulate_scheme):
     result = simulate_scheme("backup-workers", **{SYNC + "backups": 2})
     assert result.run.lost_fraction == pytest.approx(2 / 8, abs=0.01)
     assert result.run.all_staleness.max == 0
@@ -53,7 +53,7 @@ def test_throughput_peaks_at_a_moderate_number_of_backups(simulate_with_step_tim
     assert rates[1] > 1.05 * max(rates[0], rates[2])
 
 
-def test_late_gradients_still_cross_the_network(simulate_scheme):
+def test_dropped_late_gradients_still_count_as_bytes_sent(simulate_scheme):
     worker_rates = simulate_scheme("backup-workers", **{SYNC + "backups": 2}).run.worker_rates
     bytes_per_step = [rates.sent_bytes_per_s / rates.steps_per_s for rates in worker_rates]
     assert bytes_per_step == pytest.approx([bytes_per_step[0]] * 8, rel=0.05)

@@ -17,7 +17,7 @@ def test_low_precision_payload_saves_only_transfer_time(simulate_scheme):
     assert times[0] - times[1] == pytest.approx(0.75 * transfer_time, rel=0.02)
 
 
-def test_fragments_add_only_latency(simulate_scheme):
+def test_streaming_in_fragments_adds_latency_but_no_bytes(simulate_scheme):
     unfragmented, fragmented = (
         simulate_scheme(
             "diloco", **WAN_LINK, **{SYNC + "period": 16, SYNC + "fragments": num_fragments}
@@ -33,7 +33,7 @@ def test_fragments_add_only_latency(simulate_scheme):
     assert extra_time == pytest.approx(3 * 14 * 0.02, rel=0.1)  # three more latencies
 
 
-def test_overlap_steps_hide_the_all_reduce(simulate_scheme):
+def test_overlapping_with_later_steps_hides_the_all_reduce(simulate_scheme):
     overrides = WAN_LINK | {SYNC + "period": 32, SYNC + "fragments": 4}
     assert simulate_scheme("diloco", **overrides).run.compute_fraction < 0.9
     assert (
@@ -66,7 +66,7 @@ def test_diloco_equals_local_sgd_plus_outer_step(simulate_scheme):
     assert 0 < outer_step_time < 0.05 * diloco.run.step_time_s
 
 
-def test_period_one_sends_as_much_as_synchronous_all_reduce(simulate_scheme):
+def test_averaging_every_step_sends_as_much_as_synchronous_all_reduce(simulate_scheme):
     every_step = simulate_scheme("diloco")
     synchronous = simulate_scheme("all-reduce")
     bytes_sent = (
@@ -102,7 +102,7 @@ def test_slowest_link_determines_all_reduce_time(simulate_scheme):
     )  # latency does not scale
 
 
-def test_fragments_multiply_message_count_but_not_bytes(simulate_scheme):
+def test_streaming_in_fragments_multiplies_message_count_but_not_bytes(simulate_scheme):
     unfragmented, fragmented = (
         simulate_scheme("diloco", **{SYNC + "period": 16, SYNC + "fragments": num_fragments}).run
         for num_fragments in (1, 8)

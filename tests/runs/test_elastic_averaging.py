@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 SYNC = "synchronization__"
 
@@ -24,7 +24,7 @@ def test_single_worker_period_is_steps_plus_one_pull(simulate_scheme):
     assert pull_times[0] > 0.8  # 102 MB at 1 Gbit/s
 
 
-def test_prefetch_hides_the_pull(simulate_scheme):
+def test_prefetch_hides_the_pull_of_the_central_parameters(simulate_scheme):
     period_override = {SYNC + "period": 10}
     blocking = simulate_scheme("elastic-averaging", **period_override).run
     prefetching = simulate_scheme(
@@ -72,7 +72,7 @@ def test_ring_traffic_per_worker_is_independent_of_ring_size(simulate_scheme, to
     assert results[0].step_time_s == pytest.approx(results[1].step_time_s, rel=1e-3)
 
 
-def test_the_hub_of_a_wheel_exchanges_with_all_others(simulate_scheme):
+def test_hub_of_wheel_graph_exchanges_parameters_with_all_other_workers(simulate_scheme):
     overrides = {SYNC + "centre": "neighbors", SYNC + "neighbors": "wheel", SYNC + "period": 4}
     hub, *rim = models_moved_per_period(simulate_scheme("elastic-averaging", **overrides))
     assert hub == pytest.approx((7, 7), rel=0.05)
@@ -91,7 +91,7 @@ def test_slow_neighbor_does_not_delay_others(simulate_scheme):
     assert worker_rates[2].steps_per_s == pytest.approx(baseline_rate, rel=0.01)
 
 
-def test_saturated_server_determines_the_period(simulate_scheme):
+def test_saturated_server_nic_makes_period_proportional_to_worker_count(simulate_scheme):
     # p = tau t B / S workers saturate the NIC. More only lengthen the period.
     changes = {SYNC + "servers": 1, SYNC + "dedicated_servers": True, SYNC + "period": 4}
     changes |= {"cluster__network__bandwidth": "10 Gbit/s", "device_step__time": "0.1 s"}
@@ -104,8 +104,8 @@ def test_saturated_server_determines_the_period(simulate_scheme):
     single_worker, unsaturated_period = simulate_period(1)
     nic_rate = nic_bandwidth(single_worker.cluster.network, single_worker.job.profile)
     model_bytes = 4 * single_worker.job.model.parameters
-    knee = 4 * 0.1 * nic_rate / model_bytes
-    assert 3 < knee < 8
+    saturating_num_workers = 4 * 0.1 * nic_rate / model_bytes
+    assert 3 < saturating_num_workers < 8
     assert unsaturated_period < 1.3 * 4 * 0.1
     for num_workers in (32, 64):
         min_period = num_workers * model_bytes / nic_rate

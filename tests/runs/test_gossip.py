@@ -24,7 +24,7 @@ def test_json_reports_spectral_gap(simulate_scheme, kind, gap):
 
 
 @pytest.mark.parametrize("kind", ["ring", "wheel", "random"])
-def test_averaging_contracts_by_second_eigenvalue(kind):
+def test_gossip_averaging_shrinks_disagreement_by_second_eigenvalue(kind):
     graph = build_neighbor_graph(kind, 12, seed=3)
     rng = np.random.default_rng(5)
     values = rng.normal(size=12)
@@ -60,7 +60,7 @@ def test_ring_step_time_is_independent_of_ring_size(simulate_scheme):
     assert times[0] == pytest.approx(times[1])
 
 
-def test_wheel_hub_receives_the_most(simulate_scheme):
+def test_hub_of_wheel_graph_receives_most_bytes_and_slows_the_step(simulate_scheme):
     slow_network = {"cluster__network__bandwidth": "10 Gbit/s"}
     wheel = simulate_scheme("gossip", **slow_network, **{SYNC + "neighbors": "wheel"})
     hub, *rim = wheel.run.worker_rates
@@ -83,7 +83,7 @@ def test_ad_psgd_hides_communication(simulate_scheme):
 @pytest.mark.parametrize("kind", ["d-psgd", "sgp"])
 @pytest.mark.parametrize("rate", ["1 Gbit/s", "1000 Gbit/s"])
 def test_prefetch_overlaps_exchange_with_step(simulate_scheme, kind, rate):
-    """A step s and an exchange e take s + e in sequence and max(s, e) overlapped."""
+    """A step and an exchange take their sum in sequence, and the longer one if overlapped."""
     overrides = {"cluster__network__bandwidth": rate, SYNC + "exchange": kind}
     overrides[SYNC + "neighbors"] = "ring"
     sequential = simulate_scheme("gossip", **overrides)
@@ -94,7 +94,7 @@ def test_prefetch_overlaps_exchange_with_step(simulate_scheme, kind, rate):
     assert overlapped.step_time_s == pytest.approx(max(step_time, exchange_time), rel=0.02)
 
 
-def test_neighbors_on_one_node_exchange_over_the_fabric(simulate_scheme):
+def test_neighbors_on_one_node_exchange_at_intra_node_bandwidth(simulate_scheme):
     single_node = {"cluster__nodes": 1, "cluster__devices_per_node": 4, "batch__global": 128}
     fabric = {"cluster__fabric": "pcie-3-x16", "cluster__network": None}
     result = simulate_scheme("gossip", **single_node, **fabric)

@@ -12,7 +12,7 @@ def simulate_threads():
     """Return a function that simulates some threads on one CPU, with overrides."""
 
     def simulate_with(num_threads, **changes):
-        tables = {
+        plan_data = {
             "model": {"family": "mlp", "widths": [4096, 4096]},
             "batch": {"global": num_threads, "micro": 1},
             "training": {"precision": "fp32", "optimizer": "sgd"},
@@ -20,7 +20,7 @@ def simulate_threads():
             "cluster": {"device": "xeon-8180", "cores": num_threads},
         }
         overrides = {key.replace("__", "."): value for key, value in changes.items()}
-        return simulate(Plan.from_mapping(tables, overrides))
+        return simulate(Plan.from_mapping(plan_data, overrides))
 
     return simulate_with
 
@@ -34,7 +34,7 @@ def test_single_thread_has_no_overhead(simulate_threads):
         assert result.step_time_s == pytest.approx(1e-3)
 
 
-def test_sparse_updates_scale_linearly(simulate_threads):
+def test_throughput_of_sparse_updates_scales_linearly_with_threads(simulate_threads):
     result = simulate_threads(16, **FIXED_STEP_TIME, synchronization__support=1e-9)
     assert result.run.steps_per_s == pytest.approx(16 / 1e-3, rel=1e-3)
 
@@ -75,7 +75,7 @@ def test_global_lock_gives_single_thread_throughput(simulate_threads):
     assert result.run.steps_per_s == pytest.approx(1 / 1e-3, rel=1e-2)
 
 
-def test_coherence_traffic_is_proportional_to_support(simulate_threads):
+def test_cache_coherence_traffic_is_proportional_to_fraction_of_weights_touched(simulate_threads):
     bytes_per_step = []
     for support in (1e-5, 2e-5):
         rates = simulate_threads(
@@ -92,7 +92,7 @@ def test_jitter_increases_round_robin_waiting(simulate_threads):
     assert noisy.run.wait_fraction > baseline.run.wait_fraction
 
 
-def test_collisions_grow_with_threads_and_with_the_square_of_the_support(simulate_threads):
+def test_collisions_grow_with_threads_and_with_square_of_update_density(simulate_threads):
     def collisions(num_threads, support):
         result = simulate_threads(num_threads, **FIXED_STEP_TIME, synchronization__support=support)
         return result.to_json()["run"]["collisions"]

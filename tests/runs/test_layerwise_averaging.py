@@ -58,12 +58,12 @@ ETHERNET_EFFICIENCY = 0.9415  # the authors' link is 100 % efficient
 
 def make_utilization_function(device, model, scheme):
     """Return a function from a bandwidth index to the compute utilization."""
-    layers, width, time = MODELS[model]
+    num_layers, width, time = MODELS[model]
     sync = {"by_layer": True, "latency": "0 s", **SCHEMES[scheme]}
     if "fragments" in sync:
-        sync["fragments"] = layers // 3
-    tables = {
-        "model": {"family": "mlp", "widths": [width] * (layers + 1)},
+        sync["fragments"] = num_layers // 3
+    plan_data = {
+        "model": {"family": "mlp", "widths": [width] * (num_layers + 1)},
         "batch": {"global": 2**21, "micro": 2**20},
         "training": {"precision": "bf16", "optimizer": "sgd"},
         "device_step": {"time": time},
@@ -74,7 +74,7 @@ def make_utilization_function(device, model, scheme):
     @cache
     def utilization_at(grid_index):
         sync["bandwidth"] = f"{BANDWIDTH_GRID[grid_index] / ETHERNET_EFFICIENCY} Gbit/s"
-        return simulate(Plan.from_mapping(tables)).run.compute_fraction
+        return simulate(Plan.from_mapping(plan_data)).run.compute_fraction
 
     return utilization_at
 

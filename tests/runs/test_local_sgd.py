@@ -35,7 +35,7 @@ def test_period_time_is_local_steps_plus_one_all_reduce(simulate_scheme):
     )
 
 
-def test_period_one_equals_synchronous_training(simulate_scheme):
+def test_averaging_every_step_takes_as_long_as_synchronous_training(simulate_scheme):
     # Without overlap, and with the optimizer step before the all-reduce.
     local_sgd = simulate_scheme("local-sgd")
     plan = local_sgd.plan.replace(
@@ -44,11 +44,11 @@ def test_period_one_equals_synchronous_training(simulate_scheme):
     assert local_sgd.step_time_s == pytest.approx(simulate(plan).step_time_s, rel=2e-3)
 
 
-@pytest.mark.parametrize("graph", [{"topology": "ring"}, {"topology": "torus"}])
-def test_averaging_time_on_topology_graph_matches_switch(simulate_scheme, graph):
-    if graph["topology"] == "torus":
-        graph = graph | {"shape": [2, 4]}
-    overrides = {f"cluster__network__{key}": value for key, value in graph.items()}
+@pytest.mark.parametrize("topology", [{"topology": "ring"}, {"topology": "torus"}])
+def test_averaging_time_on_ring_or_torus_matches_non_blocking_network(simulate_scheme, topology):
+    if topology["topology"] == "torus":
+        topology = topology | {"shape": [2, 4]}
+    overrides = {f"cluster__network__{key}": value for key, value in topology.items()}
     averaging_times = [
         result.step_time_s - result.run.step_time_s
         for result in (simulate_scheme("local-sgd"), simulate_scheme("local-sgd", **overrides))
@@ -66,9 +66,10 @@ def test_result_describes_the_whole_job_not_one_worker(simulate_scheme):
 def test_post_local_sgd_interpolates_between_synchronous_and_local(simulate_scheme):
     local, every_step, half_synchronous, all_synchronous = (
         simulate_scheme(
-            "local-sgd", **{SYNC + "period": period, SYNC + "synchronous_share": fraction}
+            "local-sgd",
+            **{SYNC + "period": period, SYNC + "synchronous_share": synchronous_fraction},
         )
-        for period, fraction in ((8, 0), (1, 0), (8, 0.5), (8, 1))
+        for period, synchronous_fraction in ((8, 0), (1, 0), (8, 0.5), (8, 1))
     )
     assert all_synchronous.run.worker_rates == every_step.run.worker_rates
     assert all_synchronous.run.updates_per_s == every_step.run.updates_per_s
@@ -89,7 +90,7 @@ def test_post_local_sgd_interpolates_between_synchronous_and_local(simulate_sche
 
 
 @pytest.mark.parametrize(("groups", "period"), [(8, 12), (1, 3)])
-def test_trivial_groups_equal_flat_local_sgd(simulate_scheme, groups, period):
+def test_one_group_or_one_worker_per_group_equals_flat_local_sgd(simulate_scheme, groups, period):
     overrides = {SYNC + "period": 3, SYNC + "groups": groups, SYNC + "global_period": 4}
     flat = simulate_scheme("local-sgd", **{SYNC + "period": period})
     hierarchical = simulate_scheme("local-sgd", **overrides)
@@ -99,7 +100,7 @@ def test_trivial_groups_equal_flat_local_sgd(simulate_scheme, groups, period):
     )
 
 
-def test_global_period_adds_one_group_average_per_round(simulate_scheme):
+def test_hierarchical_sgd_adds_one_group_average_per_local_round(simulate_scheme):
     overrides = {SYNC + "groups": 4, "cluster__devices_per_node": 2, "batch__global": 512}
     overrides["cluster__fabric"] = "pcie-3-x16"
     global_time = averaging_time(simulate_scheme("local-sgd", **overrides))

@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 SYNC = "synchronization__"
 SINGLE_LAYER_MODEL = {"model__name": None, "model__family": "mlp", "model__widths": [4096, 4096]}
@@ -25,7 +25,9 @@ def bytes_sent_per_step(result):
     return result.run.worker_rates[0].sent_bytes_per_s / result.run.worker_rates[0].steps_per_s
 
 
-def test_vectors_are_smaller_than_gradients_for_small_batches(simulate_adam, simulate_scheme):
+def test_pushing_activations_is_smaller_than_gradients_for_small_batches(
+    simulate_adam, simulate_scheme
+):
     # m n / (k (m + n)): equal at 2,048 images.
     for images, ratio in ((256, 8), (2048, 1), (8192, 0.25)):
         batch = {"batch__global": 8 * images, "batch__micro": images}
@@ -36,7 +38,7 @@ def test_vectors_are_smaller_than_gradients_for_small_batches(simulate_adam, sim
         )
 
 
-def test_convolutions_are_sent_as_summed_gradients(simulate_adam):
+def test_convolution_layers_push_summed_gradients_instead_of_activations(simulate_adam):
     # All but the last layer's 2048 x 1000 weights, and its vectors for 32 images.
     result = simulate_adam()
     num_gradients = result.job.model.parameters - 2048 * 1000 - 1000
@@ -47,7 +49,9 @@ def test_convolutions_are_sent_as_summed_gradients(simulate_adam):
     )
 
 
-def test_server_time_grows_with_batch_only_for_vector_pushes(simulate_adam, simulate_scheme):
+def test_server_time_grows_with_batch_only_if_workers_push_activations(
+    simulate_adam, simulate_scheme
+):
     fast_workers = {
         "cluster__device": "b200",
         "cluster__network__bandwidth": "10 TB/s",

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 
@@ -54,7 +54,7 @@ SANDBLASTER = "sandblaster-distbelief-1000machines"
 STRAGGLERS = "cluster.stragglers=[{share=0.01, slowdown=10.0}]"
 
 
-def test_distbelief_tolerates_stragglers():
+def test_downpour_and_sandblaster_batch_time_barely_grows_with_stragglers():
     # Dean et al., section 4: replicas run independently or pull portions on demand.
     for name in (DOWNPOUR, SANDBLASTER):
         assert batch_time(name, STRAGGLERS) < 1.06 * batch_time(name)
@@ -72,7 +72,7 @@ def test_sandblaster_is_less_network_bound_than_downpour():
     assert downpour > 2 * sandblaster
 
 
-def test_project_adam_vectors_avoid_gradient_push_bottleneck():
+def test_project_adam_activation_pushes_send_far_less_than_gradient_pushes():
     plan = Plan.load(PLANS_DIR / "project-adam-120machines.toml")
     vectors = simulate(plan).run
     changes = {"synchronization.scheme": "downpour", "synchronization.threads": None}
@@ -92,8 +92,10 @@ def test_project_adam_vectors_avoid_gradient_push_bottleneck():
     # number. The PCIe slot of a wheel's hub carries only 10 of its 15 links.
     [("star", (30, 32)), ("ring", (15, 16)), ("wheel", (3, 4)), ("random", (3, 30))],
 )
-def test_all_reduce_is_topology_independent_but_single_server_is_not(topology, server_time_range):
-    tables = {
+def test_all_reduce_time_is_topology_independent_but_single_server_time_is_not(
+    topology, server_time_range
+):
+    plan_data = {
         "model": {"family": "mlp", "widths": [4096] * 4},
         "batch": {"global": 128, "micro": 8},
         "training": {"precision": "fp32", "optimizer": "sgd"},
@@ -108,7 +110,7 @@ def test_all_reduce_is_topology_independent_but_single_server_is_not(topology, s
     all_reduce, parameter_server = (
         simulate(
             Plan.from_mapping(
-                tables, {f"synchronization.{key}": overrides[key] for key in overrides}
+                plan_data, {f"synchronization.{key}": overrides[key] for key in overrides}
             )
         )
         for overrides in ({}, server)

@@ -1,4 +1,4 @@
-"""Analytical properties of Sandblaster's portion scheduling."""
+"""How Sandblaster's assignment of batch portions to replicas affects time and traffic."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def simulate_sandblaster(simulate_scheme):
     return simulate_with
 
 
-def test_one_portion_per_worker_equals_synchronous_step(simulate_scheme):
+def test_one_batch_portion_per_worker_takes_as_long_as_synchronous_step(simulate_scheme):
     # All pull, compute once and push; then the shards step.
     no_backups = {SYNC + "backup_portions": 0, **FAST_NETWORK}
     result = simulate_scheme("sandblaster", **no_backups)
@@ -78,13 +78,15 @@ def test_lbfgs_history_cost_is_divided_among_servers(simulate_scheme):
     assert many_servers_time == pytest.approx(one_server_time / 16, rel=0.05)
 
 
-def test_small_portions_average_out_jitter(simulate_sandblaster, simulate_scheme):
+def test_smaller_batch_portions_reduce_waiting_caused_by_jitter(
+    simulate_sandblaster, simulate_scheme
+):
     coarse = simulate_scheme("sandblaster", cluster__jitter=0.3, **{SYNC + "backup_portions": 0})
     fine = simulate_sandblaster(cluster__jitter=0.3)
     assert fine.run.wait_fraction < coarse.run.wait_fraction / 5
 
 
-def test_dead_replica_costs_its_capacity_plus_one_portion(simulate_sandblaster):
+def test_dead_replica_costs_only_its_throughput_plus_one_batch_portion(simulate_sandblaster):
     dead = {"cluster__stragglers": [{"nodes": [3], "slowdown": 1e5}]}
     baseline, with_dead_replica = (
         simulate_sandblaster(**FAST_NETWORK),

@@ -22,7 +22,7 @@ NUM_ARRIVALS, BATCH_MEANS_SIZE = 10_000, 500
 
 @pytest.fixture
 def run_context(simulate_scheme):
-    """One server with slow memory and a network that takes no time."""
+    """Return the simulation inputs for one server with slow memory on an instant network."""
     overrides = {SYNC + "servers": 1, SYNC + "dedicated_servers": True}
     overrides |= {SYNC + "server_device": "xeon-x5570", "training__optimizer": "adam"}
     plan = simulate_scheme(
@@ -40,20 +40,20 @@ def sample_sojourn_times(context, push_counts, load):
     servers, worker = ParameterServers(env, context), SimulatedWorker(env, 0, iter(()), 0)
     times = []
 
-    def customer(num_pushes):
+    def push_and_record_time(num_pushes):
         arrival_time = env.now
         yield env.all_of([env.process(servers.push(worker)) for _ in range(num_pushes)])
         times.append((env.now - arrival_time) / servers.update_time)
 
-    def arrivals():
+    def generate_arrivals():
         for _ in range(NUM_ARRIVALS):
             yield env.timeout(rng.expovariate(rate))
-            env.process(customer(rng.choice(push_counts)))
+            env.process(push_and_record_time(rng.choice(push_counts)))
 
-    env.run(env.process(customer(1)))
+    env.run(env.process(push_and_record_time(1)))
     transfer_time = times.pop() - 1
     rate = load / fmean(push_counts) / servers.update_time
-    env.process(arrivals())
+    env.process(generate_arrivals())
     env.run()
     return [time - transfer_time for time in times]
 

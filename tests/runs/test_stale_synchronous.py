@@ -11,14 +11,14 @@ from rehearsal.simulator.analyses.learning.learn import record_run
 SYNC = "synchronization__"
 
 
-def test_zero_bound_equals_synchronous_training(simulate_scheme):
+def test_zero_staleness_bound_takes_as_long_as_synchronous_training(simulate_scheme):
     bounded = simulate_scheme("stale-synchronous", **{SYNC + "bound": 0})
     synchronous = simulate_scheme("backup-workers")
     assert bounded.step_time_s == pytest.approx(synchronous.step_time_s, rel=1e-3)
     assert bounded.run.all_staleness.max == 0
 
 
-def test_large_bound_is_at_least_as_fast_as_asynchronous(simulate_scheme):
+def test_large_staleness_bound_gives_higher_utilization_than_asynchronous_sgd(simulate_scheme):
     # Parameters are pulled less often, and pushes overlap the steps.
     bounded = simulate_scheme("stale-synchronous", **{SYNC + "bound": 8}).run
     assert bounded.compute_fraction > simulate_scheme("asynchronous").run.compute_fraction
@@ -30,7 +30,7 @@ def test_large_bound_is_at_least_as_fast_as_asynchronous(simulate_scheme):
     assert received / sent == pytest.approx(1 / 9, rel=0.05)
 
 
-def test_fast_workers_usually_lead_by_the_full_bound(simulate_scheme):
+def test_fast_workers_usually_lead_a_straggler_by_the_full_staleness_bound(simulate_scheme):
     straggler = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
     result = simulate_scheme("stale-synchronous", **straggler, **{SYNC + "bound": 3}).run
     leads = result.staleness[0]
@@ -39,7 +39,7 @@ def test_fast_workers_usually_lead_by_the_full_bound(simulate_scheme):
 
 
 @pytest.mark.parametrize("bound", [1, 3, 6])
-def test_twice_as_fast_worker_first_blocks_at_step_two_bound_plus_one(bound):
+def test_twice_as_fast_worker_first_blocks_after_twice_the_staleness_bound(bound):
     plan = Plan.from_mapping(
         {
             "model": {"family": "mlp", "widths": [8, 8]},
@@ -62,7 +62,9 @@ def test_twice_as_fast_worker_first_blocks_at_step_two_bound_plus_one(bound):
 
 
 @pytest.mark.parametrize(("stall", "cost"), [(3.5, 0), (6.0, 2)])
-def test_stall_delays_others_only_beyond_the_bound(simulate_with_step_times, stall, cost):
+def test_stalled_worker_delays_others_only_beyond_the_staleness_bound(
+    simulate_with_step_times, stall, cost
+):
     def step_times(initial_times):
         yield from initial_times
         yield from repeat(1.0)
@@ -80,7 +82,7 @@ def test_stall_delays_others_only_beyond_the_bound(simulate_with_step_times, sta
     assert baseline.worker_rates[0].wait_fraction == pytest.approx(0, abs=1e-3)
 
 
-def test_larger_bound_absorbs_jitter_with_diminishing_returns(simulate_scheme):
+def test_larger_staleness_bound_absorbs_jitter_with_diminishing_returns(simulate_scheme):
     times = [
         simulate_scheme(
             "stale-synchronous", cluster__jitter=0.3, **{SYNC + "bound": bound}

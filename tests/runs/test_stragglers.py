@@ -1,4 +1,4 @@
-"""The cost of stragglers, jitter and pauses under each scheme."""
+"""The cost of stragglers, jitter and pauses under each synchronization scheme."""
 
 from statistics import NormalDist
 
@@ -51,14 +51,16 @@ def test_one_backup_worker_hides_one_straggler_but_not_two(simulate_scheme):
 
 
 @pytest.mark.parametrize("bound", [0, 4])
-def test_persistent_straggler_sets_ssp_rate_for_any_bound(simulate_scheme, bound):
+def test_persistent_straggler_sets_step_rate_of_all_workers_for_any_staleness_bound(
+    simulate_scheme, bound
+):
     result = simulate_scheme("stale-synchronous", **ONE_STRAGGLER, **{SYNC + "bound": bound}).run
     rates = [worker_rate.steps_per_s for worker_rate in result.worker_rates]
     assert rates == pytest.approx([rates[3]] * 8, rel=0.02)
     assert result.worker_rates[3].wait_fraction < 0.03
 
 
-def test_jitter_costs_expected_maximum_over_workers(simulate_scheme):
+def test_jitter_lengthens_step_by_expected_maximum_of_worker_delays(simulate_scheme):
     # Blom's approximation for the maximum of p normal values; log-normal is close.
     sigma = 0.02
     baseline, noisy = (
@@ -72,7 +74,7 @@ def test_jitter_costs_expected_maximum_over_workers(simulate_scheme):
     assert relative_increase == pytest.approx(sigma * expected_max, rel=0.05)
 
 
-def test_jitter_wait_falls_with_square_root_of_period(simulate_scheme):
+def test_waiting_due_to_jitter_falls_with_square_root_of_averaging_period(simulate_scheme):
     waits = []
     for period in (1, 16):
         result = simulate_scheme("local-sgd", cluster__jitter=0.05, **{SYNC + "period": period})
@@ -97,7 +99,7 @@ def test_slowest_device_type_sets_synchronous_step_time(simulate_scheme):
     assert mixed.step_time_s == pytest.approx(all_slow.step_time_s, rel=0.05)
 
 
-def test_faster_links_do_not_help_a_slow_node(simulate_scheme):
+def test_faster_links_do_not_reduce_the_time_a_straggler_adds(simulate_scheme):
     links = {"cluster__network__link": "infiniband-ndr"}
     costs = [
         simulate_scheme("all-reduce", **ONE_STRAGGLER, **overrides).step_time_s

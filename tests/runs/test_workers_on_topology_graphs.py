@@ -3,12 +3,12 @@
 import pytest
 
 from rehearsal import PlanError
-from rehearsal.simulator.engines.network import shared_routes
+from rehearsal.simulator.engines.network import fixed_route_solvers
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.output.reporting.notes import topology_notes
+from rehearsal.simulator.output.reporting.plan_notes import topology_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
-from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
 SLOW_NETWORK = {NETWORK + "bandwidth": "10 Gbit/s"}
@@ -22,15 +22,17 @@ def link_rate(result, name):
 
 @pytest.mark.parametrize("scheme", ["asynchronous", "elastic-averaging", "gossip"])
 @pytest.mark.parametrize("topology", ["star", "fat-tree"])
-def test_non_blocking_graph_equals_switch(simulate_scheme, scheme, topology):
-    switch = simulate_scheme(scheme, **SLOW_NETWORK)
-    graph = simulate_scheme(scheme, **SLOW_NETWORK, **{NETWORK + "topology": topology})
-    assert graph.step_time_s == pytest.approx(switch.step_time_s, rel=1e-3)
+def test_step_time_on_star_or_fat_tree_equals_ideal_network(simulate_scheme, scheme, topology):
+    on_ideal_network = simulate_scheme(scheme, **SLOW_NETWORK)
+    on_topology = simulate_scheme(scheme, **SLOW_NETWORK, **{NETWORK + "topology": topology})
+    assert on_topology.step_time_s == pytest.approx(on_ideal_network.step_time_s, rel=1e-3)
 
 
 @pytest.mark.parametrize("servers", [1, 4])
-def test_per_link_sharing_equals_per_port_sharing(simulate_scheme, monkeypatch, servers):
-    """The same network, once as a switch and once link by link."""
+def test_per_link_and_per_port_contention_give_same_step_time_on_fat_tree(
+    simulate_scheme, monkeypatch, servers
+):
+    """A non-blocking fat-tree may be simulated by its ports alone, or link by link."""
     overrides = {SYNC + "dedicated_servers": True, SYNC + "servers": servers}
     overrides |= {**SLOW_NETWORK, NETWORK + "topology": "fat-tree"}
     by_port = simulate_scheme("asynchronous", **overrides)
@@ -56,16 +58,16 @@ def test_worker_colocated_with_only_server_bypasses_its_nic(simulate_scheme, top
     assert colocated.compute_fraction > 0.9
 
 
-def test_few_servers_on_switch_match_star(simulate_scheme):
+def test_step_time_with_few_servers_is_same_on_ideal_network_and_star(simulate_scheme):
     """The tolerance allows for the workers' phase pattern, which rounding can change."""
     overrides = {SYNC + "servers": 3, NETWORK + "bandwidth": "1 Gbit/s"}
-    switch = simulate_scheme("asynchronous", **overrides)
+    on_ideal_network = simulate_scheme("asynchronous", **overrides)
     star = simulate_scheme("asynchronous", **overrides, **{NETWORK + "topology": "star"})
-    assert star.step_time_s == pytest.approx(switch.step_time_s, rel=0.05)
+    assert star.step_time_s == pytest.approx(on_ideal_network.step_time_s, rel=0.05)
 
 
 def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
-    """Their steps use every other cable of a ring, of which one is slow."""
+    """On a ring, each worker's step uses one cable, so a slow cable slows only one worker."""
     overrides = {"model__name": "alexnet", NETWORK + "topology": "ring", **SLOW_NETWORK}
     overrides |= {SYNC + "period": 10_000}  # makes averaging negligible
     slow_link = {"link": ["host 2", "host 3"], "factor": 0.25}
@@ -73,16 +75,16 @@ def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
         "local-sgd", **overrides, **{SYNC + "workers": 4, NETWORK + "degraded": [slow_link]}
     )
     two_node_job = {"model__name": "alexnet", "cluster__nodes": 2, "batch__global": 64}
-    first, second, *remaining = [
+    healthy_worker_time, degraded_worker_time, *remaining = [
         worker_rate.compute_fraction / worker_rate.steps_per_s
         for worker_rate in result.run.worker_rates
     ]
-    for time, rate in ((first, "10"), (second, "2.5")):
+    for time, rate in ((healthy_worker_time, "10"), (degraded_worker_time, "2.5")):
         standalone = simulate_scheme(
             "all-reduce", **two_node_job, **{NETWORK + "bandwidth": f"{rate} Gbit/s"}
         )
         assert time == pytest.approx(standalone.step_time_s)
-    assert remaining == pytest.approx([first, first])
+    assert remaining == pytest.approx([healthy_worker_time, healthy_worker_time])
     bytes_per_step = sum(row.bytes for row in result.ledger)  # each of the two devices sends this
     send_rate = bytes_per_step * result.run.worker_rates[1].steps_per_s
     assert link_rate(result, "host 2 → host 3") == pytest.approx(send_rate, rel=1e-3)
@@ -125,10 +127,10 @@ def test_ring_gossip_on_ring_network_has_no_contention(simulate_scheme, exchange
     rates = result.run.to_json()["by_link"]["bytes_per_s"]
     received = sum(worker_rate.received_bytes_per_s for worker_rate in result.run.worker_rates)
     assert sum(rates) == pytest.approx(received)
-    switch = simulate_scheme("gossip", **overrides)
+    on_ideal_network = simulate_scheme("gossip", **overrides)
     # Simultaneous random exchanges may be served in a different order.
     tolerance = 0.01 if exchange == "ad-psgd" else 0.001
-    assert result.run.compute_fraction >= (1 - tolerance) * switch.run.compute_fraction
+    assert result.run.compute_fraction >= (1 - tolerance) * on_ideal_network.run.compute_fraction
 
 
 @pytest.mark.parametrize(
@@ -139,16 +141,18 @@ def test_ring_gossip_on_ring_network_has_no_contention(simulate_scheme, exchange
         ("asynchronous", {SYNC + "servers": 2}),
     ],
 )
-def test_both_flow_solvers_give_the_same_step(simulate_scheme, monkeypatch, scheme, overrides):
+def test_table_based_and_per_flow_bandwidth_sharing_give_same_step_time(
+    simulate_scheme, monkeypatch, scheme, overrides
+):
     # Few steps: free-running workers amplify rounding differences over a long run.
     monkeypatch.setattr("rehearsal.simulator.prediction.runs.run_simulation._MIN_STEPS", 50)
     overrides = overrides | SLOW_NETWORK | {"model__name": "alexnet", NETWORK + "topology": "ring"}
     by_table = simulate_scheme(scheme, **overrides)
-    monkeypatch.setattr(shared_routes, "_MAX_TABLE_ELEMENTS", 0)
+    monkeypatch.setattr(fixed_route_solvers, "_MAX_TABLE_ELEMENTS", 0)
     by_flow = simulate_scheme(scheme, **overrides)
     assert by_flow.step_time_s == pytest.approx(by_table.step_time_s, rel=1e-9)
 
 
-def test_asynchronous_plan_has_no_unused_topology_note(simulate_scheme):
+def test_asynchronous_plan_does_not_warn_that_its_topology_is_unused(simulate_scheme):
     plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
     assert topology_notes(freeze_plan(plan)) == []

@@ -12,12 +12,12 @@ from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm,
     selected_algorithm_time,
 )
-from rehearsal.simulator.pricing.closed_form import (
+from rehearsal.simulator.pricing.collective_estimates import (
     AllowedAlgorithms,
     find_algorithms,
-    protocol_serves,
+    protocol_supports,
 )
-from rehearsal.simulator.pricing.placement import build_axis_group
+from rehearsal.simulator.pricing.group_placement import build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.hardware import Cluster
@@ -74,11 +74,11 @@ def supported_algorithms(num_ranks):
 
 @given(platforms, rank_counts, sizes)
 @settings(deadline=None, max_examples=50)
-def test_auto_selects_the_fastest_without_a_library_model(platform, num_ranks, size):
+def test_auto_selects_the_fastest_all_reduce_when_nccl_is_not_modelled(platform, num_ranks, size):
     comm_group = replace(make_dp_group(platform, num_ranks), nccl_topology=None)
     best = select_algorithm("all-reduce", size, comm_group)
     for name in supported_algorithms(num_ranks):
-        if protocol_serves((), COLLECTIVE_ALGORITHMS["all-reduce", name]):
+        if protocol_supports((), COLLECTIVE_ALGORITHMS["all-reduce", name]):
             assert (
                 best.time
                 <= select_algorithm("all-reduce", size, comm_group, AllowedAlgorithms(name)).time
@@ -92,7 +92,7 @@ def test_auto_selects_the_fastest_without_a_library_model(platform, num_ranks, s
 
 @given(platforms, rank_counts, sizes)
 @settings(deadline=None, max_examples=50)
-def test_auto_takes_as_long_as_its_selection_named_explicitly(platform, num_ranks, size):
+def test_auto_all_reduce_takes_as_long_as_naming_the_selected_algorithm(platform, num_ranks, size):
     comm_group = make_dp_group(platform, num_ranks)
     best = select_algorithm("all-reduce", size, comm_group)
     assert (
@@ -122,7 +122,9 @@ def test_h100_uses_trees_across_nodes_and_nvls_within_one(num_nodes, size, algor
 
 @given(platforms, rank_counts, sizes, st.floats(1.0, 10.0), st.sampled_from(ALGORITHMS))
 @settings(deadline=None, max_examples=100)
-def test_time_is_monotonic_in_message_size(platform, num_ranks, size, factor, algorithm):
+def test_all_reduce_time_never_decreases_with_message_size(
+    platform, num_ranks, size, factor, algorithm
+):
     if algorithm not in supported_algorithms(num_ranks):
         return
     comm_group = make_dp_group(platform, num_ranks)
@@ -133,7 +135,7 @@ def test_time_is_monotonic_in_message_size(platform, num_ranks, size, factor, al
     assert small <= large * (1 + 1e-12)  # rounding
 
 
-def test_auto_selects_only_offered_algorithms():
+def test_auto_selects_ring_when_it_is_the_only_available_algorithm():
     comm_group = make_dp_group("generic", 16)
     assert (
         select_algorithm(
@@ -155,7 +157,7 @@ def test_in_network_reduction_needs_an_nvls_protocol_or_an_explicit_request():
     assert explicit.algorithm == "in-network"
 
 
-def test_small_and_large_messages_take_different_protocols():
+def test_1_mb_all_reduce_uses_ll128_and_1_gb_uses_simple():
     comm_group = make_dp_group("a100", 8)
     estimates = [
         select_algorithm("all-reduce", size_mb * MEGABYTE, comm_group, AllowedAlgorithms("ring"))
@@ -172,7 +174,7 @@ def test_requiring_ll128_excludes_ll():
     )
 
 
-def test_protocol_can_be_set_explicitly():
+def test_explicit_protocol_is_used_even_if_slower_and_raises_if_unsupported():
     comm_group = make_dp_group("a100", 8)
     slow = select_algorithm("all-reduce", MEGABYTE, comm_group, AllowedAlgorithms("ring", "simple"))
     assert slow.protocol == "simple"

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.placement import build_all_to_all_group
+from rehearsal.simulator.pricing.group_placement import build_all_to_all_group
 from rehearsal.simulator.primitives.mesh import list_groups
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.profile_file import load_profile
@@ -35,7 +35,9 @@ def count_busiest_sends(groups, devices_per_node, world_size):
     num_nics=st.sampled_from([1, 4]),
 )
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_all_to_all_is_bound_by_its_busiest_link(tp, dp, ep, devices_per_node, num_nics):
+def test_all_to_all_time_is_latency_plus_the_time_of_its_busiest_link(
+    tp, dp, ep, devices_per_node, num_nics
+):
     assume(dp % ep == 0)
     assume(tp * dp % devices_per_node == 0)
     plan = make_cp_ep_plan(

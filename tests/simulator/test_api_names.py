@@ -25,7 +25,7 @@ def test_public_names_are_sorted_and_listed_by_dir():
     assert set(rehearsal.__all__) <= set(dir(rehearsal))
 
 
-def test_unknown_name_raises_attribute_error():
+def test_unknown_package_attribute_raises_attribute_error():
     with pytest.raises(AttributeError, match="no attribute 'Pln'"):
         _ = rehearsal.Pln
 

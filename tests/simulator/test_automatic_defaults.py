@@ -5,9 +5,9 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.output.reporting.notes import automatic_default_notes
+from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 
-BASE_TABLES = {
+BASE_PLAN_SECTIONS = {
     "model": {"name": "llama3-8b"},
     "batch": {"global": 1024},
     "parallelism": {"zero": 3},
@@ -15,11 +15,11 @@ BASE_TABLES = {
 }
 
 
-def make_plan(**tables):
-    return Plan.from_mapping({**BASE_TABLES, **tables})
+def make_plan(**sections):
+    return Plan.from_mapping({**BASE_PLAN_SECTIONS, **sections})
 
 
-def test_default_links_are_those_of_the_reference_node():
+def test_h100_nodes_default_to_nvlink_and_eight_infiniband_nics():
     plan = make_plan()
 
     assert plan.cluster.fabric == "nvlink-4"
@@ -27,14 +27,14 @@ def test_default_links_are_those_of_the_reference_node():
     assert plan.cluster.network.adapters_per_node == 8
 
 
-def test_one_device_gets_no_links():
+def test_single_gpu_plan_has_no_default_fabric_or_network():
     cluster = make_plan(cluster={"device": "h100"}).cluster
 
     assert cluster.fabric is None
     assert cluster.network is None
 
 
-def test_default_links_follow_a_device_change():
+def test_default_interconnects_change_when_the_gpu_type_is_replaced():
     changed = make_plan().replace(
         {"cluster.device": "v100-sxm2-32gb", "training.precision": "fp16"}
     )
@@ -62,7 +62,7 @@ def test_default_micro_batch_is_the_largest_that_fits():
     assert simulate(larger, engine="analytical").status == "out_of_memory"
 
 
-def test_pipeline_gets_four_micro_batches_per_rank():
+def test_default_micro_batch_gives_at_least_four_micro_batches_per_pipeline_rank():
     plan = make_plan(parallelism={"tensor": 4, "pipeline": 4})
 
     assert plan.num_microbatches >= 16
@@ -102,7 +102,7 @@ def test_notes_list_the_automatic_defaults():
 def test_default_all_reduce_algorithm_is_auto(topology):
     network = {"link": "infiniband-ndr", "topology": topology}
 
-    plan = make_plan(cluster={**BASE_TABLES["cluster"], "network": network})
+    plan = make_plan(cluster={**BASE_PLAN_SECTIONS["cluster"], "network": network})
 
     assert plan.synchronization.algorithm == "auto"
 

@@ -16,8 +16,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from tests.conftest import clear_caches
-from tests.laws.small_plans import small_plan_tables
-from tests.simulator.mutated_plans import random_value, schemas_by_key
+from tests.laws.small_plans import small_plan_sections
+from tests.simulator.plan_fuzzer import random_value, schemas_by_key
 
 SECTIONS = {"model", "batch", "parallelism", "training", "synchronization", "cluster"}
 BASE_PLANS = {
@@ -26,8 +26,8 @@ BASE_PLANS = {
 }
 
 
-def mutate_tables(tables, path, rng):
-    """Return a copy of the tables with a random value at one key."""
+def mutate_plan_config(tables, path, rng):
+    """Return a copy of a plan's config dict with a random value at one key."""
     tables = deepcopy(tables)
     section = tables
     for key, next_key in pairwise(path):
@@ -37,7 +37,7 @@ def mutate_tables(tables, path, rng):
     return tables
 
 
-def exact_json(tables):
+def prediction_json_or_error(tables):
     """Return the bit-exact prediction of a plan, or its error message."""
     try:
         return repr(simulate(Plan.from_mapping(tables), engine="analytical").to_json())
@@ -46,25 +46,25 @@ def exact_json(tables):
 
 
 @pytest.mark.parametrize("base", BASE_PLANS)
-def test_single_key_variants_match_with_warm_and_cold_caches(base):
-    rng, base_tables = Random(base), small_plan_tables(**BASE_PLANS[base])
+def test_plans_differing_in_one_key_predict_the_same_with_warm_and_cold_caches(base):
+    rng, base_config = Random(base), small_plan_sections(**BASE_PLANS[base])
     paths = [path for path in schemas_by_key() if path[0] in SECTIONS]
     paths = paths[list(BASE_PLANS).index(base) :: len(BASE_PLANS)]
     warm_results = {}
     for path in paths:
-        tables = mutate_tables(base_tables, path, rng)
-        warm_results[path] = tables, exact_json(tables)
+        plan_config = mutate_plan_config(base_config, path, rng)
+        warm_results[path] = plan_config, prediction_json_or_error(plan_config)
     num_valid = 0
-    for path, (tables, warm_result) in warm_results.items():
+    for path, (plan_config, warm_result) in warm_results.items():
         if warm_result.startswith("{"):
             num_valid += 1
             clear_caches()
-            assert exact_json(tables) == warm_result, path
+            assert prediction_json_or_error(plan_config) == warm_result, path
     assert num_valid > len(paths) / 4
 
 
-GRAPH = {"link": "ethernet-100", "topology": "random"}
-GRAPH_VARIANTS = [
+RANDOM_TOPOLOGY = {"link": "ethernet-100", "topology": "random"}
+TOPOLOGY_PLAN_VARIANTS = [
     {},
     {"synchronization.algorithm": "ring"},
     {"synchronization.algorithm": "ring", "batch.global": 16},  # with the same rings
@@ -76,10 +76,10 @@ GRAPH_VARIANTS = [
 ]
 
 
-def test_graph_variants_match_with_warm_and_cold_caches():
-    base_tables = small_plan_tables(data=4, per_node=1, overlap=True)
-    base_tables["cluster"]["network"] = GRAPH
-    plans = [Plan.from_mapping(base_tables).replace(change) for change in GRAPH_VARIANTS]
+def test_plans_with_a_topology_predict_the_same_with_warm_and_cold_caches():
+    base_config = small_plan_sections(data=4, per_node=1, overlap=True)
+    base_config["cluster"]["network"] = RANDOM_TOPOLOGY
+    plans = [Plan.from_mapping(base_config).replace(change) for change in TOPOLOGY_PLAN_VARIANTS]
     warm_results = [simulate(variant).to_json() for variant in plans]
     for plan, warm_result in zip(plans, warm_results, strict=True):
         clear_caches()
@@ -101,10 +101,10 @@ def mutate_plan(plan, path, rng):
 
 
 @pytest.mark.parametrize("base", BASE_PLANS)
-def test_chain_of_replace_calls_matches_a_freshly_loaded_plan(base):
+def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     """Neither caches nor state that `replace` carries over affect the result."""
     options = {**BASE_PLANS[base], "per_node": 2}
-    rng, plan = Random(base), Plan.from_mapping(small_plan_tables(**options))
+    rng, plan = Random(base), Plan.from_mapping(small_plan_sections(**options))
     paths = [path for path in schemas_by_key() if path[0] in SECTIONS and 0 not in path]
     warm_results = {}
     for _ in range(60):
@@ -119,7 +119,7 @@ def test_chain_of_replace_calls_matches_a_freshly_loaded_plan(base):
 
 
 def exact_summary(plan):
-    """Return the bit-exact main results of a plan, or its error message."""
+    """Return a plan's exact step time, memory and time breakdown as text, or its error."""
     try:
         result = simulate(plan, engine="analytical")
     except RehearsalError as error:
@@ -129,8 +129,8 @@ def exact_summary(plan):
 
 
 @pytest.mark.parametrize("rate", ["1 MB/s", "100 MB/s", "10 GB/s", "1 TB/s"])
-def test_cached_overlap_check_matches_the_check_by_times(rate):
-    plan = Plan.from_mapping(small_plan_tables(pipeline=4, data=2, per_node=1, microbatches=6))
+def test_overlap_detection_shortcut_agrees_with_comparing_op_intervals(rate):
+    plan = Plan.from_mapping(small_plan_sections(pipeline=4, data=2, per_node=1, microbatches=6))
     job = build_job(freeze_plan(plan.replace({"cluster.network.bandwidth": rate})))
     graph = build_job_graph(job)
     overlap = graph.overlap
@@ -145,30 +145,30 @@ def test_cached_overlap_check_matches_the_check_by_times(rate):
 def leaf_spine_plan(**changes):
     network = {"topology": "leaf-spine", "leaves": 4, "spines": 2}
     network |= {"link": "infiniband-ndr", "adapters_per_node": 8}
-    tables = {
+    plan_config = {
         "model": {"name": "gpt2"},
         "batch": {"global": 256, "micro": 1},
         "synchronization": {"algorithm": "ring"},
         "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8, "network": network},
     }
-    return Plan.from_mapping(tables).replace(changes)
+    return Plan.from_mapping(plan_config).replace(changes)
 
 
 @pytest.mark.parametrize(
     "changes", [{"batch.micro": 2}, {"parallelism.zero": 1}, {"cluster.device": "h200"}], ids=str
 )
-def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
-    first, second = (
+def test_variants_of_a_plan_reuse_its_cached_topology_and_ring_orders(changes):
+    base_builder, variant_builder = (
         build_job(freeze_plan(plan)).routed.builder
         for plan in (leaf_spine_plan(), leaf_spine_plan(**changes))
     )
-    assert second.router.inter_node is first.router.inter_node
-    assert second.ring_planner.orders
-    for nodes, order in second.ring_planner.orders.items():
-        assert order is first.ring_planner.orders[nodes]
+    assert variant_builder.router.inter_node is base_builder.router.inter_node
+    assert variant_builder.ring_planner.orders
+    for nodes, order in variant_builder.ring_planner.orders.items():
+        assert order is base_builder.ring_planner.orders[nodes]
 
 
-def test_different_link_gets_a_different_graph():
+def test_plan_with_a_faster_link_does_not_reuse_the_slower_cached_topology():
     slow, fast = (
         build_job(freeze_plan(leaf_spine_plan(**{"cluster.network.link": link}))).routed.builder
         for link in ("infiniband-hdr", "infiniband-ndr")

@@ -20,7 +20,7 @@ BATCH_SIZE = 256
 
 
 def alexnet_plan(convolution, device):
-    """Return the model and batch size of Caffe's benchmark table."""
+    """Return the AlexNet plan of Caffe's published benchmark, with batch size 256."""
     training = {"precision": "fp32", "optimizer": "momentum"}
     return Plan.from_mapping(
         {
@@ -32,7 +32,7 @@ def alexnet_plan(convolution, device):
     )
 
 
-def layer_times(plan):
+def convolution_layer_times(plan):
     """Return the forward plus backward time of each convolution [s]."""
     cost_model, shard = (
         build_job(freeze_plan(plan)).cost_model,
@@ -56,7 +56,10 @@ def test_implicit_gemm_speedup_matches_cudnn_over_caffe(device):
     step_times = [simulate(plan, engine="analytical").step_time_s for plan in (caffe, cudnn)]
     assert step_times[0] / step_times[1] == pytest.approx(26.5 / 19.2, rel=0.10)
     speedups = [
-        slow / fast for slow, fast in zip(layer_times(caffe), layer_times(cudnn), strict=True)
+        slow / fast
+        for slow, fast in zip(
+            convolution_layer_times(caffe), convolution_layer_times(cudnn), strict=True
+        )
     ]
     assert len(speedups) == 5
     assert all(1.2 <= round(speedup, 1) <= 3 for speedup in speedups)

@@ -15,7 +15,7 @@ def result():
     return simulate(make_small_plan(tensor=2, pipeline=2, data=2, overlap=True))
 
 
-def test_every_span_is_a_complete_event_in_microseconds(result):
+def test_every_timeline_op_becomes_a_trace_event_with_times_in_microseconds(result):
     events = [event for event in build_trace_events(result) if event["ph"] == "X"]
     for event, span in zip(events, result.timeline.spans, strict=True):
         assert event["name"] == span.op.name
@@ -25,7 +25,7 @@ def test_every_span_is_a_complete_event_in_microseconds(result):
         assert event["args"]["compute_us"] == pytest.approx(span.compute * 1e6)
 
 
-def test_threads_are_streams_and_have_names(result):
+def test_trace_threads_are_named_after_their_streams(result):
     events = build_trace_events(result)
     thread_names = {
         (event["pid"], event["tid"]): event["args"]["name"]
@@ -37,7 +37,7 @@ def test_threads_are_streams_and_have_names(result):
         assert thread_names[event["pid"], event["tid"]] == span.stream
 
 
-def test_process_names_show_the_number_of_folded_ranks(result):
+def test_trace_process_names_show_how_many_identical_ranks_they_represent(result):
     def process_names(prediction):
         events = build_trace_events(prediction)
         return [event["args"]["name"] for event in events if event["name"] == "process_name"]
@@ -47,7 +47,7 @@ def test_process_names_show_the_number_of_folded_ranks(result):
     assert process_names(unfolded)[-1] == "pipeline 0 data 1 tensor 1"
 
 
-def test_a_trace_is_json_with_its_provenance(result, tmp_path):
+def test_trace_file_holds_the_events_and_the_prediction_provenance(result, tmp_path):
     path = tmp_path / "trace.json"
     write_trace(result, path)
     document = json.loads(path.read_text(encoding="utf-8"))
@@ -79,5 +79,5 @@ def test_contended_messages_exceed_their_uncontended_time():
     assert slowed_by_engine == {"analytical": set(), "event": {"send 1B1"}}
 
 
-def test_messages_on_a_switch_share_no_link(result):
+def test_trace_on_a_non_blocking_network_records_no_uncontended_message_times(result):
     assert not any("alone_us" in event["args"] for event in build_trace_events(result))

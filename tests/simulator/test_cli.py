@@ -26,7 +26,7 @@ def run_subprocess(*arguments: str, **options) -> subprocess.CompletedProcess[st
 # -- arguments -------------------------------------------------------------------------
 
 
-def test_help_shows_both_usage_forms(simulate):
+def test_help_shows_the_plan_file_usage_and_the_subcommands(simulate):
     code, out, _ = simulate("--help")
     assert code == 0
     assert "simulate PLAN.toml [OPTIONS]" in out
@@ -34,7 +34,7 @@ def test_help_shows_both_usage_forms(simulate):
         assert subcommand in out
 
 
-def test_version(simulate):
+def test_version_option_prints_the_package_version(simulate):
     assert simulate("--version") == (0, "simulate 0.1.0\n", "")
 
 
@@ -84,7 +84,7 @@ def test_plan_errors_go_to_stderr_with_exit_code_2_and_no_traceback(simulate, su
     ]
 
 
-def test_options_may_precede_the_plan(simulate):
+def test_options_before_the_plan_path_are_accepted(simulate):
     code, _, err = simulate("--json", GPT, "--set", "batch.micro=0")
     assert code == 2
     assert "1 problem in" in err
@@ -98,7 +98,7 @@ def test_malformed_plans_exit_with_code_2_in_a_subprocess(path):
     assert completed.stderr.startswith(f"{path}:")
 
 
-def test_check_reports_on_every_file(simulate):
+def test_check_command_reports_a_result_for_each_valid_invalid_or_missing_file(simulate):
     invalid_plan = str(ROOT / "tests" / "malformed" / "negative.toml")
     code, out, err = simulate("check", GPT, invalid_plan, "no-such-plan.toml")
     assert code == 2
@@ -122,7 +122,7 @@ def test_check_accepts_all_bundled_plans(simulate):
         ("batch.micro=1,,2", "has no values"),
     ],
 )
-def test_over_is_checked_before_anything_runs(simulate, over, message):
+def test_invalid_over_option_exits_with_code_2_and_names_the_problem(simulate, over, message):
     code, _, err = simulate("scale", GPT, "--over", over)
     assert code == 2
     assert f"--over {over}: {message}" in err
@@ -131,14 +131,14 @@ def test_over_is_checked_before_anything_runs(simulate, over, message):
 # -- subcommands that predict nothing --------------------------------------------------
 
 
-def test_schema_is_json(simulate):
+def test_schema_command_prints_a_draft_2020_12_json_schema(simulate):
     code, out, _ = simulate("schema")
     assert code == 0
     assert json.loads(out)["$schema"].endswith("2020-12/schema")
 
 
 @pytest.mark.parametrize("kind", ["models", "devices", "links", "topologies"])
-def test_list_as_text_and_as_json(simulate, kind):
+def test_list_command_prints_the_same_number_of_entries_as_text_and_json(simulate, kind):
     code, out, _ = simulate("list", kind)
     assert code == 0
     assert out.startswith("name")
@@ -147,7 +147,7 @@ def test_list_as_text_and_as_json(simulate, kind):
     assert len(listed[kind]) == len(out.splitlines()) - 1
 
 
-def test_list_without_a_kind_lists_the_kinds(simulate):
+def test_list_without_an_argument_shows_each_category_with_its_entry_count(simulate):
     code, out, _ = simulate("list")
     assert code == 0
     listed = json.loads(simulate("list", "--json")[1])["kinds"]
@@ -176,7 +176,9 @@ def test_list_schemes_shows_their_implementation_status(simulate):
         (MissingOptional("torch", "pip install x"), 5, "install it with: pip install x"),
     ],
 )
-def test_exit_code_of_an_error(simulate, monkeypatch, error, code, message):
+def test_each_error_type_gives_its_exit_code_and_message_without_a_traceback(
+    simulate, monkeypatch, error, code, message
+):
     def fail(*_):
         raise error
 
@@ -218,7 +220,7 @@ def test_debug_shows_the_traceback(simulate, monkeypatch):
     assert "Traceback" in err
 
 
-def test_an_internal_error_asks_for_command_and_version(simulate, monkeypatch):
+def test_internal_error_message_includes_the_command_and_version(simulate, monkeypatch):
     def fail(*_):
         raise ZeroDivisionError
 
@@ -227,7 +229,7 @@ def test_an_internal_error_asks_for_command_and_version(simulate, monkeypatch):
     assert f"simulate {GPT} --seed 3 (0.1.0)" in err
 
 
-def test_a_closed_pipe_is_no_error():
+def test_closed_stdout_pipe_exits_with_code_0_and_no_error_message():
     command = f"{sys.executable} -m rehearsal schema | head -c 10"
     completed = subprocess.run(
         ["bash", "-o", "pipefail", "-c", command],
@@ -242,7 +244,7 @@ def test_a_closed_pipe_is_no_error():
 # -- predictions -----------------------------------------------------------------------
 
 
-def test_a_prediction_is_a_report_on_stdout(simulate):
+def test_predicting_a_plan_prints_the_report_to_stdout_and_nothing_to_stderr(simulate):
     code, out, err = simulate(GPT)
     assert (code, err) == (0, "")
     assert "GPT-3 175B on 512 A100" in out
@@ -276,7 +278,7 @@ def test_out_of_memory_is_exit_code_3_with_a_report(simulate):
     assert "out of memory" in err
 
 
-def test_explain_and_sources_are_added_to_the_report(simulate):
+def test_explain_and_sources_options_append_text_to_the_report(simulate):
     base_report = simulate(MLP)[1]
     code, out, _ = simulate(MLP, "--explain", "--sources")
     assert code == 0
@@ -307,7 +309,7 @@ def test_a_file_that_cannot_be_written_is_exit_code_2(simulate, tmp_path):
     assert f"cannot write {path}: directory {path.parent} does not exist" in err
 
 
-def test_symmetry_folding_does_not_change_the_step_time(simulate):
+def test_simulating_every_rank_gives_the_same_step_time_as_one_per_identical_group(simulate):
     folded = json.loads(simulate(MLP, "--json")[1])
     unfolded = json.loads(simulate(MLP, "--json", "--unfolded")[1])
     assert unfolded["step_time_s"] == pytest.approx(folded["step_time_s"], rel=1e-9)

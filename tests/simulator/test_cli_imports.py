@@ -1,4 +1,4 @@
-"""Limits on what each command imports, because every call pays for start-up.
+"""Each CLI command imports few slow-loading modules, to keep its start-up fast.
 
 Any addition to these lists must be worth its milliseconds.
 """
@@ -31,7 +31,7 @@ print('LOADED', code, *sorted(loaded), file=sys.stderr)
 """
 
 
-def imported_by(*arguments: str) -> tuple[int, set[str]]:
+def run_cli_and_list_imports(*arguments: str) -> tuple[int, set[str]]:
     program = PROGRAM.format(arguments=list(arguments))
     process = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False, cwd=ROOT
@@ -41,8 +41,8 @@ def imported_by(*arguments: str) -> tuple[int, set[str]]:
         for stderr_line in process.stderr.splitlines()
         if stderr_line.startswith("LOADED")
     ]
-    _, code, *modules = line.split()
-    return int(code), set(modules)
+    _, exit_code, *modules = line.split()
+    return int(exit_code), set(modules)
 
 
 @pytest.mark.parametrize(
@@ -50,32 +50,32 @@ def imported_by(*arguments: str) -> tuple[int, set[str]]:
     [("--help",), ("--version",), ("predict", "--help"), ("swep",), ("scale", "-h")],
     ids=" ".join,
 )
-def test_help_imports_nothing_heavy(arguments):
-    _, modules = imported_by(*arguments)
+def test_help_and_version_import_no_slow_loading_modules(arguments):
+    _, modules = run_cli_and_list_imports(*arguments)
     assert modules & HEAVY_MODULES == set()
 
 
-def test_check_imports_only_pydantic():
-    code, modules = imported_by("check", PLAN)
+def test_check_command_imports_no_slow_loading_module_except_pydantic():
+    code, modules = run_cli_and_list_imports("check", PLAN)
     assert code == 0
     assert modules & HEAVY_MODULES == {"pydantic"}
 
 
-def test_source_locations_are_imported_only_on_error():
-    code, modules = imported_by("check", PLAN, "--set", "parallelism.tensr=4")
+def test_check_command_imports_spanned_toml_to_locate_a_plan_error():
+    code, modules = run_cli_and_list_imports("check", PLAN, "--set", "parallelism.tensr=4")
     assert code == 2
     assert modules & HEAVY_MODULES == {"pydantic", "spanned_toml"}
 
 
 # Listing topologies is excluded, because it imports the NumPy-based generators.
 @pytest.mark.parametrize("kind", ["models", "devices", "links"])
-def test_list_imports_no_numeric_libraries(kind):
-    code, modules = imported_by("list", kind)
+def test_list_command_imports_no_numeric_libraries(kind):
+    code, modules = run_cli_and_list_imports("list", kind)
     assert code == 0
     assert modules & HEAVY_MODULES <= {"pydantic"}
 
 
-def test_a_plain_prediction_imports_nothing_heavy():
-    code, modules = imported_by(PLAN)
+def test_prediction_imports_no_slow_loading_modules_except_pydantic_and_simpy():
+    code, modules = run_cli_and_list_imports(PLAN)
     assert code == 0
     assert modules & HEAVY_MODULES <= ALLOWED_IN_PREDICTION

@@ -28,7 +28,7 @@ def test_init_writes_a_self_contained_example(simulate, work_dir, name):
     assert simulate("check", written.name)[0] == 0
 
 
-def test_init_copies_measured_profile_and_predicts_the_same(simulate, work_dir):
+def test_init_copies_the_calibration_profile_so_the_prediction_is_unchanged(simulate, work_dir):
     simulate("init", "gpt-small-2cpu")
     copied, original = (
         predicted(Plan.load(directory / "gpt-small-2cpu.toml")).to_json()
@@ -63,7 +63,7 @@ def test_init_does_not_overwrite_referenced_files(simulate, work_dir):
     assert schema.read_text() == "{}"
 
 
-def test_all_examples_are_listed_with_their_titles(simulate):
+def test_init_list_prints_every_example_plan_with_its_title(simulate):
     code, out, _ = simulate("init", "--list")
     assert code == 0
     heading, *lines = out.splitlines()

@@ -8,13 +8,19 @@ RESNET_PLAN = str(ROOT / "plans" / "resnet50-16gpu-ethernet.toml")
 TOPOLOGY_KEY = "cluster.network.topology"
 
 
-def test_list_topologies_reports_graph_metrics(simulate):
+def test_list_topologies_reports_diameter_bisection_and_oversubscription(simulate):
     code, out, _ = simulate("list", "topologies", "--json")
     assert code == 0
-    rows = {
-        row["name"]: row for row in json.loads(out)["topologies"] if row["where"] == "between nodes"
+    topologies_by_name = {
+        topology["name"]: topology
+        for topology in json.loads(out)["topologies"]
+        if topology["where"] == "between nodes"
     }
-    torus, fat_tree, leaf_spine = rows["torus"], rows["fat-tree"], rows["leaf-spine"]
+    torus, fat_tree, leaf_spine = (
+        topologies_by_name["torus"],
+        topologies_by_name["fat-tree"],
+        topologies_by_name["leaf-spine"],
+    )
     assert (torus["hosts"], torus["cables"], torus["bisection"]) == (16, 32, 8)
     assert (torus["diameter"], torus["oversubscription"]) == (4, None)
     assert (fat_tree["switches"], fat_tree["diameter"], fat_tree["oversubscription"]) == (20, 6, 1)
@@ -32,14 +38,14 @@ def test_ineffective_topology_is_noted_on_stderr_and_in_json(simulate):
     assert err == f"note: {topology_note}\nnote: {link_note}\n"
 
 
-def test_switch_topology_produces_no_notes(simulate):
+def test_default_non_blocking_network_prints_no_notes(simulate):
     without_tcp = ("--set", "cluster.network.link=roce-25")
     code, out, err = simulate(RESNET_PLAN, "--json", *without_tcp)
     assert (code, err) == (0, "")
     assert json.loads(out)["notes"] == []
 
 
-def test_plot_network_requires_a_topology_graph(simulate, tmp_path):
+def test_plot_network_exits_with_2_unless_the_plan_sets_a_topology(simulate, tmp_path):
     path = tmp_path / "network.svg"
     arguments = (RESNET_PLAN, "--plot-network", str(path))
     code, out, err = simulate(*arguments)
@@ -51,7 +57,7 @@ def test_plot_network_requires_a_topology_graph(simulate, tmp_path):
     assert "utilization" in path.read_text("utf-8")
 
 
-def test_scale_sweeps_over_topologies(simulate):
+def test_scale_command_completes_one_point_per_topology(simulate):
     sweep_args = ("--over", f"{TOPOLOGY_KEY}=switch,ring,wheel,random", "--json")
     code, out, _ = simulate("scale", RESNET_PLAN, *sweep_args)
     assert code == 0

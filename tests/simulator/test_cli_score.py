@@ -1,4 +1,4 @@
-"""`simulate score` without arguments scores the bundled files in parallel."""
+"""`simulate score` without arguments compares predictions with all bundled measurements."""
 
 import json
 import os
@@ -50,7 +50,7 @@ def test_report_lists_median_error_of_each_file(simulate, score_dir):
     assert [line.partition(":")[0] for line in err.splitlines()] == ["1 of 2", "2 of 2"]
 
 
-def test_default_json_equals_json_of_explicit_directory(simulate, score_dir):
+def test_score_without_arguments_gives_same_json_as_with_explicit_directory(simulate, score_dir):
     parallel = json.loads(simulate("score", "--json")[1])
     assert parallel == json.loads(simulate("score", str(score_dir), "--json")[1])
 

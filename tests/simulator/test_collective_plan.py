@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.planning.plan import Plan
@@ -40,15 +40,15 @@ def test_wire_bytes_and_steps_match_the_ring_algorithm(plan):
     assert part.wire_bytes == 14 * plan.collective.size
 
 
-def test_times_of_sequential_patterns_add_up(plan):
-    def time(pattern):
+def test_reduce_scatter_then_all_gather_takes_the_sum_of_their_times(plan):
+    def collective_time(pattern):
         return predict_collective(plan.replace({"collective.pattern": pattern})).time_s
 
-    combined = time("reduce-scatter + all-gather")
-    assert combined == time("reduce-scatter") + time("all-gather")
+    combined = collective_time("reduce-scatter + all-gather")
+    assert combined == collective_time("reduce-scatter") + collective_time("all-gather")
 
 
-def test_calls_split_the_message_evenly(plan):
+def test_four_calls_take_four_times_as_long_as_one_of_a_quarter_the_size(plan):
     quarter_time = predict_collective(plan.replace({"collective.size": "16 MiB"})).time_s
     four_calls_time = predict_collective(plan.replace({"collective.calls": 4})).time_s
     assert four_calls_time == 4 * quarter_time
@@ -76,7 +76,7 @@ def test_single_device_takes_no_time_with_any_algorithm(plan, pattern, algorithm
     assert result.parts[0].pattern == pattern
 
 
-def test_more_servers_speed_up_a_push(plan):
+def test_push_is_faster_with_more_parameter_servers(plan):
     def push_time(num_servers):
         changes = {"collective.pattern": "push", "collective.servers": num_servers}
         changes["collective.algorithm"] = "sharded"
@@ -85,7 +85,7 @@ def test_more_servers_speed_up_a_push(plan):
     assert push_time(8) < push_time(2) < push_time(1)
 
 
-def test_dump_round_trips(plan):
+def test_collective_plan_is_unchanged_by_dumping_and_reloading(plan):
     assert CollectivePlan.from_mapping(tomllib.loads(plan.dump())) == plan
 
 
@@ -120,7 +120,7 @@ def test_result_is_json_serializable(plan):
         ("cluster.jitter=0.1", "not to a single collective"),
     ],
 )
-def test_invalid_keys_give_helpful_errors(change, message):
+def test_invalid_collective_plan_value_raises_an_error_that_explains_it(change, message):
     changes = [change]
     if "servers" in change:
         changes.append("collective.pattern=push")
@@ -129,7 +129,7 @@ def test_invalid_keys_give_helpful_errors(change, message):
     assert message in str(error.value)
 
 
-def test_training_plan_rejects_a_collective_table():
+def test_loading_a_collective_plan_as_a_training_plan_raises_plan_error():
     with pytest.raises(PlanError) as error:
         Plan.load(PATH)
     (issue,) = error.value.faults

@@ -1,4 +1,4 @@
-"""`compare`: contributions sum to the change, and dependent keys stay together."""
+"""`compare`: each key's contribution to the step time and memory change of two plans."""
 
 import json
 from dataclasses import astuple, fields
@@ -29,7 +29,7 @@ def base_plan():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_contributions_sum_to_the_total_change(base_plan, seed):
+def test_per_key_contributions_sum_to_the_total_time_and_memory_change(base_plan, seed):
     rng = Random(seed)
     keys = rng.sample(list(CHOICES), 3)  # eight predictions at most
     first, second = (
@@ -48,7 +48,7 @@ def test_contributions_sum_to_the_total_change(base_plan, seed):
         assert sum(contributions) == pytest.approx(change, abs=1e-9 * magnitude), metric.name
 
 
-def test_shapley_values_of_the_glove_game():
+def test_shapley_values_match_the_known_solution_of_the_glove_game():
     # One left glove, two right gloves, and a pair is worth 1.
     def worth(coalition):
         return (float(0 in coalition and len(coalition) > 1),)
@@ -57,12 +57,12 @@ def test_shapley_values_of_the_glove_game():
 
 
 def test_sampled_shapley_values_are_exact_for_additive_changes():
-    count = MAX_EXACT_CHANGES + 3
-    values = shapley_values(count, lambda coalition: (float(sum(coalition)),))
-    assert [value for (value,) in values] == pytest.approx(range(count))
+    num_changes = MAX_EXACT_CHANGES + 3
+    values = shapley_values(num_changes, lambda coalition: (float(sum(coalition)),))
+    assert [value for (value,) in values] == pytest.approx(range(num_changes))
 
 
-def test_interdependent_keys_form_one_difference():
+def test_plan_keys_that_are_only_valid_together_are_compared_as_one_change():
     first = make_small_plan(pipeline=2, data=2, layers=4, microbatches=4)
     second = first.replace(
         {
@@ -78,7 +78,7 @@ def test_interdependent_keys_form_one_difference():
     assert max(map(len, comparison.text().splitlines())) <= 80
 
 
-def test_titles_and_explicit_defaults_are_not_differences():
+def test_plans_differing_only_in_title_or_explicit_defaults_have_no_differences():
     first = make_small_plan()
     second = first.replace({"title": "Another", "training.loss_copies": None})
     assert compare(first, second).differences == ()
@@ -91,7 +91,7 @@ def test_comparison_reports_out_of_memory():
     assert "Out of memory after the change: GPU capacity is" in comparison.text()
 
 
-def test_the_command_compares_a_plan_with_its_changes(simulate):
+def test_compare_command_with_set_option_reports_the_overridden_key(simulate):
     file = "plans/llama3-8b-8gpu.toml"
     code, out, _ = simulate("compare", file, "--set", "batch.micro=2", "--json")
     assert code == 0

@@ -24,13 +24,13 @@ MICRO_BATCH, MICROBATCHES, LAYERS = 3, 5, 4
 
 
 def local_kv_bytes(context, tensor):
-    """Return K."""
+    """Return the bytes of the keys and values that one GPU holds for a micro-batch."""
     return 2 * DTYPE_BYTES * MICRO_BATCH * (SEQ_LEN // context) * (KV_HEADS // tensor) * HEAD_DIM
 
 
-@pytest.mark.parametrize(("recompute", "forwards"), [("none", 1), ("full", 2)])
+@pytest.mark.parametrize(("recompute", "num_forward_passes"), [("none", 1), ("full", 2)])
 @pytest.mark.parametrize("context", [2, 4, 8])
-def test_ring_attention_sends_kv_blocks_around_the_ring(context, recompute, forwards):
+def test_ring_attention_sends_kv_blocks_around_the_ring(context, recompute, num_forward_passes):
     """Transformer Engine's ring has c attention steps in each direction.
 
     Each forward pass sends K in c - 1 steps. The backward pass sends K in the first step, 2 K in
@@ -50,8 +50,8 @@ def test_ring_attention_sends_kv_blocks_around_the_ring(context, recompute, forw
         )
     )
     num_calls = LAYERS * MICROBATCHES * t * d
-    num_messages = forwards * (context - 1) + context
-    size = (forwards + 2) * (context - 1) * local_kv_bytes(context, t)
+    num_messages = num_forward_passes * (context - 1) + context
+    size = (num_forward_passes + 2) * (context - 1) * local_kv_bytes(context, t)
     assert totals["neighbour-exchange", "context"] == (num_calls * size, num_calls * num_messages)
 
 
@@ -144,7 +144,7 @@ def test_cp_multiplies_tp_and_pp_message_counts_but_not_their_bytes():
 
 @pytest.mark.parametrize("overlap", [False, True])
 def test_gradients_are_all_reduced_over_dp_and_cp_ranks(overlap):
-    """All d · c ranks hold all parameters and all-reduce each gradient once.
+    """All DP x CP ranks hold all parameters and all-reduce each gradient once.
 
     There are two V · h tables and a final norm of h. A block has h · (h + 2 · 4 · 8) for QKV, h²
     for the projection, 3 · h · f for the MLP and two norms of h.

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Convolution
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.convolutions.selection import (
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
     CONV_ESTIMATORS,
     LEGACY_CONV_LIBRARIES,
     conv_time,
@@ -20,7 +20,7 @@ from rehearsal.simulator.cost_models.convolutions.selection import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 
@@ -72,7 +72,9 @@ shapes = st.builds(
 
 @given(shapes, st.integers(1, 128), st.sampled_from([2, 4]))
 @settings(max_examples=60)
-def test_selection_is_never_slower_than_implicit_gemm(operator, batch_size, dtype_bytes):
+def test_selected_convolution_algorithm_is_never_slower_than_implicit_gemm(
+    operator, batch_size, dtype_bytes
+):
     for kernel in conv_kernels(operator, batch_size, dtype_bytes):
         best = select_conv_algorithm(kernel, TITAN_X)
         implicit_gemm = select_conv_algorithm(kernel, TITAN_X, ("implicit-gemm",))
@@ -82,13 +84,13 @@ def test_selection_is_never_slower_than_implicit_gemm(operator, batch_size, dtyp
 
 
 def calibrated_rates(name, dtype):
-    """Return the convolution rates of a device with its own profile."""
+    """Return a device's convolution rates under its own calibration profile."""
     gpu = get_device(name)
     device_rates = DeviceRates(gpu, load_profile(gpu.profile), *2 * (gpu.peak[dtype],))
     return device_rates.convolution_rates
 
 
-DEVICES = [
+DEVICE_CONV_RATES = [
     TITAN_X,
     calibrated_rates("p100-pcie-16gb", "fp32"),
     calibrated_rates("p100-pcie-16gb", "fp16"),
@@ -97,12 +99,16 @@ DEVICES = [
 ]
 
 
-@given(st.sampled_from(DEVICES), shapes, st.lists(st.integers(1, 128), min_size=1, max_size=4))
+@given(
+    st.sampled_from(DEVICE_CONV_RATES),
+    shapes,
+    st.lists(st.integers(1, 128), min_size=1, max_size=4),
+)
 @settings(max_examples=60)
-def test_array_batch_sizes_match_scalar_estimates(rates, operator, batch_sizes):
+def test_conv_times_for_an_array_of_batch_sizes_match_scalar_calls(rates, operator, batch_sizes):
     scalar = [
-        [conv_time(conv_kernel, rates) for conv_kernel in conv_kernels(operator, n)]
-        for n in batch_sizes
+        [conv_time(conv_kernel, rates) for conv_kernel in conv_kernels(operator, batch_size)]
+        for batch_size in batch_sizes
     ]
     vectorized = [
         np.broadcast_to(conv_time(kernel, rates), len(batch_sizes))
@@ -111,7 +117,7 @@ def test_array_batch_sizes_match_scalar_estimates(rates, operator, batch_sizes):
     assert pytest.approx(np.array(scalar)) == np.array(vectorized).T
 
 
-def test_winograd_reduces_flop():
+def test_winograd_reduces_flop_by_2_25x_fused_and_4x_unfused():
     # If tiles cover the feature map exactly: 16 multiplies for 36, and 36 for 144.
     (kernel, _, _) = conv_kernels(conv(64, 64, 3, 64))
     fused, unfused = CONV_ESTIMATORS["winograd"](kernel, kernel.conv_shape, TITAN_X)
@@ -136,11 +142,12 @@ def test_cudnn_5_0_has_only_fused_winograd_and_none_for_wgrad():
     assert "F(" not in wgrad_variants[1]
 
 
-def test_workspace_is_limited_to_4_gib():
+def test_algorithm_that_needs_over_4_gib_of_workspace_is_not_selected():
     """In VGG's second convolution, Winograd's transform quadruples the tensors."""
     operator = conv(64, 64, 3, 224)
     small_batch, large_batch = (
-        select_conv_algorithm(conv_kernels(operator, n)[2], TITAN_X) for n in (32, 384)
+        select_conv_algorithm(conv_kernels(operator, batch_size)[2], TITAN_X)
+        for batch_size in (32, 384)
     )
     assert (small_batch.variant, large_batch.algorithm) == ("F(4x4, 3x3)", "implicit-gemm")
     assert forward_estimate(operator, "winograd", 384).variant == "F(2x2, 3x3)"
@@ -180,7 +187,7 @@ def test_fused_winograd_is_unavailable_for_wgrad():
     assert select_conv_algorithm(kernel, TITAN_X, ("winograd",)).variant == "F(4x4, 3x3)"
 
 
-def test_tensor_cores_select_implicit_gemm_over_transforms():
+def test_tensor_core_convolution_selects_implicit_gemm_over_winograd_and_fft():
     rates = generic_rates("v100-sxm2-16gb", "fp16")
     for kernel in conv_kernels(conv(256, 256, 3, 28), dtype_bytes=2):
         assert select_conv_algorithm(kernel, rates).algorithm == "implicit-gemm"
@@ -202,7 +209,7 @@ def test_layout_transposes_are_added_only_in_tf32():
         assert extra_time == pytest.approx(transpose_time)
 
 
-def test_rgb_input_is_slow_without_few_channel_kernels():
+def test_rgb_convolution_is_over_twice_as_slow_without_few_channel_kernels():
     rates = generic_rates("a100-sxm4-80gb", "fp16")
     stem_kernel = conv_kernels(conv(3, 64, 7, 224, stride=2), batch_size=16, dtype_bytes=2)[0]
     channels_last_time, channels_first_time = (
@@ -224,11 +231,12 @@ def implicit_gemm_times(
     return [select_conv_algorithm(kernel, rates, ("implicit-gemm",)).time for kernel in kernels]
 
 
-def test_p100_computes_two_fp16_tiles_per_sm_at_once():
+def test_p100_fp16_convolution_times_match_deepbench_within_15_percent():
     """DeepBench: 86 µs with 104 tiles on 56 SMs, 138 µs with 200."""
     p100_fp16 = {"name": "p100-pcie-16gb", "dtype": "fp16", "dtype_bytes": 2}
     batch_8_time, batch_16_time = (
-        implicit_gemm_times(conv(256, 1024, 1, 14), n, **p100_fp16)[0] for n in (8, 16)
+        implicit_gemm_times(conv(256, 1024, 1, 14), batch_size, **p100_fp16)[0]
+        for batch_size in (8, 16)
     )
     assert [batch_8_time, batch_16_time] == pytest.approx([86e-6, 138e-6], rel=0.15)
 
@@ -237,30 +245,33 @@ def v100_fp16_times(operator, batch_size=16):
     return implicit_gemm_times(operator, batch_size, dtype="fp16", dtype_bytes=2)
 
 
-def test_p100_halves_tiles_only_at_low_occupancy():
+def test_p100_convolution_speeds_up_with_smaller_tiles_only_at_low_occupancy():
     """DeepBench: 267 and 244 µs with 26 and 50 tiles of 128 x 128, 181 with 16."""
     time_26_tiles, time_50_tiles = (
-        implicit_gemm_times(conv(1024, 256, 1, 14), n, name="p100-pcie-16gb")[0] for n in (8, 16)
+        implicit_gemm_times(conv(1024, 256, 1, 14), batch_size, name="p100-pcie-16gb")[0]
+        for batch_size in (8, 16)
     )
     time_16_tiles, *_ = implicit_gemm_times(conv(1024, 512, 1, 7), 8, name="p100-pcie-16gb")
     assert time_26_tiles == time_50_tiles == pytest.approx(250e-6, rel=0.1)
     assert time_16_tiles < 0.75 * time_26_tiles
 
 
-def test_volta_tensor_cores_pad_channels_to_32():
-    time_8, time_32, time_64 = (v100_fp16_times(conv(n, 64, 3, 224))[0] for n in (8, 32, 64))
+def test_v100_fp16_convolution_takes_as_long_with_8_channels_as_with_32():
+    time_8, time_32, time_64 = (
+        v100_fp16_times(conv(channels, 64, 3, 224))[0] for channels in (8, 32, 64)
+    )
     assert time_8 == pytest.approx(time_32, rel=0.05)
     assert time_64 > 1.5 * time_32
 
 
-def test_volta_dgrad_has_no_split_k():
+def test_v100_dgrad_of_small_feature_maps_is_slower_than_forward_and_wgrad():
     """DeepBench: 71, 135 and 47 µs."""
     forward, dgrad, wgrad = v100_fp16_times(conv(512, 512, 3, 7))
     assert dgrad > 1.5 * max(forward, wgrad)
     assert [forward, dgrad, wgrad] == pytest.approx([71e-6, 135e-6, 47e-6], rel=0.1)
 
 
-def test_volta_strided_dgrad_skips_unused_inputs():
+def test_v100_stride_2_dgrad_takes_less_than_twice_the_forward_time():
     """The dgrad has as many FLOP as the forward pass, not four times as many."""
     forward, dgrad, _ = v100_fp16_times(conv(512, 1024, 1, 28, stride=2))
     assert dgrad < 2 * forward
@@ -287,13 +298,13 @@ def fft_speedup(filter_size, *, channels=64, batch_size=64):
     return times[0] / times[1]
 
 
-KERNELS = (3, 5, 7, 9, 11)
+FILTER_SIZES = (3, 5, 7, 9, 11)
 
 
 def test_fft_speedup_grows_with_filter_size():
     # Mathieu et al. 2013 and Vasilache et al. 2014 (figures from memory): a direct
     # convolution takes k² times as long, a transformed one hardly longer.
-    speedups = [fft_speedup(filter_size) for filter_size in KERNELS]
+    speedups = [fft_speedup(filter_size) for filter_size in FILTER_SIZES]
     assert speedups == sorted(speedups)
     assert speedups[0] < 1
     assert speedups[-1] > 5
@@ -301,8 +312,8 @@ def test_fft_speedup_grows_with_filter_size():
 
 def fft_crossover(**sizes):
     """Return the smallest filter size at which FFT is faster."""
-    faster_sizes = [k for k in KERNELS if fft_speedup(k, **sizes) > 1]
-    return min(faster_sizes, default=max(KERNELS) + 1)
+    faster_sizes = [k for k in FILTER_SIZES if fft_speedup(k, **sizes) > 1]
+    return min(faster_sizes, default=max(FILTER_SIZES) + 1)
 
 
 @pytest.mark.parametrize(
@@ -313,12 +324,12 @@ def fft_crossover(**sizes):
     ],
     ids=["channels", "batch_size"],
 )
-def test_fft_crossover_falls_with_more_channels_and_larger_batches(sizes):
+def test_fft_wins_at_smaller_filters_with_more_channels_or_larger_batches(sizes):
     crossovers = [fft_crossover(**size) for size in sizes]
     assert crossovers == sorted(crossovers, reverse=True)
 
 
-def test_convnet_benchmarks_layers_match_measurements():
+def test_gemm_times_match_and_fft_times_bound_the_convnet_benchmarks_results():
     # soumith/convnet-benchmarks, README, April 2015, Titan X, batch 128, L1 to L5, ms:
     # cuda-convnet2 sums directly, as one product; fbfft transforms.
     layers = [(3, 96, 11, 128), (64, 128, 9, 64), (128, 128, 9, 32), (128, 128, 7, 16)]
@@ -335,7 +346,7 @@ def test_convnet_benchmarks_layers_match_measurements():
     )
 
 
-def test_profile_restricts_the_available_algorithms():
+def test_calibration_profile_can_restrict_convolutions_to_implicit_gemm():
     plan = Plan.from_mapping(
         {
             "model": {"name": "vgg11"},
@@ -354,7 +365,7 @@ def test_profile_restricts_the_available_algorithms():
     assert load_profile("k20").convolutions == ("implicit-gemm",)
 
 
-def test_every_algorithm_can_be_requested():
+def test_explicitly_requested_convolution_algorithm_is_the_one_selected():
     operator = conv(64, 64, 3, 56)
     for name in CONV_ESTIMATORS:
         assert forward_estimate(operator, name).algorithm == name
@@ -395,7 +406,9 @@ def test_channels_last_setting_determines_layout_transposes(
     ("kernels", "precision", "has_kernels"),
     [("eager", "fp16", True), ("compiled", "fp16", False), ("eager", "tf32", False)],
 )
-def test_xla_and_channels_first_have_no_few_channel_kernels(kernels, precision, has_kernels):
+def test_few_channel_conv_kernels_are_unavailable_if_compiled_or_in_tf32(
+    kernels, precision, has_kernels
+):
     plan = Plan.from_mapping(
         {
             "model": {"name": "alexnet", "kernels": kernels},

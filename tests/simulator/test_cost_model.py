@@ -1,4 +1,4 @@
-"""Kernel sequences timed on a machine with round numbers."""
+"""The cost model's kernel and message times, on a machine with round numbers."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ from tests.laws.small_plans import make_small_plan
 
 @pytest.fixture(scope="module")
 def cost_model():
-    """Kernels take 1 s plus 1 s/B; launches take 2 s forward and 4 s backward.
+    """Return a cost model with 1 s + 1 s/B kernels and 2 s or 4 s (backward) launches.
 
     The device has no modelled library, so all collectives use closed forms.
     """
@@ -40,16 +40,16 @@ def cost_model():
     return replace(job.cost_model, cluster=cluster, profile=profile, peak_flops=1e30)
 
 
-COPY = memory_kernel("copy", 10.0)
+COPY_KERNEL = memory_kernel("copy", 10.0)
 
 
 def test_kernel_time_is_fixed_time_plus_memory_time(cost_model):
-    assert cost_model.item_timing(COPY, "forward") == OpTiming(11.0, 13.0, 2.0, 11.0, 0.0)
-    assert cost_model.item_timing(COPY, "backward").host_time == 4.0
+    assert cost_model.item_timing(COPY_KERNEL, "forward") == OpTiming(11.0, 13.0, 2.0, 11.0, 0.0)
+    assert cost_model.item_timing(COPY_KERNEL, "backward").host_time == 4.0
 
 
 def test_each_launch_adds_device_and_host_time(cost_model):
-    three_launches = replace(COPY, launches=3)
+    three_launches = replace(COPY_KERNEL, launches=3)
     assert cost_model.item_timing(three_launches, "forward").device_time == 3 * 1.0 + 10.0
     assert cost_model.item_timing(three_launches, "forward").host_time == 3 * 2.0
 
@@ -76,44 +76,45 @@ def test_collective_time_is_base_latency_plus_steps_plus_bytes(cost_model):
     assert cost_model.item_timing(all_gather, "forward").comm_time == 8 + 1 + 5
 
 
-def test_single_rank_group_takes_no_time(cost_model):
+def test_all_reduce_over_a_single_rank_takes_no_time(cost_model):
     for axis in ("pipeline", "embedding"):
         timing = cost_model.item_timing(Message("none", "all-reduce", axis, 10.0), "forward")
         assert timing == OpTiming(0.0, 0.0, 0.0, 0.0, 0.0)
 
 
 def test_host_task_delays_the_following_kernels(cost_model):
-    sequence = KernelSequence("pass", "forward", (HostTask("batch", "pass"), COPY))
+    sequence = KernelSequence("pass", "forward", (HostTask("batch", "pass"), COPY_KERNEL))
     assert cost_model.sequence_timing(sequence) == OpTiming(11.0, 32 + 2 + 11, 34.0, 11.0, 0.0)
     assert cost_model.item_timing(HostTask("step", "step"), "step").host_time == 64.0
 
 
-def test_repeat_equals_the_unrolled_sequence(cost_model):
+def test_repeated_kernels_have_the_same_timing_as_when_written_out(cost_model):
     message = Message("sum", "all-reduce", "data", 10.0)
-    repeated = cost_model.items_timing([Repeat((COPY, message), 3)], "backward")
-    unrolled = cost_model.items_timing([COPY, message] * 3, "backward")
+    repeated = cost_model.items_timing([Repeat((COPY_KERNEL, message), 3)], "backward")
+    unrolled = cost_model.items_timing([COPY_KERNEL, message] * 3, "backward")
     assert repeated == unrolled
 
 
 def test_recomputed_forward_has_the_forward_launch_time(cost_model):
-    recomputed = Repeat((COPY,), 1, "forward")
+    recomputed = Repeat((COPY_KERNEL,), 1, "forward")
     assert cost_model.item_timing(recomputed, "backward").host_time == 2.0
-    assert cost_model.item_timing(Repeat((COPY,), 1), "backward").host_time == 4.0
+    assert cost_model.item_timing(Repeat((COPY_KERNEL,), 1), "backward").host_time == 4.0
 
 
-def test_blocking_host_launches_nothing_ahead(cost_model):
+def test_launch_blocking_adds_every_device_time_to_the_host_time(cost_model):
     blocking_model = replace(cost_model, profile=replace(cost_model.profile, is_blocking=True))
     # Two kernels of 11 s with 2 s launches, then a message with a 0.5 s launch.
     gather = Message("gather", "all-gather", "tensor", 10.0)
-    timing = blocking_model.items_timing([COPY, COPY, gather], "forward")
+    timing = blocking_model.items_timing([COPY_KERNEL, COPY_KERNEL, gather], "forward")
     assert timing.host_time == 2 * (2 + 11) + 0.5 + (8 + 1 + 5)
     assert timing.end_if_idle == timing.host_time
     assert (
-        timing.device_time == cost_model.items_timing([COPY, COPY, gather], "forward").device_time
+        timing.device_time
+        == cost_model.items_timing([COPY_KERNEL, COPY_KERNEL, gather], "forward").device_time
     )
 
 
-def test_pipeline_sends_are_not_made_blocking_twice(cost_model):
+def test_launch_blocking_does_not_change_the_timing_of_pipeline_sends(cost_model):
     blocking_model = replace(cost_model, profile=replace(cost_model.profile, is_blocking=True))
     send = Message("send", "send", "pipeline", 10.0)
     assert blocking_model.item_timing(send, "message") == cost_model.item_timing(send, "message")
@@ -137,7 +138,7 @@ def test_head_dim_not_divisible_by_8_runs_without_tensor_cores(cost_model):
     assert gemm_time(108, 1) == 2 * 256 * 256 * 108 / 48.0
 
 
-def test_small_bert_layer_is_launch_bound():
+def test_host_launch_time_of_a_small_bert_layer_matches_the_measured_time():
     """BertLayer with two samples of 128 tokens: 0.43 ms forward, 0.92 ms backward.
 
     Source: mli/transformers-benchmarks @04df81d, micro_bench.ipynb: 15.182 TFLOP/s forward and

@@ -18,7 +18,7 @@ from tests.laws.small_plans import make_networked_plan, make_small_plan, random_
 
 @given(random_plans(max_degree=3))
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_the_critical_path_is_a_chain_without_gaps(small_plan):
+def test_critical_path_ops_cover_the_whole_step_without_gaps(small_plan):
     result = simulate(small_plan)
     spans = {id(span.op): span for span in result.timeline.spans}
     path = [spans[id(op)] for op in find_critical_path(result.job, result.timeline)]
@@ -30,7 +30,7 @@ def test_the_critical_path_is_a_chain_without_gaps(small_plan):
 
 @given(st.one_of(random_plans(max_degree=3), random_cp_ep_plans(max_degree=2)))
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_contributions_add_up_to_the_step(small_plan):
+def test_critical_path_contributions_sum_to_the_step_time(small_plan):
     result = simulate(small_plan)
     contributions = compute_contributions(result)
     total = sum(contribution.time for contribution in contributions)
@@ -44,7 +44,7 @@ def test_contributions_add_up_to_the_step(small_plan):
     )
 
 
-def test_cpu_optimizer_step_is_a_contribution():
+def test_offloaded_optimizer_step_appears_on_the_critical_path():
     result = simulate(make_small_plan(data=4).replace({"training.offload": True}))
     time_by_name = {
         contribution.name: contribution.time for contribution in compute_contributions(result)
@@ -53,7 +53,7 @@ def test_cpu_optimizer_step_is_a_contribution():
     assert sum(time_by_name.values()) == pytest.approx(result.step_time_s, rel=1e-9)
 
 
-def test_measured_stage_times_are_contributions():
+def test_measured_stage_times_appear_on_the_critical_path_and_cite_the_plan():
     passes = dict.fromkeys(("forward", "backward_input", "backward_weight"), "9 ms")
     stage_times = {**passes, "transfer": "1 ms", "optimizer": "5 ms"}
     result = simulate(make_small_plan(data=4).replace({"stage_times": stage_times}))
@@ -64,7 +64,7 @@ def test_measured_stage_times_are_contributions():
     assert contributions[0].source == "the plan"
 
 
-def test_every_contribution_has_formula_and_source():
+def test_every_critical_path_contribution_has_a_formula_and_a_citation():
     for contribution in compute_contributions(
         simulate(make_small_plan(tensor=2, pipeline=2, data=2))
     ):
@@ -72,7 +72,7 @@ def test_every_contribution_has_formula_and_source():
         assert contribution.source
 
 
-def test_explanation_has_footnotes_and_sums_the_omitted_contributions():
+def test_critical_path_text_has_footnotes_and_a_line_for_omitted_contributions():
     text = format_critical_path(simulate(make_small_plan(tensor=2)), num_shown=3)
     assert text.startswith("critical path, longest first (")
     assert "[1]" in text
@@ -94,7 +94,7 @@ def test_collectives_cite_the_formula_that_timed_them():
     assert formula_by_name["send F"] == "T = α + S / bandwidth"
 
 
-def test_formula_matches_the_chosen_algorithm():
+def test_critical_path_cites_the_formula_of_the_chosen_all_reduce_algorithm():
     small_plan = make_networked_plan("switch", data=8, algorithm="halving-doubling", hidden=512)
     (contribution,) = [
         contribution
@@ -106,7 +106,7 @@ def test_formula_matches_the_chosen_algorithm():
     assert contribution.source.startswith("Thakur, Rabenseifner and Gropp")
 
 
-def test_routed_collectives_cite_max_min_fairness():
+def test_collectives_on_an_explicit_topology_cite_max_min_fairness():
     result = simulate(make_networked_plan("ring", data=4, hidden=512))
     (contribution,) = [
         contribution

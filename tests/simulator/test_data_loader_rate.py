@@ -26,7 +26,7 @@ def test_slow_data_loader_limits_throughput_and_fast_one_does_not(engine):
 
 
 @pytest.mark.parametrize("scheme", ["local-sgd", "asynchronous"])
-def test_workers_share_the_data_loader_of_their_node(scheme):
+def test_asynchronous_workers_step_time_is_bound_by_their_nodes_shared_read_rate(scheme):
     overrides = {"synchronization.scheme": scheme, "cluster.read_rate": 100.0}
     result = simulate(Plan.from_mapping(PLAN, overrides))
     min_step_time = 8 * 32 / 400
@@ -35,7 +35,7 @@ def test_workers_share_the_data_loader_of_their_node(scheme):
 
 
 def test_hogwild_throughput_is_limited_by_the_read_rate():
-    tables = {
+    sections = {
         "model": {"family": "mlp", "widths": [4096, 4096]},
         "batch": {"global": 8, "micro": 1},
         "training": {"precision": "fp32", "optimizer": "sgd"},
@@ -43,4 +43,4 @@ def test_hogwild_throughput_is_limited_by_the_read_rate():
         "synchronization": {"scheme": "hogwild", "support": 1e-9},
         "cluster": {"device": "xeon-8180", "cores": 8, "read_rate": 2000.0},
     }
-    assert simulate(Plan.from_mapping(tables)).samples_per_s == pytest.approx(2000)
+    assert simulate(Plan.from_mapping(sections)).samples_per_s == pytest.approx(2000)

@@ -7,7 +7,9 @@ import pytest
 
 from rehearsal.models.dlrm import CRITEO_KAGGLE
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
+    iter_embedding_update_kernels,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
@@ -31,7 +33,7 @@ def make_plan(num_gpus=1, model="dlrm-criteo-kaggle", **training):
 
 
 @pytest.mark.parametrize("num_gpus", [1, 2, 8])
-def test_gpu_holds_its_tables_and_one_gradient_row_per_lookup(num_gpus):
+def test_gpu_memory_holds_local_embedding_tables_and_one_gradient_row_per_lookup(num_gpus):
     memory_usage, local_tables = (
         peak_breakdown_and_rank(build_job(freeze_plan(make_plan(num_gpus))))[0],
         TABLE_SIZES[::num_gpus],
@@ -47,7 +49,9 @@ def test_gpu_holds_its_tables_and_one_gradient_row_per_lookup(num_gpus):
 @pytest.mark.parametrize(
     ("optimizer", "states_per_row"), [("adam", 2 * EMBEDDING_DIM), ("adagrad", 1)]
 )
-def test_optimizer_state_of_a_table_is_per_row(optimizer, states_per_row):
+def test_embedding_optimizer_state_is_per_element_for_adam_and_per_row_for_adagrad(
+    optimizer, states_per_row
+):
     memory_usage = peak_breakdown_and_rank(build_job(freeze_plan(make_plan(optimizer=optimizer))))[
         0
     ]
@@ -57,7 +61,9 @@ def test_optimizer_state_of_a_table_is_per_row(optimizer, states_per_row):
 
 def test_sparse_update_accesses_only_the_looked_up_rows():
     job = build_job(freeze_plan(make_plan()))
-    updates = list(iter_table_updates(job.resolved, [lowered.stage for lowered in job.stages]))
+    updates = list(
+        iter_embedding_update_kernels(job.resolved, [lowered.stage for lowered in job.stages])
+    )
     row_bytes = 4 * EMBEDDING_DIM
     expected_bytes = sum(
         BATCH_SIZE * row_bytes + 2 * min(BATCH_SIZE, table_size) * row_bytes
@@ -74,7 +80,7 @@ def test_embeddings_and_their_gradients_are_sent_by_all_to_all():
     }
 
 
-def test_step_time_does_not_depend_on_table_size():
+def test_dlrm_step_time_does_not_depend_on_embedding_table_size():
     times = [
         simulate(make_plan(model=name)).step_time_s
         for name in ("dlrm-criteo-frequent", "dlrm-criteo-terabyte")

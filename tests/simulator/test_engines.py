@@ -1,23 +1,23 @@
-"""Small hand-checked runs of both engines, and the event engine's event count."""
+"""Hand-checked op times of the analytical and event engines, and the event count."""
 
 import pytest
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import build_graph
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
 from tests.laws.small_plans import make_small_plan
 
-for_each_engine = pytest.mark.parametrize("engine", [longest_path, simulate_events])
+for_each_engine = pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
 
 
 def run_ops(engine, *op_specs, num_ranks=1):
-    """Run `(ranks, stream, device, host, after, blocks)` ops; return ready and end."""
+    """Simulate ops given as tuples on an engine; return their ready and end times."""
     sequences = [KernelSequence(str(i), "message", ()) for i in range(len(op_specs))]
     timings = {
         sequence: kernel_timing(device_time, host_time)
@@ -30,7 +30,7 @@ def run_ops(engine, *op_specs, num_ranks=1):
         )
     )
     sim_ranks = tuple(SimulatedRank(0, rank, 0, 1) for rank in range(num_ranks))
-    op_times = engine(build_graph(Workload(sim_ranks, ops), timings))
+    op_times = engine(build_op_graph(Workload(sim_ranks, ops), timings))
     return op_times.ready, op_times.end
 
 
@@ -47,7 +47,7 @@ def test_device_bound_ops_hide_the_launch_time(engine):
 
 
 @for_each_engine
-def test_streams_overlap(engine):
+def test_ops_on_different_streams_run_concurrently(engine):
     assert run_ops(
         engine,
         ((0,), "compute", 5.0, 0.0, (), False),
@@ -57,11 +57,11 @@ def test_streams_overlap(engine):
 
 
 @for_each_engine
-def test_blocking_op_exposes_its_launch_time(engine):
+def test_host_blocking_op_adds_its_launch_time_to_its_end_time(engine):
     # Non-blocking, it is launched in advance: 5 + 1. Blocking: 5 + 2 + 1.
-    first = ((0,), "compute", 5.0, 0.0, (), False)
-    assert run_ops(engine, first, ((0,), "compute", 1.0, 2.0, (), False))[1] == [5.0, 6.0]
-    assert run_ops(engine, first, ((0,), "compute", 1.0, 2.0, (), True))[1] == [5.0, 8.0]
+    first_op = ((0,), "compute", 5.0, 0.0, (), False)
+    assert run_ops(engine, first_op, ((0,), "compute", 1.0, 2.0, (), False))[1] == [5.0, 6.0]
+    assert run_ops(engine, first_op, ((0,), "compute", 1.0, 2.0, (), True))[1] == [5.0, 8.0]
 
 
 @for_each_engine
@@ -100,7 +100,7 @@ def test_event_engine_creates_one_simpy_event_per_op(monkeypatch, is_folded):
         event_times.append(environment.now)
 
     monkeypatch.setattr(simpy.Environment, "step", recording_step)
-    times = simulate_events(build_graph(job.workload, job.timings))
+    times = simulate_events(build_op_graph(job.workload, job.timings))
     assert event_times == sorted(times.end)
 
 

@@ -29,7 +29,7 @@ NUM_EXPERTS = MOE_KEYS["experts"]
 
 
 def moe_comm_totals(**options):
-    """Return the communication totals of an MoE plan."""
+    """Return an MoE plan's bytes and call count of each collective, by `(pattern, axis)`."""
     sizes = {"micro": MICRO_BATCH, "microbatches": MICROBATCHES, "layers": LAYERS}
     return comm_totals(make_cp_ep_plan(experts=MOE_KEYS, **(sizes | options)))
 
@@ -226,7 +226,7 @@ def test_unreplicated_experts_need_no_all_reduce():
     assert ("all-reduce", "expert-data") not in moe_comm_totals(data=4, expert=4)
 
 
-def test_without_expert_parallelism_there_is_one_all_reduce():
+def test_without_expert_parallelism_all_gradients_share_one_all_reduce():
     """Experts are replicated like the dense parameters and reduced with them."""
     totals = moe_comm_totals(data=2)
     block_params = (

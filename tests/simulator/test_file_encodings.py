@@ -12,7 +12,7 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.text_encoding import format_csv, register_ascii_fallback
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.graphs.graph_files import from_file
+from rehearsal.topologies.graphs.network_file_loader import from_file
 
 PLAN = """
 title = "Größe"
@@ -51,11 +51,11 @@ def test_plan_may_be_inside_markdown_fence(tmp_path):
 def test_csv_accepts_excel_sep_line_and_any_header_case(tmp_path):
     csv_path, score_path = tmp_path / "rows.csv", tmp_path / "rows.toml"
     csv_path.write_text("sep=;\nRUN;Step Time\na;0,2\n")
-    tables = "".join(f"[plan.{section}" for section in PLAN.partition("[")[2].split("\n["))
-    tables = tables.replace("]", "]\n").replace("[plan.", "\n[plan.")
-    columns = '[columns]\nrun = "id"\nstep_time = "measured.step_time_s"\n'
+    plan_sections = "".join(f"[plan.{section}" for section in PLAN.partition("[")[2].split("\n["))
+    plan_sections = plan_sections.replace("]", "]\n").replace("[plan.", "\n[plan.")
+    column_mapping = '[columns]\nrun = "id"\nstep_time = "measured.step_time_s"\n'
     header = 'table = "rows.csv"\n[meta]\ntitle = "a"\nquantity = "step_time_s"\n'
-    score_path.write_text(f"{header}{tables}\n{columns}")
+    score_path.write_text(f"{header}{plan_sections}\n{column_mapping}")
     (score_file,) = read_score_files([score_path])
     assert [row.id for row in score_file.rows] == ["a"]
 

@@ -11,21 +11,24 @@ from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.planning.sample_lengths import computed_fill, useful_fill
+from rehearsal.simulator.planning.sample_lengths import (
+    computed_work_fractions,
+    non_padding_work_fractions,
+)
 from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PARAMETERS_70B = 70_553_706_496
 
 
 def make_plan(overrides=None, **model):
-    tables = {
+    sections = {
         "model": {"name": "llama3.2-1b", "layers": 4, "sequence_length": 4096, **model},
         "batch": {"global": 16, "micro": 4},
         "parallelism": {"recompute": "none"},
         "training": {"library": "hf-fsdp"},
         "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 4},
     }
-    return Plan.from_mapping(tables, overrides or {})
+    return Plan.from_mapping(sections, overrides or {})
 
 
 def make_70b_plan(overrides, **model):
@@ -70,7 +73,7 @@ def test_fsdp_root_unit_keeps_embedding_and_head_gathered():
     assert 2 * embedding_bytes <= root_bytes - separate_bytes <= 4 * embedding_bytes
 
 
-def test_liger_is_faster_and_avoids_logit_copies():
+def test_liger_kernels_reduce_step_time_and_logit_memory():
     baseline, liger = simulate(make_plan()), simulate(make_plan(kernels="liger"))
     num_logits = 4 * 4096 * 128256
     assert baseline.memory.allocated - liger.memory.allocated > 10 * num_logits
@@ -81,7 +84,9 @@ def test_liger_is_faster_and_avoids_logit_copies():
 
 @pytest.mark.parametrize("padding", ["longest", "none"])
 @pytest.mark.parametrize("zero_stage", [0, 3])
-def test_computed_tokens_match_sampled_batches(padding, zero_stage):
+def test_token_fraction_of_variable_length_batches_matches_monte_carlo_sampling(
+    padding, zero_stage
+):
     overrides = {"batch.mean_length": 900, "batch.length_deviation": 600}
     overrides |= {"batch.padding": padding, "batch.global": 64, "parallelism.zero": zero_stage}
     sigma = np.sqrt(np.log1p((600 / 900) ** 2))
@@ -90,15 +95,15 @@ def test_computed_tokens_match_sampled_batches(padding, zero_stage):
     lengths = np.minimum(sampled_lengths, 4096) / 4096
     tokens = lengths.max(3) if padding == "longest" else lengths.mean(3)
     slowest_rank_tokens = tokens.max(1).mean() if zero_stage else tokens.mean(2).max(1).mean()
-    assert computed_fill(freeze_plan(make_plan(overrides))).token_fraction == pytest.approx(
-        slowest_rank_tokens, rel=0.02
-    )
-    assert useful_fill(freeze_plan(make_plan(overrides))).token_fraction == pytest.approx(
-        lengths.mean(), rel=0.01
-    )
+    assert computed_work_fractions(
+        freeze_plan(make_plan(overrides))
+    ).token_fraction == pytest.approx(slowest_rank_tokens, rel=0.02)
+    assert non_padding_work_fractions(
+        freeze_plan(make_plan(overrides))
+    ).token_fraction == pytest.approx(lengths.mean(), rel=0.01)
 
 
-def test_constant_sample_length_matches_a_shorter_sequence_length():
+def test_fixed_short_samples_take_the_step_time_of_a_shorter_sequence_length():
     short = simulate(make_plan(sequence_length=1024))
     varying = simulate(make_plan({"batch.mean_length": 1024, "batch.length_deviation": 0}))
     assert varying.step_time_s == pytest.approx(short.step_time_s, rel=0.02)
@@ -124,20 +129,31 @@ def test_mean_length_above_sequence_length_is_rejected():
 
 
 def test_decoder_length_sets_encoder_decoder_flops(tmp_path):
-    hidden, ffn, vocab, source, target = 64, 256, 1000, 512, 32
+    hidden, ffn, vocab, source_length, target_length = 64, 256, 1000, 512, 32
     config = {"model_type": "t5", "d_model": hidden, "d_ff": ffn, "d_kv": 16, "num_heads": 4}
     config |= {"num_layers": 1, "vocab_size": vocab}
     (tmp_path / "config.json").write_text(json.dumps(config))
     overrides = {"model.name": None, "model.layers": None, "model.file": str(tmp_path)}
-    model = make_plan(overrides, sequence_length=source, decoder_length=target).build_model()
-    encoder_macs = source * (4 * hidden * hidden + 2 * hidden * ffn) + 2 * source * source * hidden
-    decoder_macs = target * (4 * hidden * hidden + 2 * hidden * ffn) + 2 * target * target * hidden
-    cross_macs = 2 * (source + target) * hidden * hidden + 2 * source * target * hidden
+    model = make_plan(
+        overrides, sequence_length=source_length, decoder_length=target_length
+    ).build_model()
+    encoder_macs = (
+        source_length * (4 * hidden * hidden + 2 * hidden * ffn)
+        + 2 * source_length * source_length * hidden
+    )
+    decoder_macs = (
+        target_length * (4 * hidden * hidden + 2 * hidden * ffn)
+        + 2 * target_length * target_length * hidden
+    )
+    cross_macs = (
+        2 * (source_length + target_length) * hidden * hidden
+        + 2 * source_length * target_length * hidden
+    )
     assert model.forward_flop() == 2 * (
-        encoder_macs + decoder_macs + cross_macs + target * hidden * vocab
+        encoder_macs + decoder_macs + cross_macs + target_length * hidden * vocab
     )
     with pytest.raises(PlanError, match="only to encoder-decoder"):
-        make_plan(decoder_length=target)
+        make_plan(decoder_length=target_length)
 
 
 def test_optimizer_offload_reports_cpu_time_and_host_memory():
@@ -158,7 +174,7 @@ def test_optimizer_offload_reports_cpu_time_and_host_memory():
 
 
 @pytest.mark.parametrize("num_gpus", [1, 4])
-def test_offloaded_parameters_cross_the_host_link_in_both_passes(num_gpus):
+def test_parameter_offload_step_time_includes_pcie_copies_for_forward_and_backward(num_gpus):
     overrides = {"training.offload_parameters": True, "cluster.devices_per_node": num_gpus}
     overrides |= {"batch.global": num_gpus}
     result = simulate(make_70b_plan(overrides, lora_rank=8, sequence_length=64))
@@ -169,12 +185,12 @@ def test_offloaded_parameters_cross_the_host_link_in_both_passes(num_gpus):
     assert result.breakdown.host_copies_s > 0
 
 
-def test_offloaded_parameters_need_zero_3():
+def test_parameter_offload_is_rejected_without_zero_3():
     with pytest.raises(PlanError, match="requires ZeRO-3 or FSDP"):
         make_plan({"training.offload_parameters": True, "parallelism.zero": 2})
 
 
-def test_offloading_checkpoints_overlaps_with_compute():
+def test_offloading_checkpointed_activations_saves_memory_at_equal_step_time():
     on_gpu = simulate(make_70b_plan({}, lora_rank=8))
     offloaded = simulate(make_70b_plan({"training.offload_activations": True}, lora_rank=8))
     input_bytes = 80 * 4096 * 8192 * 2
@@ -183,13 +199,13 @@ def test_offloading_checkpoints_overlaps_with_compute():
     assert offloaded.step_time_s == pytest.approx(on_gpu.step_time_s)
 
 
-def test_offloading_all_activations_is_bound_by_the_host_link():
+def test_offloading_all_activations_makes_step_time_bound_by_pcie_bandwidth():
     result = simulate(make_plan({"training.offload_activations": True}))
     assert result.step_time_s > 2 * result.host_memory.activations / 4 / 31e9
     assert result.breakdown.host_copies_s > 0
 
 
-def test_exports_include_offload_and_notes_for_user_code():
+def test_exported_configs_include_cpu_offload_and_notes_on_nf4_and_liger():
     overrides = {"training.offload_parameters": True}
     qlora_plan = make_plan(overrides, lora_rank=8, quantization="nf4", kernels="liger")
     zero_config = json.loads(export_plan(qlora_plan, "deepspeed"))["zero_optimization"]

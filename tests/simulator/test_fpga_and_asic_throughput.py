@@ -36,7 +36,7 @@ def test_fpga_convolutions_match_the_published_throughput():
     assert sum(flop) / sum(times) == pytest.approx(61.62e9, rel=0.05)
 
 
-def test_anna_chip_matches_the_published_connections_per_second():
+def test_anna_asic_matches_its_published_multiply_adds_per_second():
     """Over 130,000 connections in 1 ms: Boser et al., 1991, abstract."""
     times, flop = zip(*forward_time_and_flop("lenet-5", "anna", "fixed8").values(), strict=True)
     assert sum(flop) / 2 / sum(times) == pytest.approx(130_000 / 1e-3, rel=0.2)

@@ -80,13 +80,13 @@ def test_report_loads_no_external_resources(page):
     assert any("default-src 'none'" in attrs.get("content", "") for _, attrs in page.tags)
 
 
-def test_user_text_is_escaped(page, html_source):
+def test_html_in_plan_title_is_escaped(page, html_source):
     assert HOSTILE_TITLE in page.texts
     assert "<b>" not in html_source
     assert html_source.count("</script>") == 2  # the slider data and the script
 
 
-def test_sliders_start_at_the_plan_and_cover_all_combinations(page, result):
+def test_what_if_sliders_start_at_plan_values_and_cover_all_combinations(page, result):
     grid = json.loads(page.grid)
     sliders = [attrs for tag, attrs in page.tags if attrs.get("type") == "range"]
     sizes = [len(values) for values in grid["values"]]
@@ -108,7 +108,7 @@ def test_html_option_writes_a_complete_file(simulate, tmp_path):
     assert path.read_text(encoding="utf-8").endswith("</html>\n")
 
 
-def test_collective_plan_has_no_html_report(simulate, tmp_path):
+def test_html_option_is_rejected_for_collective_benchmark_plan(simulate, tmp_path):
     path = tmp_path / "report.html"
     code, _, _ = simulate(str(ROOT / "plans" / "all-reduce-8-a100.toml"), "--html", str(path))
     assert code == 2

@@ -1,4 +1,4 @@
-"""Plans for hybrid models: agreement of both engines, and unsupported layouts."""
+"""Plans for Mamba-attention hybrids: equal step times in both engines, and rejected ones."""
 
 import json
 
@@ -23,7 +23,7 @@ def _make_plan(folder, **parallelism):
     )
 
 
-def test_both_engines_agree_on_a_pipeline_of_mixed_block_types(tmp_path):
+def test_analytical_and_event_step_times_agree_for_a_pipelined_hybrid_model(tmp_path):
     plan = _make_plan(tmp_path, tensor=2, pipeline=2)
     analytical, event = simulate(plan), simulate(plan, engine="event")
     assert analytical.step_time_s == pytest.approx(event.step_time_s)

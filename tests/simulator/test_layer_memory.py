@@ -24,7 +24,7 @@ from tests.laws.cp_ep_plans import (
 from tests.laws.small_plans import make_small_plan
 
 FLASH = {"attention": "flash"}
-VGG_TABLES = {
+VGG_PLAN_SECTIONS = {
     "model": {"name": "vgg16"},
     "batch": {"global": 32, "micro": 32},
     "training": {"precision": "fp32"},
@@ -65,7 +65,7 @@ def test_head_holds_activation_gradients_a_weight_gradient_and_logit_copies():
 @pytest.mark.parametrize(
     ("kernels", "implied"), [("library", 1), ("engine", 1), ("compiled", 3), ("eager", 3)]
 )
-def test_loss_copies_include_those_that_the_kernels_imply(kernels, implied):
+def test_fp32_logit_copies_are_the_larger_of_loss_copies_and_the_kernels_own(kernels, implied):
     plan = make_cp_ep_plan(model={"kernels": kernels})
     one_copy, four_copies = (memory_of_layer(plan, "head", copies=copies) for copies in (1, 4))
     assert four_copies.backward_peak - one_copy.backward_peak == (4 - implied) * 4 * SEQ_LEN * VOCAB
@@ -82,7 +82,7 @@ def test_chunked_loss_holds_one_chunk_of_logits_at_a_time():
     assert savings == pytest.approx((12 + 2) * SEQ_LEN * VOCAB * 7 / 8)
 
 
-def test_transformer_engine_blocks_can_use_megatrons_unfused_loss():
+def test_unfused_loss_saves_fp32_logits_and_leaves_block_memory_unchanged():
     fused, unfused = (
         make_cp_ep_plan(model={"kernels": "engine", **loss}) for loss in ({}, {"fused_loss": False})
     )
@@ -101,13 +101,13 @@ def test_block_backward_peak_is_that_of_its_largest_gemm():
     )
 
 
-def test_sequence_parallelism_gathers_the_input_again():
+def test_sequence_parallel_backward_peak_includes_the_regathered_input():
     """With t = 2: 2 f / t output columns, plus the gathered input and its gradient."""
     t = 2
     block = memory_of_layer(make_cp_ep_plan(model=FLASH, tensor=t, sequence=True), "block")
-    columns = 2 * FFN_HIDDEN / t
+    num_columns = 2 * FFN_HIDDEN / t
     assert block.backward_peak == DTYPE_BYTES * (
-        SEQ_LEN * (2 * HIDDEN + columns) + HIDDEN * columns
+        SEQ_LEN * (2 * HIDDEN + num_columns) + HIDDEN * num_columns
     )
 
 
@@ -138,7 +138,7 @@ def test_convolution_workspace_follows_the_chosen_algorithm():
     Winograd's F(4x4, 3x3) has 56 x 56 tiles per sample. It stores 36 fp32 values per tile and input
     or output channel, and per filter.
     """
-    peak_memory = find_peak(schedule_plan(freeze_plan(Plan.from_mapping(VGG_TABLES))))
+    peak_memory = find_peak(schedule_plan(freeze_plan(Plan.from_mapping(VGG_PLAN_SECTIONS))))
     assert peak_memory.location.endswith("(conv1_2)")
     assert peak_memory.breakdown.workspace == 4 * 36 * (32 * 56**2 * (64 + 64) + 64 * 64)
 
@@ -147,7 +147,7 @@ def test_embedding_lookup_has_no_transient_weight_gradient():
     assert memory_of_layer(make_small_plan(), "embedding").weight_grad == 0
 
 
-def test_location_of_the_peak_is_reported():
+def test_result_reports_the_rank_pass_and_layer_of_the_memory_peak():
     peak_memory = find_peak(schedule_plan(freeze_plan(make_small_plan(pipeline=4, microbatches=8))))
     assert peak_memory.rank == 0
     assert peak_memory.location == "backward pass of stage 0, micro-batch 0 (block)"
@@ -160,14 +160,14 @@ def test_location_of_the_peak_is_reported():
     assert sum(report["memory"].values()) == report["memory_peak_bytes"]
 
 
-def test_folding_changes_no_memory():
+def test_simulating_every_rank_gives_the_same_memory():
     plan = make_small_plan(tensor=2, data=2, pipeline=2, overlap=True)
     folded, unfolded = (simulate(plan, is_folded=is_folded) for is_folded in (True, False))
     assert folded.memory == unfolded.memory
 
 
 @pytest.mark.parametrize("name", model_names())
-def test_every_catalogue_model_has_valid_layer_memory(name):
+def test_every_catalogue_model_saves_activations_and_has_no_negative_gradient_memory(name):
     memories = [
         estimate_layer_memory(layer, ShardSpec(samples=2), "none", loss_copies=1, cp_method="ring")
         for layer in set(create_model(name).layers)

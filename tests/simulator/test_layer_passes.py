@@ -28,13 +28,13 @@ def kernel_names(items):
 
 
 def neighbours(items, name):
-    """Return the names of the items before and after the message `name`."""
+    """Return the names of the kernels or messages before and after the message `name`."""
     item_names = [item.name for item in flat_items(items)]
     index = item_names.index(name)
     return item_names[index - 1], item_names[index + 1]
 
 
-def test_one_rank_has_no_messages():
+def test_unsharded_layer_has_no_collectives():
     passes = build_layer_passes(BLOCK, UNSHARDED, "none")
     assert message_names(passes.forward) == message_names(passes.backward) == []
 
@@ -150,7 +150,7 @@ def test_fused_gradient_accumulation_saves_memory_traffic():
     # GEMM reads and writes the fp32 accumulator: 8 instead of 12.
     unfused = ShardSpec(samples=1, grad_dtype_bytes=4)
     fused = ShardSpec(samples=1, grad_dtype_bytes=4, fuse_grad_accumulation=True)
-    sizes = [
+    bytes_accessed = [
         sum(
             item.bytes_accessed
             for item in flat_items(build_layer_passes(BLOCK, shard, "none").backward)
@@ -160,4 +160,4 @@ def test_fused_gradient_accumulation_saves_memory_traffic():
     num_params = sum(
         operator.parameters for operator in BLOCK.operators if isinstance(operator, Linear)
     )
-    assert sizes[0] - sizes[1] == 4 * num_params
+    assert bytes_accessed[0] - bytes_accessed[1] == 4 * num_params

@@ -32,7 +32,7 @@ def test_fsdp_reserves_more_than_its_live_tensors():
     assert breakdown.allocator > breakdown.updating + 2 * NUM_LOGITS  # shards, and 16-bit logits
 
 
-def test_accumulation_keeps_the_gradient_shards():
+def test_gradient_accumulation_keeps_fsdp_gradient_shards_at_the_memory_peak():
     breakdown = memory_breakdown({"training.library": "torchtitan", "batch.global": 16})
     assert breakdown.gradients == pytest.approx(breakdown.weights)
 
@@ -73,7 +73,7 @@ def test_deepspeed_shards_the_bf16_optimizer_without_zero(precision, shards):
     assert breakdown.optimizer == pytest.approx(6 * breakdown.weights / shards)
 
 
-def test_xla_on_a_tpu_needs_only_its_live_tensors():
+def test_xla_on_a_tpu_reserves_no_memory_beyond_its_live_tensors():
     breakdown = memory_breakdown({"training.library": "maxtext", "cluster.device": "tpu-v6e"})
     assert breakdown.total == pytest.approx(breakdown.allocated)
     assert breakdown.buffers == 3 * 2 * 4096 * 14336
@@ -81,14 +81,16 @@ def test_xla_on_a_tpu_needs_only_its_live_tensors():
 
 
 @pytest.mark.parametrize(("tokens", "is_masked"), [(2048, False), (4096, True)])
-def test_sdpa_saves_a_mask_once_the_window_is_reached(tmp_path, tokens, is_masked):
+def test_sdpa_needs_mask_memory_once_the_sequence_reaches_the_sliding_window(
+    tmp_path, tokens, is_masked
+):
     config = {"model_type": "mistral", "sliding_window": 4096, "vocab_size": 32000}
     config |= {"num_hidden_layers": 2, "hidden_size": 4096, "intermediate_size": 14336}
     config |= {"num_attention_heads": 32, "num_key_value_heads": 8}
     file = tmp_path / "config.json"
     file.write_text(json.dumps(config))
-    tables = BASE | {"model": {"file": str(file), "sequence_length": tokens}}
-    plan = Plan.from_mapping(tables, {"training.library": "hf-fsdp"})
+    plan_sections = BASE | {"model": {"file": str(file), "sequence_length": tokens}}
+    plan = Plan.from_mapping(plan_sections, {"training.library": "hf-fsdp"})
     sdpa, flash = (
         find_step_peak(partition_plan(freeze_plan(variant))).breakdown.reserved
         for variant in (plan, plan.replace({"model.attention": "flash"}))

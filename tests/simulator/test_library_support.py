@@ -1,4 +1,4 @@
-"""Each library's record lists the parallel layouts that it can launch."""
+"""Plans are checked against the parallel layouts that each training library supports."""
 
 import json
 from pathlib import Path
@@ -9,8 +9,8 @@ import pytest
 from rehearsal import Plan
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
-from rehearsal.simulator.planning.libraries.support import FEATURES
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import Library
 
 INTERLEAVED = {"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}
@@ -39,16 +39,16 @@ def test_every_library_can_launch_its_own_defaults(library):
     support = LIBRARIES[library].support
 
     assert check_library_support(make_plan(library)) == []
-    assert set(support.features) <= FEATURES.keys()
+    assert set(support.features) <= LAYOUT_FEATURES.keys()
     assert support.version
     assert support.source
 
 
-def test_feature_names_are_parallelism_keys():
-    assert FEATURES.keys() <= ParallelismSection.model_fields.keys()
+def test_library_layout_features_are_named_after_parallelism_keys():
+    assert LAYOUT_FEATURES.keys() <= ParallelismSection.model_fields.keys()
 
 
-def test_a_plan_without_a_library_is_unrestricted():
+def test_plan_without_a_training_library_has_no_unsupported_settings():
     assert check_library_support(make_plan(None, pipeline=4, zero=2, schedule="zb-h1")) == []
 
 
@@ -82,7 +82,7 @@ def test_a_plan_without_a_library_is_unrestricted():
         ("fms-fsdp", {"shard": 16}, ["shard"]),
     ],
 )
-def test_unsupported_layouts_are_reported_by_key(library, layout, keys):
+def test_library_support_check_names_each_unsupported_parallelism_key(library, layout, keys):
     assert unsupported_keys(make_plan(library, **layout)) == keys
 
 
@@ -91,7 +91,7 @@ def test_megatron_requires_sequence_parallelism_only_for_moe():
     assert unsupported_keys(make_plan("megatron-lm", "mixtral-8x7b", tensor=2)) == ["sequence"]
 
 
-def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
+def test_layout_that_the_library_cannot_launch_is_simulated_with_a_warning(tmp_path, capsys):
     path = tmp_path / "plan.toml"
     layout = {"tensor": 2, "pipeline": 4, "zero": 2, "schedule": "zb-h1"}
     path.write_text(make_plan("deepspeed", "llama2-13b", **layout).dump())
@@ -110,7 +110,7 @@ def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
         assert any(text in note for note in notes)
 
 
-def support_table_row(library):
+def format_support_table_row(library):
     support = LIBRARIES[library].support
     cells = (support.features, support.schedules, support.zero_stages, support.recompute_modes)
     cell_texts = (", ".join(map(str, cell)) or "none" for cell in cells)
@@ -121,9 +121,11 @@ def test_docs_list_what_each_library_supports():
     page = (Path(__file__).parents[2] / "docs" / "libraries.md").read_text("utf-8")
 
     documented_sources = {
-        LIBRARIES[name].support.source for name in LIBRARIES if support_table_row(name) in page
+        LIBRARIES[name].support.source
+        for name in LIBRARIES
+        if format_support_table_row(name) in page
     }
 
     assert documented_sources == {record.support.source for record in LIBRARIES.values()}
-    assert support_table_row("hf-ddp") in page
-    assert support_table_row("hf-fsdp") in page
+    assert format_support_table_row("hf-ddp") in page
+    assert format_support_table_row("hf-fsdp") in page

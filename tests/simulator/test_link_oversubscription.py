@@ -14,7 +14,7 @@ from tests.laws.small_plans import make_networked_plan
 LARGE_MODEL = {"hidden": 512, "length": 128}
 
 
-def test_rates_add_up_while_messages_overlap():
+def test_link_is_oversubscribed_while_concurrent_message_rates_sum_above_one():
     start, end = np.array([0.0, 2.0, 5.0]), np.array([4.0, 6.0, 7.0])
     # 0.7 + 0.7 from 2 to 4, 0.7 + 0.2 from 5 to 6.
     assert _measure_oversubscription(start, end, np.array([0.7, 0.7, 0.2])) == (1.4, 2.0)
@@ -27,14 +27,14 @@ def test_back_to_back_messages_do_not_oversubscribe():
 
 
 @pytest.mark.parametrize("layout", [{"data": 4}, {"pipeline": 4}], ids=str)
-def test_engines_agree_without_oversubscription(layout):
+def test_analytical_and_event_step_times_are_equal_if_no_link_is_oversubscribed(layout):
     plan = make_networked_plan("star", **LARGE_MODEL, **layout)
     analytical = simulate(plan, engine="analytical")
     assert find_oversubscribed_link(analytical) is None
     assert simulate(plan).step_time_s == pytest.approx(analytical.step_time_s, rel=1e-9)
 
 
-def test_oversubscribed_link_explains_why_the_engines_differ():
+def test_analytical_report_names_the_oversubscribed_link_when_event_engine_is_slower():
     """A stage's pipeline sends and its gradients leave through the same NIC."""
     layout = {"pipeline": 4, "data": 2, "overlap": True, "microbatches": 2}
     plan = make_networked_plan("star", **LARGE_MODEL, **layout, bucket="40 kB", layers=8)

@@ -1,4 +1,4 @@
-"""Bytes per link against routing every send, and how reports show them."""
+"""The bytes on each link match routing every send, and reports show the busiest links."""
 
 import json
 
@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.results.links import (
     busiest_links,
@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.results.links import (
     utilization,
 )
 from rehearsal.simulator.primitives.workload import Message
-from tests.laws.small_plans import make_networked_plan, random_layouts
+from tests.laws.small_plans import make_networked_plan, random_parallel_options
 
 TOLERANCE = 1e-12
 property_settings = settings(derandomize=True, deadline=None, max_examples=15, database=None)
@@ -64,7 +64,7 @@ def iter_sends(message, group, builder):
             yield ring[sender], ring[receiver], size * round_.count
 
 
-@given(random_layouts(), st.sampled_from(["star", "ring", "wheel", "full"]), st.booleans())
+@given(random_parallel_options(), st.sampled_from(["star", "ring", "wheel", "full"]), st.booleans())
 @property_settings
 def test_link_bytes_equal_sum_over_individual_sends(options, topology, is_folded):
     nodes = options["tensor"] * options["pipeline"] * options["data"]
@@ -83,20 +83,20 @@ def test_on_a_star_every_byte_crosses_two_links(data, bucket, overlap):
     """Σ links = 2 · wire bytes, which are in proportion to the sum of the buckets."""
     options = {"data": data, "bucket": bucket, "overlap": overlap, "layers": 3}
     result = simulate_analytically("star", **options)
-    (row,) = result.ledger
-    wire_bytes = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].wire_bytes(row.bytes, data)
-    assert wire_bytes == pytest.approx(2 * (data - 1) * row.bytes, rel=TOLERANCE)
+    (comm_total,) = result.ledger
+    wire_bytes = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].wire_bytes(comm_total.bytes, data)
+    assert wire_bytes == pytest.approx(2 * (data - 1) * comm_total.bytes, rel=TOLERANCE)
     assert compute_link_bytes(result).sum() == pytest.approx(2 * wire_bytes, rel=TOLERANCE)
 
 
-@given(random_layouts())
+@given(random_parallel_options())
 @property_settings
-def test_comm_table_is_independent_of_topology(options):
-    switch = simulate_analytically("switch", **options)
+def test_communication_bytes_and_counts_are_independent_of_the_topology(options):
+    non_blocking_result = simulate_analytically("switch", **options)
     for topology in ("star", "ring", "full"):
-        assert simulate_analytically(topology, **options).ledger == switch.ledger
-    assert switch.link_bytes is None
-    assert "network" not in switch.to_json()
+        assert simulate_analytically(topology, **options).ledger == non_blocking_result.ledger
+    assert non_blocking_result.link_bytes is None
+    assert "network" not in non_blocking_result.to_json()
 
 
 def test_both_engines_put_the_same_bytes_on_links():
@@ -107,7 +107,7 @@ def test_both_engines_put_the_same_bytes_on_links():
     )
 
 
-@given(random_layouts())
+@given(random_parallel_options())
 @property_settings
 def test_link_utilization_never_exceeds_one(options):
     result = simulate(make_networked_plan("ring", **options))
@@ -117,8 +117,8 @@ def test_link_utilization_never_exceeds_one(options):
 def test_utilization_is_bytes_over_link_capacity():
     """Each forward link of an n-ring carries 2 (n - 1) / n · S, and reverse links 0."""
     result = simulate_analytically("ring", data=4, hidden=512, order="rank")
-    (row,) = result.ledger
-    expected_bytes = 2 * (4 - 1) / 4 * row.bytes
+    (comm_total,) = result.ledger
+    expected_bytes = 2 * (4 - 1) / 4 * comm_total.bytes
     links = busiest_links(result, 100)
     assert len(links) == 4
     for link in links:

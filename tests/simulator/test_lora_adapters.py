@@ -69,8 +69,10 @@ def test_only_lora_has_gradients_and_optimizer_state():
 
 
 def test_only_lora_gradients_are_all_reduced():
-    rows = comm_totals(lora_plan())
-    assert rows["all-reduce", "data"][0] == 4 * LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+    comm_by_collective = comm_totals(lora_plan())
+    assert (
+        comm_by_collective["all-reduce", "data"][0] == 4 * LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+    )
 
 
 def test_frozen_weights_need_dgrad_but_no_wgrad():
@@ -86,7 +88,9 @@ def test_frozen_weights_need_dgrad_but_no_wgrad():
 @pytest.mark.parametrize(
     ("kernels", "bytes_per_element"), [("eager", (10, 4, 6)), ("compiled", (6, 0, 0))]
 )
-def test_lora_residual_add_memory_traffic(kernels, bytes_per_element):
+def test_lora_elementwise_memory_traffic_matches_eager_and_compiled_kernels(
+    kernels, bytes_per_element
+):
     """Bytes per element: of the output in forward and backward, and of the input."""
     model = (
         lora_plan()
@@ -102,7 +106,7 @@ def test_lora_residual_add_memory_traffic(kernels, bytes_per_element):
     assert sum(op.backward_bytes for op in elementwise_ops) == backward
 
 
-def test_megatron_has_one_adapter_for_each_fused_module():
+def test_megatron_lora_has_one_adapter_per_fused_linear_layer():
     model = lora_plan().replace({"model.kernels": "engine"}).build_model()
     in_plus_out_features = (
         (HIDDEN + 3 * HIDDEN)
@@ -121,12 +125,12 @@ def test_zero_3_shards_and_gathers_frozen_weights_but_reduces_only_adapters(gath
         peak_breakdown_and_rank(build_job(freeze_plan(sharded)))[0].weights
         == (2 * FROZEN_PARAMETERS + 4 * num_trainable) / 4
     )
-    rows = comm_totals(sharded)
-    assert rows["reduce-scatter", "shard"][0] == 4 * num_trainable
+    comm_by_collective = comm_totals(sharded)
+    assert comm_by_collective["reduce-scatter", "shard"][0] == 4 * num_trainable
     # Forward and backward, but the head stays gathered between them. DeepSpeed keeps
     # tensors as small as these adapters on every GPU.
     gathered = FROZEN_PARAMETERS + num_trainable * (gather == "layer")
-    assert rows["all-gather", "shard"][0] == pytest.approx(
+    assert comm_by_collective["all-gather", "shard"][0] == pytest.approx(
         2 * (2 * gathered - (VOCAB * HIDDEN + HIDDEN))
     )
 

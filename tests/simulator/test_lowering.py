@@ -1,4 +1,4 @@
-"""The ops of one training step and their dependencies."""
+"""Lowering a plan gives the ops of a training step in order, with their dependencies."""
 
 from dataclasses import astuple
 
@@ -27,7 +27,7 @@ def op_messages(op):
     return [item for item in leaves if isinstance(item, Message)]
 
 
-def test_op_order_on_one_device():
+def test_single_gpu_runs_passes_then_gradient_sync_norm_and_optimizer():
     ops = lowered_ops(microbatches=2)
     assert op_names(ops) == [
         *("0F0", "0B0", "0F1", "0B1"),
@@ -35,7 +35,7 @@ def test_op_order_on_one_device():
     ]
 
 
-def test_op_order_and_dependencies_of_two_stages():
+def test_two_stage_pipeline_ops_depend_on_each_others_sends():
     ops = lowered_ops(pipeline=2, microbatches=1)
     assert op_names(ops) == [
         *("0F0", "send 0F0", "0B0", "gradients"),
@@ -96,7 +96,7 @@ def test_every_rank_runs_its_schedule_in_order(plan):
 
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
-def test_identical_ops_share_a_kernel_sequence(plan):
+def test_forward_passes_of_a_stage_share_one_kernel_sequence(plan):
     ops = build_job(freeze_plan(plan)).workload.ops
     sequence_by_stage = {}
     for op in ops:
@@ -105,27 +105,29 @@ def test_identical_ops_share_a_kernel_sequence(plan):
             assert sequence_by_stage.setdefault(stage, op.sequence) is op.sequence
 
 
-def test_buckets_close_with_the_layer_that_fills_them():
+def test_gradient_bucket_closes_with_the_layer_that_fills_it():
     # Gradients in fp16, in their order: head 256 bytes, four blocks of 2 (12 h² + 13 h)
     # = 99,968 each, embedding 135,168. 40 kB closes with head and block, and then with
     # every layer; 150 kB with head and two blocks, two blocks, embedding; 1 GB never.
-    for bucket, count in (("40 kB", 5), ("150 kB", 3), ("1 GB", 1)):
+    for bucket, num_buckets in (("40 kB", 5), ("150 kB", 3), ("1 GB", 1)):
         ops = lowered_ops(data=2, layers=4, overlap=True, bucket=bucket, vocabulary=1024)
         buckets = [op for op in ops if op.name.startswith("bucket")]
-        assert len(buckets) == count
+        assert len(buckets) == num_buckets
         assert {op.stream for op in buckets} == {"data"}
 
 
 @pytest.mark.parametrize("bucket", ["1 kB", "100 kB", "1 GB"])
-def test_buckets_hold_every_gradient_once(bucket):
+def test_bucket_bytes_sum_to_each_stages_gradient_bytes(bucket):
     job = build_job(
         freeze_plan(make_small_plan(data=2, pipeline=2, layers=4, overlap=True, bucket=bucket))
     )
-    sizes = [0.0, 0.0]
+    bucket_bytes_by_rank = [0.0, 0.0]
     for op in job.workload.ops:
         if op.name.startswith("bucket"):
-            sizes[op.ranks[0]] += sum(message.num_bytes for message in op_messages(op))
-    assert sizes == [stage.grad_bytes for stage in job.stages]
+            bucket_bytes_by_rank[op.ranks[0]] += sum(
+                message.num_bytes for message in op_messages(op)
+            )
+    assert bucket_bytes_by_rank == [stage.grad_bytes for stage in job.stages]
 
 
 def test_bucket_all_reduces_overlap_the_backward_pass():
@@ -161,7 +163,7 @@ def test_simulated_rank_represents_all_tp_and_dp_ranks_of_its_stage():
     assert [sim_rank.multiplicity for sim_rank in sim_ranks] == [8, 8, 8]
 
 
-def test_layouts_with_the_same_schedule_share_an_op_table():
+def test_plans_that_differ_only_in_tp_size_share_one_cached_op_table():
     without_tp, with_tp = (
         build_job(freeze_plan(make_small_plan(tensor=tensor, pipeline=2, microbatches=4))).workload
         for tensor in (1, 2)
@@ -183,7 +185,7 @@ def test_workload_built_from_ops_equals_that_from_its_op_table():
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 @given(plan=random_plans())
 @settings(derandomize=True, deadline=None, max_examples=25)
-def test_compute_only_fast_path_emits_the_same_ops(zero, plan):
+def test_emitting_passes_in_bulk_gives_the_same_ops_as_one_by_one(zero, plan):
     """The cached op table equals the result of emitting each pass separately."""
     if plan.parallelism.data > 1 and plan.parallelism.schedule != "zb-auto":
         plan = plan.replace({"parallelism.zero": zero})

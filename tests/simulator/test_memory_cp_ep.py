@@ -27,13 +27,13 @@ NUM_EXPERTS, TOP_K = MOE_KEYS["experts"], MOE_KEYS["top_k"]
 
 
 def first_block_bytes(plan, function=saved_activation_bytes, *args):
-    """Return the bytes that the first block of a plan saves."""
+    """Return the activation bytes that a plan's first transformer block saves for backward."""
     block = next(layer for layer in plan.build_model().layers if layer.role == "block")
     return function(block, build_shard_spec(freeze_plan(plan)), *args)
 
 
 def test_device_holds_its_local_experts_and_all_dense_parameters():
-    """A device has E / ep experts of 3 · h · f, plus all dense parameters.
+    """A device holds 1 / EP of the experts, each 3 · h · f, plus all dense parameters.
 
     Those are two embeddings of V · h and a final norm of h. Each block adds QKV of h · (h + 2 · 4 ·
     8), a projection of h², a router of E · h and two norms of h.

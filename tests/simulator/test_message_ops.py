@@ -3,16 +3,16 @@
 import pytest
 from hypothesis import given, settings
 
+from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.message_ops import split_message_ops
 from rehearsal.simulator.lowering.stage_lowering import lower_stages
-from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
-from tests.laws.small_plans import make_networked_plan, make_small_plan, random_layouts
+from tests.laws.small_plans import make_networked_plan, make_small_plan, random_parallel_options
 
 property_settings = settings(derandomize=True, deadline=None, max_examples=20, database=None)
 
@@ -28,7 +28,7 @@ def messages_in(sequence):
     return [item for item in items if isinstance(item, Message)]
 
 
-@given(random_layouts())
+@given(random_parallel_options())
 @property_settings
 def test_every_message_becomes_a_separate_op(options):
     original = lower_plan(make_networked_plan("star", **options))
@@ -44,20 +44,20 @@ def test_every_message_becomes_a_separate_op(options):
     assert build_comm_table(split, dims) == build_comm_table(original, dims)
 
 
-@given(random_layouts())
+@given(random_parallel_options())
 @property_settings
-def test_messages_of_inline_axes_stay_between_kernels(options):
+def test_tp_messages_kept_inline_do_not_become_separate_ops(options):
     split, messages, _ = split_message_ops(
         lower_plan(make_networked_plan("star", **options)), ("tensor",)
     )
-    assert "tensor" not in {entry.message.axis for entry in messages.values()}
+    assert "tensor" not in {sent_message.message.axis for sent_message in messages.values()}
     dims = ParallelDims(options["tensor"], options["data"], options["pipeline"])
     original = lower_plan(make_networked_plan("star", **options))
     assert build_comm_table(split, dims) == build_comm_table(original, dims)
 
 
-def test_identical_layers_share_a_sequence_but_different_ranks_do_not():
-    """The number of message sequences does not grow with the micro-batches.
+def test_message_ops_are_shared_by_microbatches_but_not_by_pipeline_stages():
+    """The number of distinct message ops does not grow with the number of micro-batches.
 
     Sends between different stages stay separate, because they use different links.
     """
@@ -70,14 +70,14 @@ def test_identical_layers_share_a_sequence_but_different_ranks_do_not():
     )
     assert len(with_2_microbatches) == len(with_8_microbatches)
     pairs = [
-        entry.message.pair
-        for entry in with_2_microbatches.values()
-        if entry.message.axis != "model"
+        sent_message.message.pair
+        for sent_message in with_2_microbatches.values()
+        if sent_message.message.axis != "model"
     ]
     assert {(0, 1), (1, 2), (2, 3), (1, 0), (2, 1), (3, 2)} <= set(pairs)
 
 
-def test_unfolded_ranks_keep_their_mesh_coordinates():
+def test_message_ops_keep_mesh_coordinates_when_every_rank_is_simulated():
     """Otherwise all replicas would send over the links of the first."""
     plan = make_small_plan(tensor=2, pipeline=2, data=3)
     unfolded = unfold_workload(lower_plan(plan), ParallelDims(2, 3, 1))
@@ -85,14 +85,14 @@ def test_unfolded_ranks_keep_their_mesh_coordinates():
     assert split.sim_ranks == unfolded.sim_ranks
     coordinates = {
         (sim_rank.data, sim_rank.pipeline, sim_rank.tensor)
-        for entry in messages.values()
-        for sim_rank in entry.sim_ranks
+        for sent_message in messages.values()
+        for sim_rank in sent_message.sim_ranks
     }
     assert len(coordinates) == plan.world_size
 
 
 @pytest.mark.parametrize("is_folded", [True, False])
-def test_a_job_has_traffic_for_every_message_between_nodes(is_folded):
+def test_every_inter_node_message_is_routed_over_the_topology(is_folded):
     job = build_job(
         freeze_plan(make_networked_plan("ring", tensor=2, pipeline=2, data=2)), is_folded=is_folded
     )

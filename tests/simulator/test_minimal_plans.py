@@ -5,7 +5,7 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.notes import plan_notes
+from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
@@ -56,7 +56,7 @@ def test_recomputation_is_enabled_only_to_avoid_oom():
     assert "recompute = " not in resolved.dump()
 
 
-def test_recomputation_stays_off_if_explicit_or_without_a_library():
+def test_recomputation_stays_off_if_set_to_none_or_no_library_is_given():
     plan = make_plan((36, 4096, 32), (512, 16), (4, 1), 16)
     explicit = plan.replace({"parallelism.recompute": "none"})
     without_library = plan.replace({"training.library": None})
@@ -75,7 +75,7 @@ def test_recomputation_stays_off_if_explicit_or_without_a_library():
         ("v100", {"link": "infiniband-edr"}, 1),
     ],
 )
-def test_default_nic_count_follows_the_reference_node(device, network, num_nics):
+def test_default_nic_count_depends_on_gpu_type_link_and_library(device, network, num_nics):
     shape = ((36, 4096, 32), (512, 1), (4, 1), 16)
     plan = make_plan(*shape, device=device, network=network)
     without_library = plan.replace({"training.library": None})

@@ -55,26 +55,26 @@ def test_token_crosses_network_once_per_target_node(group_size, max_nodes, copie
     Between nodes, each of the g groups of ranks with the same local index sends N ≤ k copies of its
     tokens. Within a node, each token is sent k times.
     """
-    rows = comm_totals(node_limited_plan(group_size, max_nodes, data=8, expert=8))
+    totals_by_collective = comm_totals(node_limited_plan(group_size, max_nodes, data=8, expert=8))
     calls = 4 * LAYERS * MICROBATCHES
     token_bytes = DTYPE_BYTES * MICRO_BATCH * SEQ_LEN * HIDDEN
     inter_node_calls = calls * group_size
-    assert rows["all-to-all", "expert-across"] == (
+    assert totals_by_collective["all-to-all", "expert-across"] == (
         inter_node_calls * copies * token_bytes,
         inter_node_calls,
     )
     intra_node_calls = calls * (8 // group_size)
-    assert rows["all-to-all", "expert-inside"] == (
+    assert totals_by_collective["all-to-all", "expert-inside"] == (
         intra_node_calls * TOP_K * token_bytes,
         intra_node_calls,
     )
-    assert ("all-to-all", "expert") not in rows
+    assert ("all-to-all", "expert") not in totals_by_collective
 
 
 def test_single_node_has_no_inter_node_all_to_all():
-    rows = comm_totals(node_limited_plan(4, data=4, expert=4))
-    assert ("all-to-all", "expert-across") not in rows
-    assert rows["all-to-all", "expert-inside"][1] == 4 * LAYERS * MICROBATCHES
+    totals_by_collective = comm_totals(node_limited_plan(4, data=4, expert=4))
+    assert ("all-to-all", "expert-across") not in totals_by_collective
+    assert totals_by_collective["all-to-all", "expert-inside"][1] == 4 * LAYERS * MICROBATCHES
 
 
 def test_fp8_dispatch_is_combined_in_compute_precision_on_reverse_path():
@@ -111,7 +111,9 @@ def test_fp8_dispatch_is_combined_in_compute_precision_on_reverse_path():
     per_node=st.sampled_from([4, 8]),
 )
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_engines_agree(group_size, max_nodes, pipeline, recompute, per_node):
+def test_analytical_and_event_engines_give_same_step_time_with_node_limited_dispatch(
+    group_size, max_nodes, pipeline, recompute, per_node
+):
     plan = node_limited_plan(
         group_size,
         max_nodes,
@@ -133,7 +135,7 @@ def test_engines_agree(group_size, max_nodes, pipeline, recompute, per_node):
         assert analytical_time == pytest.approx(event_time, rel=1e-9)
 
 
-def test_fewer_copies_over_a_slow_network_are_faster():
+def test_node_limited_dispatch_is_faster_than_flat_all_to_all_on_slow_network():
     options = {"data": 8, "expert": 8, "per_node": 4, "hidden": 2048, "length": 512}
     node_limited, flat = node_limited_plan(4, 1, **options), node_limited_plan(1, **options)
     times = [
@@ -151,7 +153,7 @@ def test_fewer_copies_over_a_slow_network_are_faster():
     ],
 )
 def test_invalid_dispatch_groups_are_rejected(overrides, problem):
-    tables = make_cp_ep_plan(experts=MOE_KEYS, data=8, expert=8).model_dump(exclude_unset=True)
-    tables["parallelism"] |= overrides
+    plan_data = make_cp_ep_plan(experts=MOE_KEYS, data=8, expert=8).model_dump(exclude_unset=True)
+    plan_data["parallelism"] |= overrides
     with pytest.raises(PlanError, match=problem):
-        Plan.from_mapping(tables)
+        Plan.from_mapping(plan_data)

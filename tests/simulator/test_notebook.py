@@ -21,8 +21,8 @@ def test_quickstart_notebook_exists():
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_outputs_are_stored_and_small(path):
-    """`make notebooks` regenerates them."""
+def test_notebook_is_fully_executed_without_errors_and_below_200_kb(path):
+    """`make notebooks` regenerates the stored outputs."""
     cells = read_cells(path, "code")
     assert [cell["execution_count"] for cell in cells] == [*range(1, len(cells) + 1)]
     outputs = [output for cell in cells for output in cell["outputs"]]

@@ -6,17 +6,17 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
-from tests.laws.small_plans import small_plan_tables
+from tests.laws.small_plans import small_plan_sections
 
 
 def large_plan(layers=32, hidden=4096, seq_len=2048, heads=32, micro_batch_size=1, **plan_kwargs):
     """Build a plan with several billion parameters on A100s."""
     dimensions = {"layers": layers, "hidden": hidden, "length": seq_len, "heads": heads}
-    tables = small_plan_tables(
+    plan_data = small_plan_sections(
         **dimensions, micro=micro_batch_size, vocabulary=32000, **plan_kwargs
     )
-    tables["model"]["attention"] = "flash"
-    return Plan.from_mapping(tables)
+    plan_data["model"]["attention"] = "flash"
+    return Plan.from_mapping(plan_data)
 
 
 @pytest.mark.parametrize(

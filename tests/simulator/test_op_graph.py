@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.graph import DeadlockError, build_graph, raise_deadlock
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import DeadlockError, build_op_graph, raise_deadlock
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
 
@@ -21,8 +21,8 @@ def make_workload(*ops):
     return Workload(TWO_RANKS, ops)
 
 
-def test_stream_order_becomes_edges():
-    graph = build_graph(
+def test_consecutive_ops_on_a_stream_get_a_dependency_edge():
+    graph = build_op_graph(
         make_workload(
             make_op("a", (0,)),
             make_op("b", (0,), "data"),
@@ -38,12 +38,14 @@ def test_stream_order_becomes_edges():
     assert graph.device_time == [1.0] * 5
 
 
-def test_duplicate_edge_counts_once():
-    graph = build_graph(make_workload(make_op("a", (0,)), make_op("b", (0,), after=(0,))), TIMINGS)
+def test_explicit_dependency_that_repeats_stream_order_is_counted_once():
+    graph = build_op_graph(
+        make_workload(make_op("a", (0,)), make_op("b", (0,), after=(0,))), TIMINGS
+    )
     assert graph.num_predecessors == [0, 1]
 
 
-def test_stream_edges_are_added_only_after_the_first_overlap():
+def test_stream_order_adds_no_edges_while_each_op_already_waits_for_the_last():
     ops = make_workload(
         make_op("a", (0,)),
         make_op("send a", (0,), "data", after=(0,)),
@@ -52,25 +54,25 @@ def test_stream_edges_are_added_only_after_the_first_overlap():
         make_op("c", (0,)),  # overlaps that send
         make_op("send c", (0,), "data", after=(4,)),
     )
-    successors = build_graph(ops, TIMINGS).successors
+    successors = build_op_graph(ops, TIMINGS).successors
     assert successors == [(1,), (2,), (3, 4), (5,), (5,), ()]
 
 
-@pytest.mark.parametrize("engine", [longest_path, simulate_events])
+@pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
 def test_op_can_wait_for_one_that_its_host_launches_later(engine):
     ops = make_workload(
         make_op("a", (0,), after=(1,)), make_op("b", (0,), "data"), make_op("c", (0,))
     )
-    assert engine(build_graph(ops, TIMINGS)).end == [2.0, 1.0, 3.0]
+    assert engine(build_op_graph(ops, TIMINGS)).end == [2.0, 1.0, 3.0]
 
 
-@pytest.mark.parametrize("engine", [longest_path, simulate_events])
-def test_dependency_cycle_never_ends(engine):
+@pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
+def test_ops_in_a_dependency_cycle_get_an_end_time_of_minus_one(engine):
     cycle = make_workload(make_op("a", (0,), after=(1,)), make_op("b", (1,), after=(0,)))
-    assert engine(build_graph(cycle, TIMINGS)).end == [-1.0, -1.0]
+    assert engine(build_op_graph(cycle, TIMINGS)).end == [-1.0, -1.0]
 
 
-@pytest.mark.parametrize("engine", [longest_path, simulate_events])
+@pytest.mark.parametrize("engine", [compute_longest_path, simulate_events])
 def test_blocking_receives_before_sends_deadlock(engine):
     # Each rank posts its blocking receive before the send that the other waits for.
     deadlocked = make_workload(
@@ -79,7 +81,7 @@ def test_blocking_receives_before_sends_deadlock(engine):
         make_op("receive 1", (1,), "send-forward", (1,), host_waits=True),
         make_op("send 1", (1,), "data"),
     )
-    times = engine(build_graph(deadlocked, TIMINGS))
+    times = engine(build_op_graph(deadlocked, TIMINGS))
     assert times.end == [-1.0] * 4
     with pytest.raises(DeadlockError, match="4 ops can never start") as caught:
         raise_deadlock(deadlocked, times.end)

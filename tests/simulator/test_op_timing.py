@@ -1,4 +1,4 @@
-"""Op timings compose like the kernels that they summarize."""
+"""Combining `OpTiming` objects gives the times of running their kernels one by one."""
 
 from dataclasses import astuple
 
@@ -7,12 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.pricing.price import (
-    ZERO_TIMING,
-    OpTiming,
-    kernel_timing,
-    message_timing,
-)
+from rehearsal.simulator.pricing.price import ZERO_TIMING, OpTiming, kernel_timing, message_timing
 
 times = st.floats(0, 1e3)
 items = st.tuples(st.sampled_from([kernel_timing, message_timing]), times, times)
@@ -64,20 +59,20 @@ def test_followed_by_is_associative(a, b, c):
 
 @given(timings)
 @settings(derandomize=True, deadline=None)
-def test_zero_timing_is_the_identity(timing):
+def test_prepending_or_appending_a_zero_timing_changes_nothing(timing):
     assert_close(timing.followed_by(ZERO_TIMING), timing)
     assert_close(ZERO_TIMING.followed_by(timing), timing)
 
 
 @given(timings, st.integers(1, 40))
 @settings(derandomize=True, deadline=None)
-def test_repeat_equals_concatenation_with_itself(timing, count):
+def test_timing_repeated_n_times_equals_n_concatenated_copies(timing, count):
     assert_close(timing.repeat(count), chain_timings([timing] * count))
 
 
 @given(timings, st.integers(1, 6), st.integers(1, 6))
 @settings(derandomize=True, deadline=None)
-def test_repeat_counts_add_and_multiply(timing, m, n):
+def test_consecutive_repeats_add_their_counts_and_nested_repeats_multiply(timing, m, n):
     assert_close(timing.repeat(m).followed_by(timing.repeat(n)), timing.repeat(m + n))
     assert_close(timing.repeat(m).repeat(n), timing.repeat(m * n))
 
@@ -92,7 +87,7 @@ def test_compute_and_comm_time_sum_to_device_time(timing):
 
 @given(items, sequences, times, times)
 @settings(derandomize=True, deadline=None)
-def test_overlap_behaves_like_two_streams_that_fork_and_join(
+def test_overlapped_message_and_kernels_end_when_the_slower_stream_does(
     message_item, sequence, device_ready, host_start
 ):
     # The host launches the message, then the kernels. Each stream waits only for its own work, and
@@ -108,7 +103,7 @@ def test_overlap_behaves_like_two_streams_that_fork_and_join(
     assert overlapped.compute_time + overlapped.comm_time == pytest.approx(overlapped.device_time)
 
 
-def test_device_bound_and_launch_bound_examples():
+def test_idle_device_end_time_is_set_by_the_slower_of_kernels_and_launches():
     # Two 5 s kernels with 1 s launches start at 1 s and end at 11 s. Two 1 s kernels with 5 s
     # launches also end at 11 s, because the second is launched at 10 s.
     slow_device, slow_host = kernel_timing(5.0, 1.0).repeat(2), kernel_timing(1.0, 5.0).repeat(2)
@@ -116,7 +111,7 @@ def test_device_bound_and_launch_bound_examples():
     assert slow_host == OpTiming(2.0, 11.0, 10.0, 2.0, 0.0)
 
 
-def test_fields_may_be_arrays():
+def test_op_timings_with_numpy_array_fields_combine_elementwise():
     batched = kernel_timing(np.array([5.0, 1.0]), np.array([1.0, 5.0])).repeat(2)
     assert batched.end_if_idle.tolist() == [11.0, 11.0]
     assert batched.followed_by(message_timing(1.0, 0.0)).end_if_idle.tolist() == [12.0, 12.0]

@@ -41,13 +41,13 @@ def test_optimizer_state_is_fp32_plus_a_master_copy(optimizer, states, zero, sha
     assert gpu_memory.optimizer == 4 * (states + 1) * num_params / shards
 
 
-def test_lbfgs_reads_its_history_twice():
+def test_lbfgs_memory_traffic_and_state_grow_with_its_history_length():
     """The update takes 5 memory passes, each history pair 10, and bookkeeping 9.
 
     A pair needs 2 dot products of 2 vectors and 2 additions of 3.
     """
-    passes = 4 + 1 + 2 * (2 + 3) * LBFGS_HISTORY + 9
-    assert optimizer_bytes_accessed("lbfgs", "fp32", "fp32", LBFGS_HISTORY) == 4 * passes
+    num_memory_passes = 4 + 1 + 2 * (2 + 3) * LBFGS_HISTORY + 9
+    assert optimizer_bytes_accessed("lbfgs", "fp32", "fp32", LBFGS_HISTORY) == 4 * num_memory_passes
     assert optimizer_state_bytes("lbfgs", "fp32", LBFGS_HISTORY) == 4 * (2 * LBFGS_HISTORY + 2)
     assert optimizer_scratch_bytes("lbfgs") == 4
 
@@ -75,7 +75,7 @@ def test_8bit_adam_and_adafactor_have_compact_state():
 
 
 @pytest.mark.parametrize(("zero", "shards"), [(0, 1), (1, 4)])
-def test_muon_orthogonalises_each_matrix_once(zero, shards):
+def test_muon_flop_and_message_sizes_match_one_orthogonalization_per_matrix(zero, shards):
     plan = make_small_plan(data=4).replace({"training.optimizer": "muon", "parallelism.zero": zero})
     job = schedule_plan(freeze_plan(plan))
     model = job.model
@@ -120,6 +120,6 @@ def test_offloaded_optimizer_copies_gradients_and_updates_on_the_host(zero, shar
 
 def test_muon_rejects_offloading():
     """Its GEMMs run on the GPU, which would not have the optimizer state."""
-    keys = {"training.offload": True, "training.optimizer": "muon"}
+    overrides = {"training.offload": True, "training.optimizer": "muon"}
     with pytest.raises(PlanError, match=r"training\.offload"):
-        make_small_plan(data=4).replace(keys)
+        make_small_plan(data=4).replace(overrides)

@@ -73,7 +73,7 @@ def test_interrupted_search_writes_partial_files(workdir, simulate, monkeypatch)
     assert after.keys() - before.keys() == {"old.partial.csv", "plan.partial.toml"}
 
 
-def test_a_link_fit_backs_up_a_measured_profile(workdir, simulate):
+def test_calibrating_from_nccl_tests_backs_up_an_existing_calibration_profile(workdir, simulate):
     measured = "[kernels.fp32]\nlaunch = '5 us'\n"
     (workdir / "machine.toml").write_text(measured)
     simulate("calibrate", "--from-nccl-tests", "old.csv", "--out", "machine.toml")

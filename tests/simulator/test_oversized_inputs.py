@@ -8,8 +8,8 @@ from rehearsal import Plan
 from rehearsal.calibration.score_files.csv_reader import read_csv_table
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.parser import check_plan_size
-from rehearsal.topologies.graphs.graph_files import from_file
 from rehearsal.topologies.graphs.network import GraphError
+from rehearsal.topologies.graphs.network_file_loader import from_file
 from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
 
 
@@ -41,8 +41,8 @@ device = "a100-sxm4-80gb"
 """
 
 
-def test_a_million_leading_blanks_are_read(tmp_path):
-    """A regex that backtracks over them would take an hour."""
+def test_plan_with_a_million_leading_spaces_loads(tmp_path):
+    """A regex that backtracks over the spaces would take an hour."""
     path = tmp_path / "plan.toml"
     path.write_text(PLAN + " " * 1_000_000 + "nodes = 2\n")
     assert Plan.load(path).cluster.nodes == 2
@@ -50,14 +50,14 @@ def test_a_million_leading_blanks_are_read(tmp_path):
 
 @pytest.mark.parametrize("template", ["{}x", "x{}y", "x{}y ="])
 @pytest.mark.parametrize("blank", [" ", "\t"])
-def test_a_syntax_error_among_a_million_blanks_is_found(tmp_path, template, blank):
+def test_syntax_error_among_a_million_spaces_is_reported_with_its_line(tmp_path, template, blank):
     path = tmp_path / "plan.toml"
     path.write_text(template.format(blank * 1_000_000))
     with pytest.raises(PlanError, match=r"plan\.toml:1:"):
         Plan.load(path)
 
 
-def test_expect_bound_with_a_million_blanks_is_rejected(tmp_path):
+def test_expected_step_time_with_a_million_spaces_is_rejected(tmp_path):
     path = tmp_path / "plan.toml"
     blanks = " " * 1_000_000
     path.write_text(f'{PLAN}[expect]\nstep_time = "< 2{blanks}s "\n')
@@ -65,7 +65,7 @@ def test_expect_bound_with_a_million_blanks_is_rejected(tmp_path):
         Plan.load(path)
 
 
-def test_long_arrays_do_not_count_against_table_and_key_limits():
+def test_long_arrays_do_not_count_against_toml_table_and_key_limits():
     cables = "".join(f'["host {n}", "host {n + 1}"],\n' for n in range(1000))
     flows = "".join(f'{{ from = {n}, to = 0, rate = "1 GB/s" }},\n' for n in range(1000))
     jobs = '[[cluster.background]]\nplan = "a.toml"\n' * 1000
@@ -73,7 +73,7 @@ def test_long_arrays_do_not_count_against_table_and_key_limits():
     assert check_plan_size(text) is None
 
 
-def test_oversized_graph_files_are_rejected(tmp_path):
+def test_oversized_network_topology_files_are_rejected(tmp_path):
     path = tmp_path / "graph.json"
     nodes = ", ".join(f'{{"id": {n}}}' for n in range(131_073))
     path.write_text(f'{{"nodes": [{nodes}], "edges": []}}')
@@ -85,11 +85,11 @@ def test_oversized_graph_files_are_rejected(tmp_path):
         from_file(path=large, bandwidth=1.0, latency=0.0)
 
 
-def test_oversized_profiles_and_csv_tables_are_rejected(tmp_path):
-    profile, table = tmp_path / "machine.toml", tmp_path / "rows.csv"
-    profile.write_text("#" * 10_000_001)
+def test_oversized_calibration_profiles_and_csv_files_are_rejected(tmp_path):
+    profile_path, csv_path = tmp_path / "machine.toml", tmp_path / "rows.csv"
+    profile_path.write_text("#" * 10_000_001)
     with pytest.raises(UnknownProfileError, match="larger than 10 MB"):
-        load_profile(str(profile))
-    table.write_text("id\n" + "1\n" * 100_000)
+        load_profile(str(profile_path))
+    csv_path.write_text("id\n" + "1\n" * 100_000)
     with pytest.raises(PlanError, match="more than 100,000 lines"):
-        read_csv_table(table)
+        read_csv_table(csv_path)

@@ -12,10 +12,10 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import load_profile
-from tests.laws.small_plans import small_plan_tables
+from tests.laws.small_plans import small_plan_sections
 
-PARAMETERS = 3 * 64 * 64 + 3 * 64  # three layers of 64 x 64 with bias
-TABLES = {
+NUM_PARAMETERS = 3 * 64 * 64 + 3 * 64  # three layers of 64 x 64 with bias
+BASE_CONFIG = {
     "model": {"family": "mlp", "widths": [64, 64, 64, 64]},
     "training": {"precision": "fp32", "optimizer": "sgd"},
     "device_step": {"time": "10 ms"},
@@ -34,15 +34,15 @@ def make_plan(nodes=2, per_node=2, **changes):
         "network": {"link": "ethernet-10"},
     }
     batch = {"global": 8 * num_workers, "micro": 8}
-    tables = {**TABLES, "batch": batch, "cluster": cluster}
-    return Plan.from_mapping(tables, changes)
+    plan_config = {**BASE_CONFIG, "batch": batch, "cluster": cluster}
+    return Plan.from_mapping(plan_config, changes)
 
 
 def gpt_server_plan(topology="switch", **layout):
     """Return a small GPT on nodes of two devices, with a server on each."""
     changes = {"cluster.network.topology": topology}
     changes["synchronization.scheme"] = "parameter-server"
-    return Plan.from_mapping(small_plan_tables(**layout, per_node=2), changes)
+    return Plan.from_mapping(small_plan_sections(**layout, per_node=2), changes)
 
 
 @pytest.mark.parametrize("pull_order", PULL_ORDERS)
@@ -52,18 +52,18 @@ def test_every_parameter_is_pushed_and_pulled_once(pull_order):
     All workers push together, which counts as one call, like an all-reduce. That gives 3 calls of
     16,640 B in each direction, or 49,920 B.
     """
-    rows = simulate(make_plan(**{"synchronization.pull": pull_order})).ledger
+    comm_rows = simulate(make_plan(**{"synchronization.pull": pull_order})).ledger
     num_pulls = 1 if pull_order == "before-forward" else 3
     assert {("push", "data", 49920.0, 3), ("pull", "data", 49920.0, num_pulls)} == {
-        (row.op, row.axis, row.bytes, row.count) for row in rows if row.axis == "data"
+        (row.op, row.axis, row.bytes, row.count) for row in comm_rows if row.axis == "data"
     }
-    assert PARAMETERS * 4 == 49920
+    assert NUM_PARAMETERS * 4 == 49920
 
 
 def test_without_overlap_there_is_one_push_and_one_pull():
-    rows = simulate(make_plan(**{"synchronization.overlap": False})).ledger
+    comm_rows = simulate(make_plan(**{"synchronization.overlap": False})).ledger
     assert {("push", 49920.0, 1), ("pull", 49920.0, 1)} == {
-        (row.op, row.bytes, row.count) for row in rows if row.axis == "data"
+        (row.op, row.bytes, row.count) for row in comm_rows if row.axis == "data"
     }
 
 
@@ -74,12 +74,12 @@ def test_optimizer_state_lives_on_the_servers():
     """
     adam = {"training.optimizer": "adam"}
     memory = simulate(make_plan(**adam)).memory
-    assert (memory.weights, memory.optimizer) == (4 * PARAMETERS, 0)
+    assert (memory.weights, memory.optimizer) == (4 * NUM_PARAMETERS, 0)
     single_device = make_plan(1, 1, **adam, **{"synchronization.sum_on": "device"})
-    assert simulate(single_device).memory.optimizer == 8 * PARAMETERS
+    assert simulate(single_device).memory.optimizer == 8 * NUM_PARAMETERS
 
 
-def test_push_and_pull_stages_add_up():
+def test_push_and_pull_times_are_the_sum_of_copy_network_and_reduction_times():
     """Two nodes with two devices each, two servers, and S = 1 GB.
 
     Hosts copy 2 S at 11 GB/s. A NIC sends (2 - 1) / 2 S at 0.9415 x 1.25 GB/s. A host sums 2 inputs
@@ -93,7 +93,7 @@ def test_push_and_pull_stages_add_up():
     assert servers.time("push", 1e9) == pytest.approx(pull_time + 5.5 / 40)
 
 
-def test_reduction_on_one_device_per_variable_is_bound_by_the_busiest():
+def test_pull_time_is_set_by_the_busiest_device_if_variables_stay_whole():
     """The busiest of four devices owns one of three layers and receives 3 · S / 3."""
     server_plan = make_plan(1, 4, **{"synchronization.sum_on": "device"})
     rate = 0.914 * 15.75e9
@@ -101,7 +101,7 @@ def test_reduction_on_one_device_per_variable_is_bound_by_the_busiest():
     assert servers.time("pull", 1e9) == pytest.approx(1e9 / rate + 5.7e-6)
 
 
-def test_sharded_reduction_loads_all_devices_equally():
+def test_pull_sends_three_quarters_of_the_bytes_if_sharded_over_four_devices():
     """Each of four devices owns a quarter of every variable and receives 3 · S / 4."""
     server_plan = make_plan(1, 4, **{"synchronization.sum_on": "devices"})
     rate = 0.914 * 15.75e9
@@ -126,15 +126,17 @@ def test_effective_server_count_never_exceeds_the_actual_count(sizes, num_server
 
 @pytest.mark.parametrize("pull_order", PULL_ORDERS)
 @pytest.mark.parametrize("is_overlapped", [True, False])
-def test_engines_and_folding_agree(pull_order, is_overlapped):
+def test_step_time_is_equal_on_both_engines_and_when_simulating_every_rank(
+    pull_order, is_overlapped
+):
     changes = {"synchronization.pull": pull_order, "synchronization.overlap": is_overlapped}
     server_plan = make_plan(**changes)
-    folded = simulate(server_plan)
+    default_result = simulate(server_plan)
     assert simulate(server_plan, engine="analytical").step_time_s == pytest.approx(
-        folded.step_time_s, rel=1e-12
+        default_result.step_time_s, rel=1e-12
     )
     assert simulate(server_plan, is_folded=False).step_time_s == pytest.approx(
-        folded.step_time_s, rel=1e-9
+        default_result.step_time_s, rel=1e-9
     )
 
 
@@ -157,7 +159,7 @@ def test_pushes_and_pulls_share_the_nics_of_colocated_servers():
         make_plan(per_node=1, **slow_network, **{"synchronization.pull": "after-push"})
     )
     rate = catalogue.get_link("ethernet-10").efficiency * 1e6 / 8
-    sent = 2 * 4 * PARAMETERS / 2
+    sent = 2 * 4 * NUM_PARAMETERS / 2
     assert result.step_time_s - 10e-3 == pytest.approx(sent / rate, rel=0.02)
 
 
@@ -181,15 +183,15 @@ def test_host_reduction_of_several_devices_delays_pushes_until_after_backward(
     assert (min(pushes) >= backward_end) is is_after_backward
 
 
-def test_grpc_reaches_a_quarter_of_a_fast_link_and_all_of_a_slow_one():
-    def efficiency(link, **changes):
+def test_grpc_reaches_a_quarter_of_25_gbit_ethernet_but_nearly_all_of_1_gbit():
+    def link_efficiency(link, **changes):
         whole_variables = {"synchronization.whole_variables": True}
         server_plan = make_plan(**whole_variables, **{"cluster.network.link": link}, **changes)
         return server_plan.build_cluster().network.efficiency
 
-    assert efficiency("ethernet-25") == 0.27
-    assert efficiency("ethernet-1") == pytest.approx(0.94, abs=0.01)
-    assert efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
+    assert link_efficiency("ethernet-25") == 0.27
+    assert link_efficiency("ethernet-1") == pytest.approx(0.94, abs=0.01)
+    assert link_efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])
@@ -201,8 +203,8 @@ def test_grpc_does_not_slow_the_all_reduce_inside_a_worker(topology):
             "synchronization.whole_variables": has_grpc,
             "cluster.network.topology": topology,
         }
-        rows = simulate(make_plan(per_node=1, **changes)).to_json()["messages"]
-        return sum(row["alone_s"] for row in rows if row["op"] == "all-reduce")
+        comm_rows = simulate(make_plan(per_node=1, **changes)).to_json()["messages"]
+        return sum(row["alone_s"] for row in comm_rows if row["op"] == "all-reduce")
 
     with_grpc, without = all_reduce_time(has_grpc=True), all_reduce_time(has_grpc=False)
     assert with_grpc == pytest.approx(without)
@@ -220,36 +222,39 @@ def test_each_stage_pushes_its_parameters_without_a_tied_embedding_all_reduce():
 
 
 @pytest.mark.parametrize(("tp", "pp"), [(2, 2), (4, 1)])
-def test_switch_star_and_unfolded_simulations_agree(tp, pp):
-    layout = {"tensor": tp, "pipeline": pp, "data": 8 // tp // pp}
-    server_plan = gpt_server_plan(**layout)
-    switch = simulate(server_plan, engine="analytical")
-    star = simulate(gpt_server_plan(**layout, topology="star"), engine="analytical")
-    unfolded = simulate(server_plan, is_folded=False)
-    assert star.step_time_s == pytest.approx(switch.step_time_s, rel=1e-9)
-    assert unfolded.step_time_s == pytest.approx(switch.step_time_s, rel=1e-9)
-    all_reduce_result = simulate(Plan.from_mapping(small_plan_tables(**layout, per_node=2)))
+def test_step_time_is_equal_on_non_blocking_and_star_networks_and_for_all_ranks(tp, pp):
+    parallel_sizes = {"tensor": tp, "pipeline": pp, "data": 8 // tp // pp}
+    server_plan = gpt_server_plan(**parallel_sizes)
+    non_blocking = simulate(server_plan, engine="analytical")
+    star = simulate(gpt_server_plan(**parallel_sizes, topology="star"), engine="analytical")
+    all_ranks = simulate(server_plan, is_folded=False)
+    assert star.step_time_s == pytest.approx(non_blocking.step_time_s, rel=1e-9)
+    assert all_ranks.step_time_s == pytest.approx(non_blocking.step_time_s, rel=1e-9)
+    all_reduce_result = simulate(
+        Plan.from_mapping(small_plan_sections(**parallel_sizes, per_node=2))
+    )
     gradients = [row.bytes for row in all_reduce_result.ledger if row.axis == "data"]
-    pushes = [row.bytes for row in switch.ledger if row.op == "push"]
+    pushes = [row.bytes for row in non_blocking.ledger if row.op == "push"]
     assert sum(pushes) == sum(gradients)
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_one_server_with_four_stages_matches_between_switch_and_star(overlap):
-    """On the star the stages push in turn, which the ideal switch does not model."""
-    keys = {"scheme": "parameter-server", "servers": 1, "overlap": overlap}
-    table = {
+def test_pp4_step_with_one_server_takes_as_long_on_star_and_non_blocking_networks(overlap):
+    """On the star the stages push in turn, which the non-blocking model ignores."""
+    sync_config = {"scheme": "parameter-server", "servers": 1, "overlap": overlap}
+    plan_config = {
         "model": {"family": "mlp", "widths": [1024] * 9},
         "batch": {"global": 64, "micro": 8},
         "parallelism": {"pipeline": 4},
         "training": {"precision": "fp32"},
-        "synchronization": keys,
+        "synchronization": sync_config,
         "cluster": {"device": "v100-sxm2-16gb", "nodes": 8},
     }
     times = [
         simulate(
             Plan.from_mapping(
-                table, {"cluster.network.link": "ethernet-10", "cluster.network.topology": topology}
+                plan_config,
+                {"cluster.network.link": "ethernet-10", "cluster.network.topology": topology},
             )
         ).step_time_s
         for topology in ("switch", "star")
@@ -277,7 +282,7 @@ def test_opposite_worker_on_a_ring_splits_its_push_over_both_directions():
         4, 1, **{"cluster.network.topology": "ring", "synchronization.servers": 1}
     )
     link_bytes = simulate(server_plan).link_bytes
-    size = 4 * PARAMETERS
+    size = 4 * NUM_PARAMETERS
     assert sorted(link_bytes) == pytest.approx([0.5 * size] * 4 + [1.5 * size] * 4)
 
 
@@ -292,12 +297,12 @@ def test_opposite_worker_on_a_ring_splits_its_push_over_both_directions():
         ),
     ],
 )
-def test_incompatible_options_are_rejected(changes, message):
+def test_too_many_servers_zero_or_pull_without_servers_raise_plan_error(changes, message):
     with pytest.raises(PlanError, match=message):
         make_plan(**changes)
 
 
-def test_profile_without_a_host_table_uses_the_generic_host():
+def test_calibration_profile_without_host_constants_uses_the_generic_ones():
     assert load_profile("a100").host == load_profile("generic").host
 
 
@@ -306,7 +311,7 @@ def dedicated_server_plan(**changes):
 
 
 @pytest.mark.parametrize(("num_servers", "port_gb"), [(1, 2), (2, 1), (8, 1)])
-def test_dedicated_servers_receive_from_all_nodes(num_servers, port_gb):
+def test_dedicated_server_push_and_pull_times_match_hand_calculation(num_servers, port_gb):
     """Each of m servers receives S / m from two nodes, and each node sends S.
 
     Hosts copy 2 S at 11 GB/s, and a NIC carries 0.9415 x 1.25 GB/s. The server reduces at its own
@@ -330,26 +335,26 @@ def test_dedicated_servers_overlap_pulls_with_pushes(nodes):
     server_plan = dedicated_server_plan(nodes=nodes, per_node=1, **slow_network)
     result = simulate(server_plan)
     rate = catalogue.get_link("ethernet-10").efficiency * 1e6 / 8
-    layer_bytes = 4 * PARAMETERS / 3
+    layer_bytes = 4 * NUM_PARAMETERS / 3
     assert result.step_time_s - 10e-3 == pytest.approx(4 * layer_bytes / rate, rel=0.02)
     assert simulate(server_plan, engine="analytical").step_time_s == pytest.approx(
         result.step_time_s, rel=1e-9
     )
 
 
-def test_dedicated_servers_use_the_spare_hosts_of_a_graph():
+def test_dedicated_servers_on_a_fat_tree_match_the_non_blocking_step_time():
     slow_network = {"cluster.network.bandwidth": "1 Gbit/s", "synchronization.servers": 2}
-    switch = simulate(dedicated_server_plan(**slow_network)).step_time_s
+    non_blocking_time = simulate(dedicated_server_plan(**slow_network)).step_time_s
     tree = {"cluster.network.topology": "fat-tree", "cluster.network.k": 4}
     assert simulate(dedicated_server_plan(**slow_network, **tree)).step_time_s == pytest.approx(
-        switch, rel=1e-3
+        non_blocking_time, rel=1e-3
     )
 
 
 def test_sharded_reduction_splits_variables_into_buckets():
     """A layer of 16,640 B with 10 kB buckets is pushed in two halves."""
     overrides = {"synchronization.sum_on": "devices", "synchronization.bucket": "10 kB"}
-    rows = simulate(make_plan(**overrides)).ledger
+    comm_rows = simulate(make_plan(**overrides)).ledger
     assert {("push", 49920.0, 6), ("pull", 49920.0, 6)} == {
-        (row.op, row.bytes, row.count) for row in rows if row.op in {"push", "pull"}
+        (row.op, row.bytes, row.count) for row in comm_rows if row.op in {"push", "pull"}
     }

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import plan_keys
+from rehearsal.simulator.planning.tables.section_registry import plan_keys
 
-PLANS = [
+TRAINING_PLAN_PATHS = [
     path
     for path in sorted(Path(__file__).parents[2].joinpath("plans").glob("*.toml"))
     if "[model]" in path.read_text("utf-8")
@@ -25,7 +25,7 @@ def gpt() -> Plan:
     return Plan.load(GPT)
 
 
-def minimal_tables(**tables) -> dict:
+def minimal_plan_config(**tables) -> dict:
     base = {
         "model": {"name": "gpt2"},
         "batch": {"global": 8, "micro": 1},
@@ -34,7 +34,7 @@ def minimal_tables(**tables) -> dict:
     return base | tables
 
 
-@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", TRAINING_PLAN_PATHS, ids=lambda path: path.stem)
 def test_bundled_plans_round_trip_through_dump(path):
     plan = Plan.load(path)
     reloaded = Plan.from_mapping(tomllib.loads(plan.dump()))
@@ -64,7 +64,7 @@ def test_derived_values_are_recomputed_after_replace(gpt):
     assert bf16_plan.training.gradient_precision == "fp32"
 
 
-def test_explicit_dp_size_is_validated_not_replaced(gpt):
+def test_explicit_dp_size_that_no_longer_fits_raises_instead_of_changing(gpt):
     plan = gpt.replace({"parallelism.data": 8})
     with pytest.raises(PlanError, match="TP 4 x PP 8 x DP 8 = 256 GPUs"):
         plan.replace({"parallelism.tensor": 4})
@@ -78,7 +78,7 @@ def test_explicit_and_derived_values_give_equal_plans(gpt):
     assert len(gpt.content_hash) == 64
 
 
-def test_content_hash_changes_with_a_value(gpt):
+def test_plan_content_hash_changes_when_a_value_changes(gpt):
     changed = gpt.replace({"cluster.network.latency": "5 us"})
     assert changed.content_hash != gpt.content_hash
 
@@ -95,7 +95,7 @@ def test_content_hash_changes_with_a_value(gpt):
     ],
 )
 def test_gradient_precision_is_at_least_the_compute_precision(training, gradient_precision):
-    plan = Plan.from_mapping(minimal_tables(training=training))
+    plan = Plan.from_mapping(minimal_plan_config(training=training))
     assert plan.training.gradient_precision == gradient_precision
 
 
@@ -113,47 +113,47 @@ def test_plan_errors_are_picklable():
     assert str(reloaded) == str(exc_info.value)
 
 
-def test_equal_models_are_one_object(gpt):
+def test_plans_with_the_same_model_section_share_one_model_object(gpt):
     other = gpt.replace({"parallelism.tensor": 4})
     assert other.build_model() is gpt.build_model()
 
 
 def test_one_device_needs_neither_fabric_nor_network():
-    cluster = Plan.from_mapping(minimal_tables()).build_cluster()
+    cluster = Plan.from_mapping(minimal_plan_config()).build_cluster()
     assert cluster.num_devices == 1
     assert cluster.fabric.latency == cluster.network.latency == 0
 
 
-def test_dimensions_override_a_published_model():
-    plan = Plan.from_mapping(minimal_tables(model={"name": "gpt2", "layers": 24}))
+def test_layer_count_in_the_plan_overrides_that_of_a_named_model():
+    plan = Plan.from_mapping(minimal_plan_config(model={"name": "gpt2", "layers": 24}))
     assert plan.build_model().num_blocks == 24
 
 
-def test_mlp_family_takes_widths():
-    plan = Plan.from_mapping(minimal_tables(model={"family": "mlp", "widths": [8, 16, 4]}))
+def test_mlp_with_three_widths_has_two_layers_and_survives_dump_and_reload():
+    plan = Plan.from_mapping(minimal_plan_config(model={"family": "mlp", "widths": [8, 16, 4]}))
     assert plan.build_model().num_blocks == 2
     assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
 
 
 def test_from_mapping_does_not_mutate_its_argument():
-    mapping = minimal_tables(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
+    mapping = minimal_plan_config(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
     Plan.from_mapping(mapping, {"cluster.nodes": 1, "training.precision": "fp16"})
-    assert mapping == minimal_tables(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
+    assert mapping == minimal_plan_config(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
 
 
 @pytest.mark.parametrize("value", ["4", "true", "4.0", "''", "25 MB"])
-def test_overrides_of_the_command_line_are_toml_values_or_text(value):
+def test_malformed_set_override_raises_an_error_that_quotes_the_option(value):
     with pytest.raises(PlanError, match=r"--set batch\.micro="):
         Plan.load(GPT, [f"batch.micro={value}x"])
 
 
-def test_byte_order_mark_is_accepted(tmp_path):
+def test_plan_file_with_a_byte_order_mark_loads_unchanged(tmp_path):
     path = tmp_path / "plan.toml"
     path.write_bytes(b"\xef\xbb\xbf" + GPT.read_bytes())
     assert Plan.load(path) == Plan.load(GPT)
 
 
-def test_windows_line_endings_are_accepted(tmp_path):
+def test_plan_file_with_windows_line_endings_loads_unchanged(tmp_path):
     path = tmp_path / "plan.toml"
     path.write_bytes(GPT.read_bytes().replace(b"\n", b"\r\n"))
     assert Plan.load(path) == Plan.load(GPT)
@@ -210,7 +210,7 @@ def test_random_plans_round_trip_through_dump(  # noqa: PLR0917 - what a plan ho
     assert reloaded.dump() == plan.dump()
 
 
-def test_replace_accepts_the_last_component_of_a_key():
+def test_plan_replace_accepts_short_key_names_and_rejects_ambiguous_ones():
     plan = Plan.load(GPT)
     replaced = plan.replace(nodes=32, global_=768)
     assert replaced == plan.replace({"cluster.nodes": 32, "batch.global": 768})

@@ -1,4 +1,4 @@
-"""Aliases work wherever keys do, and suggestions do not point at unrelated names."""
+"""Aliases of plan keys, and the suggestions for misspelled keys and names."""
 
 import tomllib
 from pathlib import Path
@@ -7,15 +7,15 @@ import jsonschema
 import pytest
 
 from rehearsal import Plan, scale
-from rehearsal.simulator.cli.key_reference import key_reference
-from rehearsal.simulator.cli.schema import json_schema
+from rehearsal.simulator.cli.plan_json_schema import json_schema
+from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.tables.aliases import ALIASES
-from rehearsal.simulator.planning.tables.index import plan_keys
-from rehearsal.topologies.names import suggest_names
+from rehearsal.simulator.planning.tables.key_aliases import ALIASES
+from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.topologies.name_matching import suggest_names
 
 H100 = Path(__file__).parents[2] / "topologies/catalogue/devices/h100-sxm5-80gb.toml"
-ALIASED = """\
+PLAN_WITH_ALIASES = """\
 [model]
 name = "llama3-8b"
 seq_len = 4096
@@ -36,7 +36,7 @@ nvls = false
 link = "infiniband-ndr"
 nics_per_node = 4
 """
-CANONICAL = {
+PLAN_WITH_CANONICAL_KEYS = {
     "model": {"name": "llama3-8b", "sequence_length": 4096, "adapter_rank": 16},
     "batch": {"global": 64, "micro": 1},
     "parallelism": {"tensor": 2, "zero": 1, "recompute": "full"},
@@ -52,7 +52,7 @@ CANONICAL = {
 
 @pytest.fixture
 def load(tmp_path):
-    def load_text(text=ALIASED, *overrides):
+    def load_text(text=PLAN_WITH_ALIASES, *overrides):
         path = tmp_path / "plan.toml"
         path.write_text(text)
         return Plan.load(path, overrides)
@@ -77,17 +77,17 @@ def test_aliases_are_unique_and_shadow_no_key():
 
 
 def test_dumps_and_hashes_use_canonical_keys(load):
-    expected = Plan.from_mapping(CANONICAL)
-    for plan in (load(), Plan.from_mapping(tomllib.loads(ALIASED))):
+    expected = Plan.from_mapping(PLAN_WITH_CANONICAL_KEYS)
+    for plan in (load(), Plan.from_mapping(tomllib.loads(PLAN_WITH_ALIASES))):
         assert plan == expected
         assert plan.dump() == expected.dump()
         assert plan.content_hash == expected.content_hash
 
 
-def test_overrides_replace_a_key_under_any_name(load):
-    expected = Plan.from_mapping(CANONICAL, {"parallelism.tensor": 4})
-    assert load(ALIASED, "parallelism.tensor=4") == expected
-    assert load(ALIASED, "parallelism.tp=4") == expected
+def test_override_replaces_a_plan_key_whichever_alias_either_uses(load):
+    expected = Plan.from_mapping(PLAN_WITH_CANONICAL_KEYS, {"parallelism.tensor": 4})
+    assert load(PLAN_WITH_ALIASES, "parallelism.tensor=4") == expected
+    assert load(PLAN_WITH_ALIASES, "parallelism.tp=4") == expected
     assert load().replace({"parallelism.tp": 4}) == expected
     assert load().replace(tensor_parallel_size=4) == expected
     assert load().replace({"parallelism": {"tp": 4}}).parallelism.tensor == 4
@@ -104,13 +104,13 @@ def test_sweeps_accept_aliases(load):
 
 @pytest.mark.parametrize("second_name", ["sequence_length", "seq_length"])
 def test_key_under_two_names_is_an_error_that_cites_both_lines(load, second_name):
-    issue = single_issue(load, ALIASED.replace("lora_rank = 16", f"{second_name} = 2048"))
+    issue = single_issue(load, PLAN_WITH_ALIASES.replace("lora_rank = 16", f"{second_name} = 2048"))
     other_line = {3: 4, 4: 3}[issue.line]
     assert f"on line {other_line})" in issue.problem
 
 
-def test_two_names_in_overrides_are_an_error(load):
-    issue = single_issue(load, ALIASED, "parallelism.tp=4", "parallelism.tensor=8")
+def test_overriding_one_key_under_two_aliases_is_an_error(load):
+    issue = single_issue(load, PLAN_WITH_ALIASES, "parallelism.tp=4", "parallelism.tensor=8")
     assert "parallelism.tp=4" in issue.format()
     assert "parallelism.tensor=8" in issue.format()
 
@@ -119,24 +119,24 @@ def test_two_names_in_overrides_are_an_error(load):
     ("old", "new", "line"), [("seq_len = 4096", "seq_len = 0", 3), ("size = 64", "size = 63", 6)]
 )
 def test_errors_point_at_the_line_of_the_alias(load, old, new, line):
-    assert single_issue(load, ALIASED.replace(old, new)).line == line
+    assert single_issue(load, PLAN_WITH_ALIASES.replace(old, new)).line == line
 
 
 def test_device_file_named_by_an_alias_is_relative_to_the_plan(load, tmp_path):
     (tmp_path / "mine.toml").write_bytes(H100.read_bytes())
-    plan = load(ALIASED.replace('"h100"', '"mine.toml"'))
+    plan = load(PLAN_WITH_ALIASES.replace('"h100"', '"mine.toml"'))
     assert plan.cluster.device == str(tmp_path / "mine.toml")
 
 
-def test_schema_accepts_one_name_per_key():
+def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
     is_valid = jsonschema.Draft202012Validator(json_schema()).is_valid
-    assert is_valid(tomllib.loads(ALIASED))
+    assert is_valid(tomllib.loads(PLAN_WITH_ALIASES))
     for old, new in [
         ("lora_rank = 16", "sequence_length = 16"),
         ("lora_rank = 16", "lora_rank = 0"),
         ('gpu = "h100"', ""),
     ]:
-        assert not is_valid(tomllib.loads(ALIASED.replace(old, new)))
+        assert not is_valid(tomllib.loads(PLAN_WITH_ALIASES.replace(old, new)))
 
 
 @pytest.mark.parametrize(
@@ -153,8 +153,10 @@ def test_schema_accepts_one_name_per_key():
         ("model.name=opt-31b", "simulate list models", "coates"),
     ],
 )
-def test_suggestions_do_not_mislead(load, change, expected, misleading):
-    text = single_issue(load, ALIASED, change).format()
+def test_unknown_key_errors_suggest_the_relevant_key_and_no_unrelated_one(
+    load, change, expected, misleading
+):
+    text = single_issue(load, PLAN_WITH_ALIASES, change).format()
     assert expected in text
     assert misleading not in text
 
@@ -166,7 +168,7 @@ def test_suggestions_do_not_mislead(load, change, expected, misleading):
         *(("lama3-8b", ["llama3-8b"]), ("A100", ["a100-80gb"])),
     ],
 )
-def test_only_names_of_the_same_product_are_suggested(name, expected):
+def test_name_suggestions_never_propose_a_different_gpu_or_model_size(name, expected):
     names = ["k10", "l4", "a100-80gb", "coates-3b", "gpt-30b", "llama3-8b"]
     assert suggest_names(name, names) == expected
 

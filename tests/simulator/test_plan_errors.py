@@ -14,7 +14,7 @@ from rehearsal.models import transformer_shape
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables import value_types
-from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.planning.text import synonyms
 
 ROOT = Path(__file__).parents[2]
@@ -31,7 +31,7 @@ def error_lines(path: Path | str, overrides: tuple[str, ...] = ()) -> list[str]:
     return [line.removeprefix(f"{path}:") for line in lines]
 
 
-def matches(line: str, expected: str) -> bool:
+def matches_expected_line(line: str, expected: str) -> bool:
     if expected.endswith("..."):
         return line.startswith(expected.removesuffix("..."))
     return line == expected
@@ -44,10 +44,10 @@ def test_malformed_plan_reports_location_and_hint(path):
     actual = error_lines(path)
     assert len(actual) == len(expected), actual
     for line, expected_line in zip(actual, expected, strict=True):
-        assert matches(line, expected_line), f"\n{line}\n{expected_line}"
+        assert matches_expected_line(line, expected_line), f"\n{line}\n{expected_line}"
 
 
-def test_there_are_enough_malformed_plans():
+def test_malformed_plan_folder_has_at_least_25_files():
     assert len(MALFORMED_PLANS) >= 25
 
 
@@ -131,7 +131,7 @@ def test_unreadable_file_reports_the_os_error(monkeypatch, error, expected):
     assert error_lines("plan.toml") == [expected]
 
 
-def test_overlong_file_name_is_reported():
+def test_overlong_plan_file_name_raises_a_file_name_too_long_error():
     assert error_lines("x" * 5000) == ["1:1: file: cannot be read: File name too long"]
 
 
@@ -168,7 +168,7 @@ def test_overlong_file_name_is_reported():
         ("parallelism..tensor=8", "--set parallelism..tensor=8: *unknown key ''*"),
     ],
 )
-def test_override_errors_name_the_set_option(override, expected):
+def test_invalid_override_error_quotes_the_set_argument_that_caused_it(override, expected):
     with pytest.raises(PlanError) as exc_info:
         Plan.load(GPT_PLAN, [override])
     assert fnmatch.fnmatchcase(exc_info.value.faults[0].format(), expected), exc_info.value
@@ -200,7 +200,7 @@ def test_pyproject_toml_is_not_suggested_as_a_plan(tmp_path):
     assert error_line.endswith("does not exist; plans in that directory: gpt.toml")
 
 
-def test_replace_error_names_the_override():
+def test_plan_replace_error_names_the_invalid_override():
     with pytest.raises(PlanError, match=r"override batch\.micro='two': expected an"):
         Plan.load(GPT_PLAN).replace({"batch.micro": "two"})
 
@@ -210,7 +210,7 @@ def test_key_synonyms_are_unique_and_refer_to_existing_keys():
     assert set(synonyms.KEY_SYNONYMS) <= known_keys
     synonym_names = [name for names in synonyms.KEY_SYNONYMS.values() for name in names]
     assert len(set(synonym_names)) == len(synonym_names)
-    assert not set(synonym_names) & set(synonyms.ADVICE)
+    assert not set(synonym_names) & set(synonyms.ADVICE_BY_OPTION)
     assert {key.rpartition(".")[2] for key in known_keys} & set(synonym_names) == {"network"}
 
 
@@ -236,6 +236,6 @@ def test_value_synonyms_refer_to_existing_values():
         ("synchronization.scheme=ddp", "did you mean 'all-reduce'?"),
     ],
 )
-def test_suggestion_depends_on_the_plan(override, expected_hint):
+def test_unknown_fabric_or_scheme_error_suggests_the_intended_value(override, expected_hint):
     (line,) = error_lines(GPT_PLAN, (override,))
     assert expected_hint in line

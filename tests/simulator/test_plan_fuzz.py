@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys, table_keys
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys, table_keys
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 PLAN_TEXTS = [path.read_text(encoding="utf-8") for path in sorted(PLANS_DIR.glob("*.toml"))]
@@ -64,6 +64,6 @@ def test_corrupted_plan_text_gives_plan_or_plan_error(tmp_path, data):
         st.dictionaries(st.text(max_size=8), st.integers() | st.text(max_size=8)),
     )
 )
-def test_arbitrary_tables_give_plan_or_plan_error(tables):
+def test_random_config_sections_give_a_valid_plan_or_plan_error(tables):
     with contextlib.suppress(PlanError):
         Plan.from_mapping(tables)

@@ -14,7 +14,7 @@ CONFIG_DIR = Path(__file__).parents[1] / "models" / "configs"
 LLAMA_CONFIG = CONFIG_DIR / "llama-3.1-8b.json"
 
 
-def plan_tables(**model) -> dict:
+def make_plan_sections(**model) -> dict:
     return {
         "model": model,
         "batch": {"global": 8, "micro": 1},
@@ -24,8 +24,8 @@ def plan_tables(**model) -> dict:
 
 def write_plan(folder: Path, model: str) -> Path:
     path = folder / "plan.toml"
-    other_tables = "[batch]\nglobal = 8\nmicro = 1\n[cluster]\ndevice = 'h100-sxm5-80gb'\n"
-    path.write_text(f"[model]\n{model}\n{other_tables}")
+    other_sections = "[batch]\nglobal = 8\nmicro = 1\n[cluster]\ndevice = 'h100-sxm5-80gb'\n"
+    path.write_text(f"[model]\n{model}\n{other_sections}")
     return path
 
 
@@ -41,7 +41,7 @@ def test_model_file_is_resolved_relative_to_the_plan(config_plan, tmp_path):
     assert config_plan.model.file == str(tmp_path / "config.json")
 
 
-def test_plan_with_model_file_survives_dump_and_replace(config_plan):
+def test_plan_with_config_json_builds_the_same_model_after_dump_and_replace(config_plan):
     reloaded = Plan.from_mapping(tomllib.loads(config_plan.dump()))
     assert reloaded == config_plan
     assert reloaded.content_hash == config_plan.content_hash
@@ -60,7 +60,7 @@ def test_content_hash_ignores_the_model_file_path(config_plan, tmp_path):
     assert moved_plan.content_hash == config_plan.content_hash
 
 
-def test_changed_model_file_is_read_again(config_plan, tmp_path):
+def test_editing_the_model_file_changes_the_built_model_and_content_hash(config_plan, tmp_path):
     old_hash = config_plan.content_hash
     content = json.loads(LLAMA_CONFIG.read_text()) | {"num_hidden_layers": 3}
     (tmp_path / "config.json").write_text(json.dumps(content))
@@ -68,7 +68,7 @@ def test_changed_model_file_is_read_again(config_plan, tmp_path):
     assert config_plan.content_hash != old_hash
 
 
-def test_invalid_model_file_is_reported_at_its_key(tmp_path):
+def test_invalid_config_json_error_points_at_the_model_file_key(tmp_path):
     content = json.loads(LLAMA_CONFIG.read_text()) | {"hidden_size": None}
     (tmp_path / "config.json").write_text(json.dumps(content))
     with pytest.raises(PlanError) as exc_info:
@@ -94,10 +94,10 @@ def test_binary_or_oversized_model_file_is_rejected(tmp_path, content, problem):
 
 
 def test_expert_keys_turn_llama_into_an_moe_model():
-    model_table = {"family": "llama", "layers": 2, "hidden": 64, "heads": 4, "vocabulary": 100}
-    model_table |= {"sequence_length": 32, "feed_forward": 96, "experts": 4, "top_k": 2}
-    model_table |= {"dense_layers": 1, "shared_experts": 1, "capacity_factor": 1.25}
-    plan = Plan.from_mapping(plan_tables(**model_table))
+    model_section = {"family": "llama", "layers": 2, "hidden": 64, "heads": 4, "vocabulary": 100}
+    model_section |= {"sequence_length": 32, "feed_forward": 96, "experts": 4, "top_k": 2}
+    model_section |= {"dense_layers": 1, "shared_experts": 1, "capacity_factor": 1.25}
+    plan = Plan.from_mapping(make_plan_sections(**model_section))
     assert plan.model.capacity_factor == 1.25
     model = plan.build_model()
     assert [layer.expert_parameters for layer in model.layers] == [*(0, 0, 4 * 3 * 64 * 96, 0)]
@@ -105,9 +105,9 @@ def test_expert_keys_turn_llama_into_an_moe_model():
 
 
 def test_mla_keys_give_llama_latent_attention():
-    model_table = {"name": "llama2-7b", "kv_rank": 512, "plain_width": 128}
-    model_table |= {"rotary_width": 64, "value_width": 128}
-    model = Plan.from_mapping(plan_tables(**model_table)).build_model()
+    model_section = {"name": "llama2-7b", "kv_rank": 512, "plain_width": 128}
+    model_section |= {"rotary_width": 64, "value_width": 128}
+    model = Plan.from_mapping(make_plan_sections(**model_section)).build_model()
     assert model.family == "llama with latent attention, flash attention"
 
 
@@ -131,16 +131,16 @@ def test_mla_keys_give_llama_latent_attention():
         ("llama3-8b", {"vocabulary": 128256, "heads": 32, "feed_forward": 14336, "kv_heads": 8}),
     ],
 )
-def test_dimensions_sharded_by_tensor_parallelism(name, expected):
+def test_tp_sharded_dimensions_are_vocabulary_heads_and_mlp_widths(name, expected):
     assert expected == tp_sharded_dimensions(
-        Plan.from_mapping(plan_tables(name=name)).build_model()
+        Plan.from_mapping(make_plan_sections(name=name)).build_model()
     )
 
 
 @pytest.mark.parametrize("model", [{"name": "gpt2"}, {"name": "gpt3-175b"}])
 def test_disabling_dropout_removes_only_dropout_operators(model):
-    with_dropout = Plan.from_mapping(plan_tables(**model)).build_model()
-    without_dropout = Plan.from_mapping(plan_tables(**model, dropout=False)).build_model()
+    with_dropout = Plan.from_mapping(make_plan_sections(**model)).build_model()
+    without_dropout = Plan.from_mapping(make_plan_sections(**model, dropout=False)).build_model()
     assert without_dropout.parameters == with_dropout.parameters
 
     def operator_names(built_model):

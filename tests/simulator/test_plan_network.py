@@ -1,4 +1,4 @@
-"""The network of a plan: its keys, derived parameters and graph."""
+"""A plan's network settings: their validation, derived parameters and topology graph."""
 
 import inspect
 import json
@@ -11,18 +11,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.defaults import hardware_default_warnings
-from rehearsal.simulator.output.reporting.notes import algorithm_notes, link_notes, topology_notes
+from rehearsal.simulator.output.reporting.default_notes import hardware_default_warnings
+from rehearsal.simulator.output.reporting.plan_notes import (
+    algorithm_notes,
+    link_notes,
+    topology_notes,
+)
 from rehearsal.simulator.planning.cluster_graph import (
     LinkBandwidths,
-    build_machine,
+    build_cluster_graph,
     build_routed_network,
     datasheet_bandwidths,
     find_cable_links,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.background import load_background_plan
-from rehearsal.simulator.planning.rules.node import check_ring_order
+from rehearsal.simulator.planning.rules.background_traffic import load_background_plan
+from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.tables.cluster import NetworkSection, NodeSection
 from rehearsal.simulator.planning.tables.network_value_types import (
     Multipath,
@@ -36,14 +40,14 @@ from rehearsal.simulator.planning.topology_defaults import (
     suggest_parameter,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.topologies.graphs.families import (
+from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy
+from rehearsal.topologies.graphs.routing import PathPolicy
+from rehearsal.topologies.graphs.topology_registry import (
     NETWORK_FAMILIES,
     NODE_FAMILIES,
     get_network_parameters,
     get_node_parameters,
 )
-from rehearsal.topologies.graphs.layouts import MultipathPolicy
-from rehearsal.topologies.graphs.routing import PathPolicy
 
 SINGLE_NODE_NOTE = "there is only one node"
 BANDWIDTHS = LinkBandwidths(network=4.0, fabric=16.0)
@@ -71,8 +75,8 @@ EXAMPLE_PARAMETERS = {
 }
 
 
-def plan_tables(nodes=16, devices=1, **network):
-    """Return the tables of a data-parallel plan with the given network keys."""
+def make_plan_sections(nodes=16, devices=1, **network):
+    """Return the config sections of a data-parallel plan with the given network keys."""
     cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": devices}
     if devices > 1:
         cluster["fabric"] = "nvlink-3"
@@ -85,13 +89,13 @@ def plan_tables(nodes=16, devices=1, **network):
 
 
 def make_plan(nodes=16, devices=1, overrides=None, **network):
-    return Plan.from_mapping(plan_tables(nodes, devices, **network), overrides)
+    return Plan.from_mapping(make_plan_sections(nodes, devices, **network), overrides)
 
 
 # -- names and keys --------------------------------------------------------------------
 
 
-def test_topology_literals_match_the_graph_generators():
+def test_topology_names_allowed_in_plans_match_the_topology_generators():
     assert set(get_args(Topology)) == {"switch", *NETWORK_FAMILIES}
     assert set(get_args(NodeTopology)) == set(NODE_FAMILIES)
     assert get_args(Routing) == get_args(PathPolicy)
@@ -112,7 +116,7 @@ def test_every_node_topology_parameter_is_a_plan_key(topology):
 
 
 @pytest.mark.parametrize("family", EXAMPLE_PARAMETERS)
-def test_every_topology_builds_a_graph_that_fits_the_nodes(family):
+def test_every_topology_has_enough_endpoints_for_the_plans_nodes(family):
     plan = make_plan(topology=family, **EXAMPLE_PARAMETERS[family])
     routed_network = build_routed_network(plan.cluster, BANDWIDTHS)
     assert routed_network.num_endpoints >= 16
@@ -120,7 +124,7 @@ def test_every_topology_builds_a_graph_that_fits_the_nodes(family):
 
 
 @pytest.mark.parametrize("family", EXAMPLE_PARAMETERS)
-def test_a_network_survives_dump_and_replace(family):
+def test_network_settings_are_unchanged_by_plan_dump_and_replace(family):
     plan = make_plan(topology=family, **EXAMPLE_PARAMETERS[family])
     reloaded = Plan.from_mapping(tomllib.loads(plan.dump()))
     assert reloaded == plan
@@ -128,7 +132,7 @@ def test_a_network_survives_dump_and_replace(family):
     assert plan.replace({"title": ""}).cluster == plan.cluster
 
 
-def test_all_network_keys_survive_dump():
+def test_plan_with_link_faults_and_background_traffic_reloads_equal_after_dump():
     plan = make_plan(
         topology="star",
         hop_latency="500 ns",
@@ -180,7 +184,7 @@ def test_suggested_topology_parameters_fit_the_nodes(family, nodes):
     assert build_routed_network(plan.cluster, BANDWIDTHS).num_endpoints >= nodes
 
 
-def test_degree_makes_a_random_graph_regular():
+def test_random_topology_with_a_degree_gives_every_node_that_many_links():
     network = build_routed_network(
         make_plan(topology="random", degree=4).cluster, BANDWIDTHS
     ).network
@@ -188,10 +192,10 @@ def test_degree_makes_a_random_graph_regular():
 
 
 @pytest.mark.parametrize("family", ["ring", "wheel", "random", "torus", "fat-tree"])
-def test_single_node_plan_has_no_graph(family):
+def test_single_node_plan_ignores_its_network_topology_and_notes_it(family):
     plan = make_plan(1, topology=family)
     assert not plan.cluster.has_graph
-    assert build_machine(plan.cluster) is None
+    assert build_cluster_graph(plan.cluster) is None
     assert topology_notes(freeze_plan(plan)) == [
         f'the topology "{family}" has no effect: {SINGLE_NODE_NOTE}'
     ]
@@ -229,27 +233,27 @@ def test_routes_avoid_a_failed_link():
 
 
 @pytest.mark.parametrize("topology", ["switch", "ring"])
-def test_cluster_graph_endpoints_are_gpus(topology):
+def test_cluster_topology_has_one_endpoint_per_gpu(topology):
     node_overrides = {"cluster.node": {"topology": "full", "pcie": "pcie-3-x16"}}
     plan = make_plan(4, devices=8, topology=topology, overrides=node_overrides)
-    machine = build_machine(plan.cluster, BANDWIDTHS)
-    assert machine.num_endpoints == 32
-    assert machine.routes([(0, 31), (0, 1)]).offsets[-1] > 0
+    cluster_graph = build_cluster_graph(plan.cluster, BANDWIDTHS)
+    assert cluster_graph.num_endpoints == 32
+    assert cluster_graph.routes([(0, 31), (0, 1)]).offsets[-1] > 0
 
 
-def test_rail_optimized_hosts_are_gpus():
+def test_rail_optimized_topology_has_one_endpoint_per_gpu():
     plan = make_plan(4, devices=8, topology="rail-optimized", spines=2)
-    machine = build_machine(plan.cluster, BANDWIDTHS)
-    assert machine.num_endpoints == 32
-    assert machine.bandwidth.max() == 16.0
+    cluster_graph = build_cluster_graph(plan.cluster, BANDWIDTHS)
+    assert cluster_graph.num_endpoints == 32
+    assert cluster_graph.bandwidth.max() == 16.0
 
 
 def test_ring_node_can_send_to_both_neighbours_at_full_rate():
     plan = make_plan(4, devices=2, topology="ring")
-    machine = build_machine(plan.cluster, BANDWIDTHS)
+    cluster_graph = build_cluster_graph(plan.cluster, BANDWIDTHS)
     pairs = [(0, 2), (0, 6)]  # both neighbours at once
-    loads = machine.routes(pairs).link_loads(BANDWIDTHS.network, len(machine.bandwidth))
-    assert (loads <= machine.bandwidth).all()
+    loads = cluster_graph.routes(pairs).link_loads(BANDWIDTHS.network, len(cluster_graph.bandwidth))
+    assert (loads <= cluster_graph.bandwidth).all()
 
 
 # -- files and other jobs --------------------------------------------------------------
@@ -266,8 +270,10 @@ def write_plan(folder, mapping, name="plan.toml"):
     return folder / name
 
 
-def test_graph_file_is_resolved_relative_to_the_plan_and_reloaded(tmp_path, monkeypatch):
-    path = write_plan(tmp_path, plan_tables(4, topology="ring"))
+def test_topology_file_is_resolved_relative_to_the_plan_and_reread_after_edits(
+    tmp_path, monkeypatch
+):
+    path = write_plan(tmp_path, make_plan_sections(4, topology="ring"))
     text = path.read_text("utf-8")
     text = text.replace('"ring"\nlink', '"file"\nfile = "line.json"\nlink')
     path.write_text(text, "utf-8")
@@ -287,10 +293,10 @@ def test_graph_file_is_resolved_relative_to_the_plan_and_reloaded(tmp_path, monk
 
 
 def test_background_plan_is_resolved_relative_to_the_plan(tmp_path):
-    background_path = write_plan(tmp_path, plan_tables(4), "other.toml")
-    path = write_plan(tmp_path, plan_tables(8, topology="fat-tree", k=4))
-    background_table = '\n[[cluster.background]]\nplan = "other.toml"\nfirst_node = 12\n'
-    path.write_text(path.read_text("utf-8") + background_table, "utf-8")
+    background_path = write_plan(tmp_path, make_plan_sections(4), "other.toml")
+    path = write_plan(tmp_path, make_plan_sections(8, topology="fat-tree", k=4))
+    background_toml = '\n[[cluster.background]]\nplan = "other.toml"\nfirst_node = 12\n'
+    path.write_text(path.read_text("utf-8") + background_toml, "utf-8")
     plan = Plan.load(path)
     (traffic,) = plan.cluster.background
     assert load_background_plan(traffic).cluster.nodes == 4
@@ -298,10 +304,10 @@ def test_background_plan_is_resolved_relative_to_the_plan(tmp_path):
         Plan.load(path, [f"cluster.background=[{{plan='{background_path}', first_node=13}}]"])
 
 
-def tables_with_background_jobs(folder, *first_nodes, nodes=16):
-    """Return a plan on a 16-host fat tree, with background jobs of 2 nodes each."""
-    background_path = write_plan(folder, plan_tables(2), "other.toml")
-    mapping = plan_tables(nodes // 2, topology="fat-tree", k=4)
+def sections_with_background_jobs(folder, *first_nodes, nodes=16):
+    """Return plan sections for a 16-host fat tree with background jobs of 2 nodes each."""
+    background_path = write_plan(folder, make_plan_sections(2), "other.toml")
+    mapping = make_plan_sections(nodes // 2, topology="fat-tree", k=4)
     mapping["cluster"]["background"] = [
         {"plan": str(background_path)} | ({} if node is None else {"first_node": node})
         for node in first_nodes
@@ -321,16 +327,16 @@ def tables_with_background_jobs(folder, *first_nodes, nodes=16):
 )
 def test_background_jobs_cannot_overlap_on_nodes(tmp_path, first_nodes, message):
     with pytest.raises(PlanError, match=message):
-        Plan.from_mapping(tables_with_background_jobs(tmp_path, *first_nodes))
+        Plan.from_mapping(sections_with_background_jobs(tmp_path, *first_nodes))
 
 
 def test_background_job_without_free_nodes_suggests_a_larger_network(tmp_path):
     with pytest.raises(PlanError, match=r"is missing; use a larger network"):
-        Plan.from_mapping(tables_with_background_jobs(tmp_path, None, nodes=32))
+        Plan.from_mapping(sections_with_background_jobs(tmp_path, None, nodes=32))
 
 
-def test_too_short_flow_period_suggests_a_continuous_flow():
-    mapping = plan_tables(4, topology="ring")
+def test_background_flow_period_below_10_us_is_rejected_with_a_rate_suggestion():
+    mapping = make_plan_sections(4, topology="ring")
     periodic_flow = {"from": 0, "to": 1, "size": "1 MB", "period": "10 us"}
     mapping["cluster"]["background"] = [periodic_flow]
     assert Plan.from_mapping(mapping)
@@ -395,7 +401,7 @@ def test_note_explains_why_a_topology_has_no_effect(plan_factory, expected_note)
     assert expected_note in "".join(notes)
 
 
-def test_default_single_nic_for_many_gpus_is_noted():
+def test_warning_when_eight_gpus_share_the_default_single_nic():
     gpt_plan = Plan.load("plans/gpt-175b-512gpu.toml")
     assert hardware_default_warnings(gpt_plan) == []
     (note,) = hardware_default_warnings(
@@ -404,7 +410,7 @@ def test_default_single_nic_for_many_gpus_is_noted():
     assert "the 8 GPUs of a node share 1 NIC" in note
 
 
-def test_note_when_cpu_copy_rate_limits_tcp_bandwidth():
+def test_report_notes_that_cpu_copy_rate_limits_tcp_bandwidth():
     """400 Gbit/s is 50 GB/s, but the CPUs copy only 12.5 GB/s; RoCE needs no copy."""
     (note,) = link_notes(freeze_plan(make_plan(link="ethernet-400")))
     assert "12.5 GB/s" in note
@@ -413,8 +419,8 @@ def test_note_when_cpu_copy_rate_limits_tcp_bandwidth():
     assert link_notes(freeze_plan(make_plan(link="ethernet-100"))) == []
 
 
-def test_note_when_aggregate_link_bandwidth_applies_to_each_torus_cable():
-    """280 GB/s is the sum of 4 cables of 70 GB/s, which matters only on a graph."""
+def test_report_suggests_per_cable_bandwidth_for_a_tpu_link_on_a_torus():
+    """The link's 280 GB/s is the sum of 4 cables of 70 GB/s, which matters only on a torus."""
     torus = {"topology": "torus", "shape": [4, 4], "link": "ici-v3"}
     (note,) = link_notes(freeze_plan(make_plan(**torus)))
     assert 'cluster.network.bandwidth = "70.0 GB/s"' in note
@@ -422,7 +428,7 @@ def test_note_when_aggregate_link_bandwidth_applies_to_each_torus_cable():
     assert link_notes(freeze_plan(make_plan(link="ici-v3"))) == []
 
 
-def test_unused_all_reduce_algorithm_is_noted():
+def test_report_notes_that_zero_1_ignores_the_all_reduce_algorithm():
     overrides = {"synchronization.algorithm": "tree", "parallelism.zero": 1}
     (note,) = algorithm_notes(freeze_plan(make_plan(overrides=overrides)))
     assert "zero = 1 reduces gradients with a ring reduce-scatter" in note

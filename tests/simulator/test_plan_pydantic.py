@@ -1,4 +1,4 @@
-"""A plan is a pydantic model, and works wherever one does."""
+"""`Plan` supports pydantic's validation, copying, dumping, nesting and subclassing."""
 
 import json
 import pickle
@@ -9,7 +9,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
 
-TABLES = {
+PLAN_DATA = {
     "model": {"name": "resnet50"},
     "batch": {"global": 32},
     "synchronization": {"bucket": "10 MB"},
@@ -25,11 +25,11 @@ TABLES = {
 
 @pytest.fixture(scope="module")
 def plan():
-    return Plan.from_mapping(TABLES)
+    return Plan.from_mapping(PLAN_DATA)
 
 
 def test_plan_validates_from_json(plan):
-    assert Plan.model_validate_json(json.dumps(TABLES)) == plan
+    assert Plan.model_validate_json(json.dumps(PLAN_DATA)) == plan
     text = plan.model_dump_json(by_alias=True, exclude_unset=True)
     assert Plan.model_validate_json(text).content_hash == plan.content_hash
 
@@ -49,7 +49,7 @@ def test_replace_preserves_a_model_copy_update(plan):
     assert copy.replace({"cluster.nodes": 4}).batch.global_ == 64
 
 
-def test_fields_have_descriptions():
+def test_plan_fields_have_pydantic_descriptions():
     assert "reports" in Plan.model_fields["title"].description
 
 
@@ -57,11 +57,11 @@ def test_plan_can_be_a_field_of_another_model(plan):
     class Experiment(BaseModel):
         plan: Plan
 
-    assert Experiment(plan=TABLES).plan == plan
+    assert Experiment(plan=PLAN_DATA).plan == plan
     assert Experiment(plan=plan).plan is plan
-    assert TypeAdapter(list[Plan]).validate_python([TABLES]) == [plan]
+    assert TypeAdapter(list[Plan]).validate_python([PLAN_DATA]) == [plan]
     with pytest.raises(ValidationError, match=r"plan\.batch\.global"):
-        Experiment(plan={**TABLES, "batch": {"global": 0}})
+        Experiment(plan={**PLAN_DATA, "batch": {"global": 0}})
 
 
 def test_revalidating_a_plan_does_not_change_it(plan):
@@ -71,16 +71,16 @@ def test_revalidating_a_plan_does_not_change_it(plan):
     assert plan.parallelism is parallelism
 
 
-def test_nested_include_selects_keys(plan):
+def test_model_dump_with_nested_include_returns_only_those_keys(plan):
     dumped = plan.model_dump(include={"synchronization": {"bucket"}})
     assert dumped == {"synchronization": {"bucket": "10000000.0 B"}}
 
 
-def test_subclass_can_add_fields():
+def test_plan_subclass_can_add_fields():
     class PlanWithOwner(Plan):
         owner: str = "us"
 
-    owned = PlanWithOwner.model_validate({**TABLES, "owner": "them"})
+    owned = PlanWithOwner.model_validate({**PLAN_DATA, "owner": "them"})
     assert (owned.owner, owned.parallelism.data) == ("them", 4)
 
 

@@ -7,11 +7,16 @@ from pathlib import Path
 import jsonschema
 import pytest
 
-from rehearsal.simulator.cli.key_reference import key_reference
-from rehearsal.simulator.cli.plan_io import load_plan
-from rehearsal.simulator.cli.schema import json_schema
+from rehearsal.simulator.cli.command_io import load_plan
+from rehearsal.simulator.cli.plan_json_schema import json_schema
+from rehearsal.simulator.cli.plan_key_reference import key_reference
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import ARRAY_TABLES, SECTIONS, plan_keys, table_keys
+from rehearsal.simulator.planning.tables.section_registry import (
+    ARRAY_TABLES,
+    SECTIONS,
+    plan_keys,
+    table_keys,
+)
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("*.toml"))
@@ -163,17 +168,17 @@ def test_schema_rejects_structurally_malformed_plans(validator, path):
 
 def test_every_key_has_a_description():
     schema = json_schema()
-    tables = [schema, *schema["$defs"].values()]
+    section_schemas = [schema, *schema["$defs"].values()]
     has_description = {
         key: "description" in value or "$ref" in value
-        for table in tables
-        for key, value in table["properties"].items()
+        for section_schema in section_schemas
+        for key, value in section_schema["properties"].items()
     }
     assert all(has_description.values()), has_description
     assert len(has_description) >= len({key.rpartition(".")[2] for key in plan_keys()})
 
 
-def test_names_are_enumerated_and_quantities_have_a_pattern():
+def test_schema_enumerates_preset_names_and_gives_quantities_a_regex():
     defs = json_schema()["$defs"]
     assert "gpt3-175b" in defs["ModelSection"]["properties"]["name"]["enum"]
     catalogue_name, file = defs["ClusterSection"]["properties"]["device"]["anyOf"]
@@ -197,7 +202,7 @@ def test_names_are_enumerated_and_quantities_have_a_pattern():
         ("latency", "5 Gbit/s", False),
     ],
 )
-def test_patterns_agree_with_the_loader(validator, key, text, is_valid):
+def test_schema_regexes_accept_only_quantities_with_the_right_unit(validator, key, text, is_valid):
     content = tomllib.loads((ROOT / "plans" / "gpt-175b-512gpu.toml").read_text(encoding="utf-8"))
     content["cluster"]["network"][key] = text
     assert validator.is_valid(content) == is_valid
@@ -217,15 +222,15 @@ def test_committed_key_reference_is_up_to_date() -> None:
     assert key_reference() == committed
 
 
-def test_key_reference_has_a_row_for_each_key() -> None:
+def test_plan_key_reference_page_has_a_table_row_for_each_key() -> None:
     sections = dict(
         section.split("\n", 1) for section in key_reference().split("\n## ") if "|" in section
     )
-    for table in SECTIONS:
-        heading = f"`[[{table}]]`" if table in ARRAY_TABLES else f"`[{table}]`"
+    for section_name in SECTIONS:
+        heading = f"`[[{section_name}]]`" if section_name in ARRAY_TABLES else f"`[{section_name}]`"
         lines = sections[heading].splitlines()
-        rows = [line for line in lines if line.startswith("| `")]
-        keys = [key for key in table_keys(table) if f"{table}.{key}" not in SECTIONS]
-        assert [row.split("`")[1] for row in rows] == keys
+        key_rows = [line for line in lines if line.startswith("| `")]
+        keys = [key for key in table_keys(section_name) if f"{section_name}.{key}" not in SECTIONS]
+        assert [row.split("`")[1] for row in key_rows] == keys
         # An unescaped `|` in a cell would start a new cell.
-        assert all(row.replace("\\|", "").count("|") == 5 for row in rows)
+        assert all(row.replace("\\|", "").count("|") == 5 for row in key_rows)

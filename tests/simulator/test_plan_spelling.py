@@ -5,7 +5,7 @@ import pytest
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 
-CANONICAL = {
+CANONICAL_CONFIG = {
     "model": {"name": "resnet50"},
     "batch": {"global": 1024, "micro": 64},
     "training": {"precision": "fp32", "optimizer": "adam"},
@@ -32,8 +32,11 @@ CANONICAL = {
         ("cluster.network.bandwidth", "100 Gbits/s"),
     ],
 )
-def test_unambiguous_spelling_is_normalized(key, spelling):
-    plan, canonical = Plan.from_mapping(CANONICAL, {key: spelling}), Plan.from_mapping(CANONICAL)
+def test_alternative_spelling_of_a_value_gives_the_same_plan(key, spelling):
+    plan, canonical = (
+        Plan.from_mapping(CANONICAL_CONFIG, {key: spelling}),
+        Plan.from_mapping(CANONICAL_CONFIG),
+    )
     assert plan.build_cluster() == canonical.build_cluster()
     assert (plan.model, plan.batch, plan.training) == (
         canonical.model,
@@ -51,6 +54,6 @@ def test_unambiguous_spelling_is_normalized(key, spelling):
         ("cluster.device", "A-1000"),
     ],
 )
-def test_ambiguous_spelling_is_rejected_with_its_key(key, spelling):
+def test_unrecognized_value_raises_an_error_that_names_its_key(key, spelling):
     with pytest.raises(PlanError, match=f"override {key}="):
-        Plan.from_mapping(CANONICAL, {key: spelling})
+        Plan.from_mapping(CANONICAL_CONFIG, {key: spelling})

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.report import text_report
-from tests.simulator.mutated_plans import check_mutated_plan
+from tests.simulator.plan_fuzzer import check_mutated_plan
 
 PLANS = Path(__file__).parents[2] / "plans"
 

@@ -68,7 +68,7 @@ def test_breakdown_plot_reports_oom(gpt, tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".svg", ".png", ".PNG"])
-def test_the_suffix_chooses_the_format(result, tmp_path, suffix):
+def test_file_extension_selects_svg_or_png_output(result, tmp_path, suffix):
     path = tmp_path / f"parts{suffix}"
     plot_breakdown(result, path)
     assert (path.read_bytes()[:8] == PNG_MAGIC) == (suffix.lower() == ".png")
@@ -85,7 +85,7 @@ def test_unknown_suffix_is_a_usage_error_that_lists_the_formats(result, tmp_path
 
 @pytest.mark.parametrize("draw", [plot_breakdown, plot_timeline])
 @pytest.mark.parametrize("suffix", [".svg", ".png"])
-def test_the_same_result_gives_the_same_bytes(result, tmp_path, draw, suffix):
+def test_plotting_the_same_result_twice_gives_identical_files(result, tmp_path, draw, suffix):
     first, second = tmp_path / f"one{suffix}", tmp_path / f"other{suffix}"
     draw(result, first)
     draw(result, second)
@@ -98,7 +98,7 @@ def test_plotting_does_not_change_rcparams(result, tmp_path):
     assert dict(mpl.rcParams) == before
 
 
-def test_pyplot_is_never_imported(tmp_path):
+def test_plotting_never_imports_pyplot(tmp_path):
     program = f"""
 import sys
 from rehearsal import *
@@ -128,7 +128,7 @@ def test_a_short_timeline_is_drawn_in_one_panel(result):
     assert len(plot_timeline(result).axes) == 1
 
 
-def test_a_long_timeline_is_drawn_at_its_two_ends(pipeline_result):
+def test_long_timeline_shows_only_the_start_and_end_of_the_step(pipeline_result):
     start_axes, end_axes = plot_timeline(pipeline_result).axes
     assert start_axes.get_xlim()[0] == 0.0
     assert end_axes.get_xlim()[1] == pytest.approx(pipeline_result.step_time_s)
@@ -151,7 +151,7 @@ def test_timeline_of_many_ranks_is_truncated_with_a_label(resnet, tmp_path):
     assert "the first 64 of 80 simulated ranks" in svg_text(tmp_path / "time.svg")
 
 
-def test_overlapped_tp_collectives_have_a_timeline_lane(gpt):
+def test_timeline_with_overlapped_tp_collectives_has_a_tensor_stream_and_plots(gpt):
     plan = gpt.replace(
         {
             "parallelism.overlap_tensor": True,
@@ -169,7 +169,7 @@ def test_overlapped_tp_collectives_have_a_timeline_lane(gpt):
     plot_timeline(result)
 
 
-def test_fsdp_collectives_have_timeline_lanes(resnet):
+def test_timeline_with_hsdp_has_gather_and_reduce_streams_and_plots(resnet):
     hybrid = {"parallelism.zero": 3, "parallelism.shard": 8}
     result = simulate(resnet.replace(hybrid), engine="analytical")
     streams = {span.stream for span in result.timeline.spans}
@@ -222,7 +222,7 @@ def test_scaling_plot_marks_oom_points(gpt, tmp_path, weak):
     assert "out of memory" in svg_text(tmp_path / "curve.svg")
 
 
-def test_pass_on_a_topology_graph_is_drawn_as_one_box(gpt):
+def test_timeline_draws_each_pass_as_one_box_even_on_an_explicit_network_topology(gpt):
     plan = gpt.replace(
         {
             "model.layers": 4,

@@ -1,4 +1,4 @@
-"""The hardware, software and site layers of a profile compose for any setup."""
+"""Calibration profiles combine hardware rates with software and site slowdowns."""
 
 import pytest
 
@@ -45,14 +45,14 @@ def test_newer_attention_kernels_are_faster_under_any_library(library):
     assert times == sorted(set(times))
 
 
-def test_a_gpu_that_lacks_a_kernel_uses_its_fastest():
+def test_gpu_that_lacks_requested_attention_kernel_uses_its_fastest():
     a100 = {"cluster.device": "a100-sxm4-80gb"}
     result = predict({**a100, "training.attention_kernel": "flash-3"})
     assert result.step_time_s == step_time({**a100, "training.attention_kernel": "flash-2"})
     assert "flash-2 attention" in text_report(result)
 
 
-def test_legacy_profile_names_select_software_versions():
+def test_legacy_calibration_profile_names_select_attention_kernel_and_library_age():
     kernel = "training.attention_kernel"
     assert step_time({"cluster.profile": "h100-nemo-2025"}) == step_time({kernel: "cudnn"})
     assert step_time({"cluster.profile": "h100-nemo"}) > step_time({kernel: "cudnn"})
@@ -76,7 +76,7 @@ def test_a_small_moe_step_is_launch_bound_unless_it_is_a_cuda_graph():
     assert step_time({**small, "training.cuda_graph": True}) < 0.7 * step_time(small)
 
 
-def test_a_profile_overrides_parameters(tmp_path):
+def test_network_slowdown_in_calibration_profile_slows_only_multi_node_steps(tmp_path):
     slow_network = write_profile(tmp_path, '[parameters]\n"site.network" = 4\n')
     assert step_time(slow_network) == step_time({})
     assert step_time({**slow_network, "cluster.nodes": 2}) > step_time({"cluster.nodes": 2})
@@ -92,7 +92,7 @@ def test_invalid_profile_parameter_is_rejected(tmp_path, line):
         predict(write_profile(tmp_path, f"[parameters]\n{line}\n"))
 
 
-def test_layers_do_not_override_explicit_profile_constants(tmp_path):
+def test_constants_set_in_user_profile_are_not_overridden_by_built_in_rates(tmp_path):
     result = predict(write_profile(tmp_path, '[constants]\nhost_forward = "90 us"\n'))
     assert result.job.profile.host_forward == pytest.approx(90e-6)
     assert result.job.profile.is_layered
@@ -101,7 +101,7 @@ def test_layers_do_not_override_explicit_profile_constants(tmp_path):
     assert not result.job.profile.is_layered
 
 
-def test_a_device_file_has_the_architecture_of_its_profile(tmp_path):
+def test_custom_device_with_h100_calibration_profile_has_h100_step_time(tmp_path):
     path = tmp_path / "gpu.toml"
     path.write_text(
         'name = "mine"\nmemory = "80 GB"\nmemory_bandwidth = "3350 GB/s"\n'
@@ -112,7 +112,7 @@ def test_a_device_file_has_the_architecture_of_its_profile(tmp_path):
     assert step_time({"cluster.device": str(path)}) == pytest.approx(step_time({}), rel=0.01)
 
 
-def test_xla_does_not_pad_eight_experts_to_every_shard():
+def test_xla_step_time_with_eight_experts_stays_flat_from_8_to_256_devices():
     mixtral = {"model.name": "mixtral-8x7b", "training.library": "maxtext"}
     mixtral |= {"cluster.device": "tpu-v6e"}
     small_cluster_time, large_cluster_time = (
@@ -125,7 +125,7 @@ def test_xla_does_not_pad_eight_experts_to_every_shard():
 
 
 @pytest.mark.parametrize(
-    ("regime", "changes"),
+    ("category", "changes"),
     [
         ("dense", {}),
         ("moe", {**MOE, "batch.micro": 4, "batch.global": 64}),
@@ -136,5 +136,5 @@ def test_xla_does_not_pad_eight_experts_to_every_shard():
         ("unmeasured-device", {"cluster.device": "mi300x"}),
     ],
 )
-def test_each_regime_has_its_interval(regime, changes):
-    assert predict(changes).interval_kind == regime
+def test_prediction_interval_kind_matches_the_workload_category(category, changes):
+    assert predict(changes).interval_kind == category

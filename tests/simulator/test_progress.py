@@ -46,14 +46,14 @@ def screen():
     return FakeTerminal()
 
 
-def test_nothing_is_shown_before_two_seconds(clock, screen):
+def test_progress_line_is_hidden_for_the_first_two_seconds(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 1.9
         progress.update(5)
     assert screen.getvalue() == ""
 
 
-def test_nothing_is_shown_without_a_terminal(clock):
+def test_progress_line_is_hidden_if_the_stream_is_not_a_terminal(clock):
     stream = io.StringIO()
     with Progress("scaling", 10, stream=stream, clock=clock) as progress:
         clock.now += 60.0
@@ -88,7 +88,7 @@ def test_shorter_line_overwrites_a_longer_one_completely(clock, screen):
         assert screen.line == "scaling: 0 of 10: in between"
 
 
-def test_updates_are_rate_limited(clock, screen):
+def test_progress_line_is_not_redrawn_within_the_refresh_interval(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0
         progress.update(1)
@@ -98,7 +98,7 @@ def test_updates_are_rate_limited(clock, screen):
         assert screen.getvalue() == output
 
 
-def test_line_is_cleared_even_after_an_error(clock, screen):
+def test_progress_line_is_cleared_even_after_an_exception(clock, screen):
     def interrupted_work() -> None:
         with Progress("scaling", 10, stream=screen, clock=clock) as progress:
             clock.now += 4.0
@@ -111,7 +111,7 @@ def test_line_is_cleared_even_after_an_error(clock, screen):
     assert screen.getvalue().endswith("\r")
 
 
-def test_a_line_never_wraps(clock, screen, monkeypatch):
+def test_progress_line_is_truncated_to_the_terminal_width(clock, screen, monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0
@@ -133,7 +133,7 @@ def wait_for(screen, text):
 
 
 @pytest.mark.usefixtures("short_delays")
-def test_command_output_clears_the_heartbeat(monkeypatch):
+def test_command_output_clears_the_elapsed_time_line(monkeypatch):
     screen, stdout = FakeTerminal(), io.StringIO()
 
     @click.command
@@ -152,7 +152,7 @@ def test_command_output_clears_the_heartbeat(monkeypatch):
 
 
 @pytest.mark.usefixtures("short_delays")
-def test_heartbeat_yields_to_a_progress_line():
+def test_elapsed_time_line_pauses_while_a_progress_line_is_shown():
     screen = FakeTerminal()
     with redirect_stderr(screen), Heartbeat("simulate scale"):
         wait_for(screen, "simulate scale: ")
@@ -166,7 +166,7 @@ def test_heartbeat_yields_to_a_progress_line():
 
 
 @pytest.mark.usefixtures("short_delays")
-def test_a_heartbeat_is_silent_in_a_log():
+def test_elapsed_time_line_is_hidden_if_stderr_is_not_a_terminal():
     with redirect_stderr(io.StringIO()) as log, Heartbeat("simulate predict"):
         time.sleep(0.01)
     assert log.getvalue() == ""

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.layers.early_stop import uses_early_stop
+from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.results.utilization import hardware_flop
+from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, step_time
 
@@ -34,7 +34,7 @@ def gpipe_plan(num_stages, num_microbatches):
 
 @settings(max_examples=10, deadline=None)
 @given(st.integers(2, 5), st.integers(1, 6))
-def test_early_recomputation_is_never_slower(pipeline, microbatches):
+def test_recomputing_before_the_gradient_arrives_is_never_slower(pipeline, microbatches):
     early = gpipe_plan(pipeline, microbatches)
     late = early.replace({"parallelism.recompute_early": False})
     assert step_time(build_job(freeze_plan(early))) <= step_time(build_job(freeze_plan(late))) * (
@@ -52,7 +52,7 @@ def test_not_checkpointing_last_microbatch_saves_time(pipeline, microbatches):
     )
 
 
-def test_single_saved_microbatch_equals_no_checkpointing():
+def test_not_checkpointing_the_only_microbatch_equals_no_checkpointing():
     keep_last = gpipe_plan(1, 1).replace({"parallelism.recompute_all": False})
     no_checkpointing = keep_last.replace(
         {
@@ -95,7 +95,7 @@ def test_sharded_checkpoints_conflict_with_sequence_parallel_and_early_recompute
         base.replace({key: True, "parallelism.recompute_divided": True})
 
 
-def test_early_stop_skips_last_gemm_of_block():
+def test_checkpoint_early_stop_skips_recomputing_last_gemm_of_block():
     """Without dropout, only 16 of a block's 24 s h² FLOP are recomputed."""
     full = {"recompute": "full", "layers": 1, "hidden": 1024, "length": 32}
     base = make_small_plan(**full).replace({"model.dropout": False})
@@ -108,7 +108,7 @@ def test_early_stop_skips_last_gemm_of_block():
     assert step_time(build_job(freeze_plan(early_stop))) < step_time(build_job(freeze_plan(base)))
 
 
-def test_trailing_dropout_prevents_early_stop():
+def test_checkpoint_early_stop_saves_no_flop_if_block_ends_with_dropout():
     base = make_small_plan(recompute="full", layers=1)
     early_stop = base.replace({"parallelism.recompute_stops": True})
     assert hardware_flop(build_job(freeze_plan(base))) == hardware_flop(
@@ -116,7 +116,7 @@ def test_trailing_dropout_prevents_early_stop():
     )
 
 
-def test_early_stop_is_default_for_torch_but_not_megatron():
+def test_checkpoint_early_stop_is_default_for_torch_but_not_megatron():
     base = make_small_plan(recompute="full").replace({"model.dropout": False})
     assert not uses_early_stop(freeze_plan(base))
     assert uses_early_stop(freeze_plan(base.replace({"training.framework": "torch"})))
@@ -129,6 +129,6 @@ def test_early_stop_is_default_for_torch_but_not_megatron():
         ({"parallelism.zero": 3, "parallelism.gather": "weight"}, "recomputes whole layers"),
     ],
 )
-def test_early_stop_conflicts_with_whole_block_recomputation(overrides, problem):
+def test_checkpoint_early_stop_is_rejected_if_whole_blocks_must_be_recomputed(overrides, problem):
     with pytest.raises(PlanError, match=problem):
         make_small_plan(recompute="full").replace(overrides | {"parallelism.recompute_stops": True})

@@ -12,7 +12,7 @@ from rehearsal.simulator.lowering.layers.checkpoint_policy import iter_recompute
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
-from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
+from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,
@@ -32,7 +32,7 @@ FLASH = {"attention": "flash"}
 BLOCK = make_cp_ep_plan(model=FLASH).build_model().layers[1]
 
 
-def test_operator_policy_saves_every_second_gemm():
+def test_per_op_checkpointing_saves_output_of_every_second_gemm():
     """Saved: input h, Q h, V g, attention h and its logsumexp, gate f, down h.
 
     No backward pass reads the last one, so the compiler drops it.
@@ -65,7 +65,7 @@ def test_tp_ranks_save_partial_sums_and_reduce_scatter_outputs():
     assert saved_activation_bytes(BLOCK, shard, "operators") == expected
 
 
-def test_key_projection_and_up_gemms_are_recomputed():
+def test_per_op_checkpointing_recomputes_key_output_and_up_projections():
     shard = ShardSpec(samples=1)
     gemms = [op for op, _ in iter_recomputed_operators(BLOCK, shard) if op.parameters > HIDDEN]
     assert [op.out_features for op in gemms] == [KV_WIDTH, HIDDEN, FFN_HIDDEN]
@@ -114,13 +114,13 @@ def test_flop_and_time_include_recomputed_operators(recompute):
     assert times == sorted(times)
 
 
-def test_no_communication_is_repeated_under_sequence_parallelism():
+def test_per_op_checkpointing_repeats_no_communication_under_sequence_parallelism():
     baseline = make_cp_ep_plan(model=FLASH, tensor=2, sequence=True)
     selective = make_cp_ep_plan(model=FLASH, tensor=2, sequence=True, recompute="operators")
     assert comm_totals(selective) == comm_totals(baseline)
 
 
-def test_memory_is_between_that_of_none_and_full():
+def test_per_op_checkpointing_peak_memory_is_between_no_and_full_checkpointing():
     peak_bytes = [
         peak_breakdown_and_rank(
             build_job(freeze_plan(make_cp_ep_plan(model=FLASH, layers=8, recompute=policy)))

@@ -1,4 +1,4 @@
-"""A plan is resolved once, and every later step sees the same choices."""
+"""`resolve_plan` chooses automatic defaults once, and the model is built only once."""
 
 import dataclasses
 import pickle
@@ -40,7 +40,7 @@ def plans_built(monkeypatch):
 
 
 def count_requests(plans, plan):
-    """Count the requests for `plan` itself; notes on unused keys also predict variants of it."""
+    """Count how often the model of `plan` itself, not of a variant of it, was requested."""
     written = plan.model_dump(exclude_unset=True)
     return sum(other.model_dump(exclude_unset=True) == written for other in plans)
 
@@ -57,7 +57,7 @@ def test_a_prediction_and_its_report_build_the_model_once(name, plans_built):
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_the_command_builds_the_model_once(name, plans_built, capsys):
+def test_predict_command_builds_the_model_once(name, plans_built, capsys):
     path = PLANS / f"{name}.toml"
     with pytest.raises(SystemExit) as exit_info:
         main([str(path), "--explain", "--sources"])
@@ -66,7 +66,7 @@ def test_the_command_builds_the_model_once(name, plans_built, capsys):
     assert count_requests(plans_built, Plan.load(path)) == 1
 
 
-def test_resolving_chooses_what_freezing_leaves_open():
+def test_resolve_plan_chooses_a_zero_stage_while_freeze_plan_keeps_the_default():
     plan = Plan.from_mapping(NEEDS_SHARDING)
     assert freeze_plan(plan).parallelism.zero == 0
     resolved = resolve_plan(plan)
@@ -75,13 +75,13 @@ def test_resolving_chooses_what_freezing_leaves_open():
     assert not resolved.source.is_written("parallelism.zero")
 
 
-def test_resolving_again_makes_the_same_choices():
+def test_resolving_a_resolved_plan_changes_nothing():
     resolved = resolve_plan(Plan.from_mapping(NEEDS_SHARDING))
     assert resolve_plan(resolved) is resolved
     assert resolve_plan(resolved.source).source == resolved.source
 
 
-def test_another_profile_keeps_the_choices():
+def test_another_calibration_profile_does_not_change_the_automatic_defaults():
     plan = Plan.from_mapping(NEEDS_SHARDING)
     resolved = resolve_plan(plan)
     wasteful = dataclasses.replace(resolved.profile, allocator_share=1.0)
@@ -99,7 +99,7 @@ def test_a_resolved_plan_is_frozen_and_can_be_pickled():
     assert copy.built_model.parameters == resolved.built_model.parameters
 
 
-def test_plans_that_train_the_same_model_share_it():
+def test_plans_with_the_same_model_settings_reuse_one_model_object():
     plan = Plan.load(PLANS / "resnet50-16gpu-ethernet.toml")
     plan = plan.replace({"training.framework": "torch"})
     fused = plan.replace({"training.framework": "megatron"})

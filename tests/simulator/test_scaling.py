@@ -10,17 +10,17 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.analyses.scaling import PointMetrics, SweepPoint
-from rehearsal.simulator.analyses.scaling.conclusion import format_curve_conclusion
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     TIME_COMPONENTS,
     fastest_per_size,
     find_scaling_limit,
     size_increases,
 )
+from rehearsal.simulator.analyses.scaling.scaling_summary import format_curve_conclusion
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.prediction.results.metrics import Breakdown
-from rehearsal.simulator.prediction.sweeping import evaluation
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 
@@ -40,7 +40,7 @@ def gpt() -> Plan:
 
 
 def make_point(devices, samples_per_s, *, status="completed", **seconds_per_sample) -> SweepPoint:
-    """Build a point from device-seconds per sample; compute takes the remainder."""
+    """Build a sweep point from each time component's device-seconds per sample."""
     costs = {f"{name}_s": cost for name, cost in seconds_per_sample.items()}
     total_cost = devices / samples_per_s
     costs["compute_s"] = total_cost - sum(costs.values())
@@ -98,7 +98,7 @@ def test_sweeping_the_zero_stage_drops_inapplicable_options(gpt):
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_each_point_equals_a_direct_simulation(resnet, engine):
+def test_each_sweep_point_has_the_step_time_of_a_direct_simulation(resnet, engine):
     scaling = scale(resnet, {NODES_KEY: [1, 2]}, engine)
     for point in scaling.points:
         direct = simulate(resnet.replace(point.settings), engine=engine)
@@ -128,7 +128,7 @@ def test_strong_scaling_keeps_the_batch_and_weak_scaling_the_batch_per_device(re
     assert "weak scaling" in weak.text()
 
 
-def test_weak_scaling_ends_more_efficient_than_strong_scaling(gpt):
+def test_weak_scaling_is_more_efficient_than_strong_scaling_at_the_largest_size(gpt):
     # Strong scaling leaves a replica fewer micro-batches, and so a larger bubble.
     over = {NODES_KEY: [16, 64, 256]}
     strong, weak = scale(gpt, over).rows, scale(gpt, over, weak=True).rows
@@ -136,7 +136,7 @@ def test_weak_scaling_ends_more_efficient_than_strong_scaling(gpt):
     assert strong[-1]["bubble_share"] > strong[0]["bubble_share"]
 
 
-def test_sweep_covers_all_combinations_with_the_last_key_fastest(gpt):
+def test_sweep_covers_all_combinations_with_the_last_key_varying_fastest(gpt):
     over = {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]}
     scaling = scale(gpt, over)
     assert [tuple(point.settings.values()) for point in scaling.points] == [
@@ -212,7 +212,7 @@ def test_fractional_weak_scaling_batch_gives_an_invalid_point(gpt):
     assert point.reason == "batch.global: 3/32 samples per GPU x 8 GPUs is not an integer"
 
 
-def test_oom_point_is_shown_but_is_not_the_baseline(gpt):
+def test_oom_point_is_listed_but_is_not_the_speedup_baseline(gpt):
     over = {"parallelism.tensor": [2, 8]}
     scaling = scale(gpt, over)
     assert [point.status for point in scaling.points] == ["out_of_memory", "completed"]
@@ -252,19 +252,19 @@ def test_weak_scaling_over_the_batch_size_is_rejected(resnet):
 # -- scaling limit ---------------------------------------------------------------------
 
 
-def test_speedup_of_exactly_1_5_per_doubling_is_efficient():
+def test_speedup_of_exactly_1_5_per_doubling_is_not_a_scaling_limit():
     assert find_scaling_limit([make_point(8, 100.0), make_point(16, 150.0)]) is None
     assert find_scaling_limit([make_point(8, 100.0), make_point(16, 149.0)]) is not None
 
 
-def test_fourfold_increase_counts_as_two_doublings():
+def test_speedup_over_four_times_the_devices_is_normalized_to_two_doublings():
     # 2.25 = 1.5 ** 2
     (increase,) = size_increases([make_point(8, 100.0), make_point(32, 225.0)])
     assert increase.gain == 2.25
     assert increase.gain_per_doubling == pytest.approx(1.5)
 
 
-def test_scaling_limit_precedes_the_first_inefficient_increase():
+def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drops():
     points = [
         make_point(8, 100.0),
         make_point(16, 190.0),
@@ -279,7 +279,7 @@ def test_scaling_limit_precedes_the_first_inefficient_increase():
     assert "peaks at 64 devices with 2.53x that of 16 (63% scaling" in conclusion
 
 
-def test_conclusion_reports_the_size_that_recovers_from_a_slowdown():
+def test_conclusion_names_the_device_count_that_recovers_from_a_slowdown():
     points = [
         make_point(8, 90.0),
         make_point(16, 10.0),
@@ -293,7 +293,7 @@ def test_conclusion_reports_the_size_that_recovers_from_a_slowdown():
     assert "No larger size in the sweep is faster" in format_curve_conclusion(points[:3])
 
 
-def test_keys_that_change_with_the_size_form_one_curve(resnet):
+def test_keys_swept_together_with_the_node_count_form_one_scaling_curve(resnet):
     scaling = scale(resnet, {(NODES_KEY, "batch.global"): [(1, 256), (2, 512)]})
     assert "Fastest" not in scaling.answer
     small, large = (row["samples_per_s"] for row in scaling.rows)
@@ -301,7 +301,7 @@ def test_keys_that_change_with_the_size_form_one_curve(resnet):
     assert "nodes = " in scaling.answer.splitlines()[0]
 
 
-def test_every_curve_of_a_plot_is_named(resnet):
+def test_scaling_plot_legend_names_one_curve_per_link(resnet):
     links = ["ethernet-100", "infiniband-hdr"]
     figure = scale(resnet, {NODES_KEY: [1, 2, 4], "cluster.network.link": links}).plot()
     legend = figure.axes[1].get_legend()
@@ -312,12 +312,12 @@ def test_every_curve_of_a_plot_is_named(resnet):
         assert [len(line.get_xdata()) for line in lines] == [3]
 
 
-def test_the_order_of_points_does_not_matter():
+def test_scaling_conclusion_does_not_depend_on_the_order_of_points():
     points = [make_point(8, 100.0), make_point(16, 190.0), make_point(32, 250.0)]
     assert format_curve_conclusion(points[::-1]) == format_curve_conclusion(points)
 
 
-def test_fastest_point_represents_each_device_count():
+def test_only_the_fastest_point_of_each_device_count_is_on_the_scaling_curve():
     slow, fast = make_point(16, 120.0), make_point(16, 190.0)
     assert [point for point, _ in fastest_per_size([slow, fast, make_point(8, 100.0)])][1] is fast
 
@@ -347,7 +347,7 @@ def test_bottleneck_is_the_component_whose_cost_per_sample_grew_most():
     assert "60% of the efficiency loss" in format_curve_conclusion(points)
 
 
-def test_costs_per_sample_sum_to_devices_over_throughput(resnet):
+def test_component_device_seconds_per_sample_sum_to_devices_over_throughput(resnet):
     for point in scale(resnet, {NODES_KEY: [1, 2, 4]}).points:
         metrics = point.measures
         costs = sum(metrics.device_seconds_per_sample(component) for component in TIME_COMPONENTS)
@@ -360,7 +360,7 @@ def test_linear_scaling_reports_no_bottleneck():
     assert "loss" not in conclusion
 
 
-def test_conclusion_at_one_size_names_the_fastest_point(gpt):
+def test_conclusion_at_a_fixed_device_count_names_the_fastest_point(gpt):
     scaling = scale(gpt, {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]})
     feasible = [point for point in scaling.points if point.is_feasible]
     best = max(feasible, key=lambda point: point.measures.samples_per_s)
@@ -407,7 +407,7 @@ def test_html_is_escaped_and_contains_the_conclusion(resnet):
     assert "per doubling" in html or "Fastest" in html
 
 
-def test_repr_is_one_short_line(resnet):
+def test_scaling_result_repr_is_under_200_characters(resnet):
     assert len(repr(scale(resnet, {NODES_KEY: [1]}))) < 200
 
 
@@ -417,7 +417,7 @@ def test_to_pandas_without_pandas_raises_missing_optional(resnet, monkeypatch):
         scale(resnet, {NODES_KEY: [1]}).to_pandas()
 
 
-def test_short_key_names_stay_unique():
+def test_short_key_names_keep_the_dotted_prefix_when_ambiguous():
     assert short_names(("cluster.nodes", "batch.micro")) == {
         "cluster.nodes": "nodes",
         "batch.micro": "micro",
@@ -426,7 +426,7 @@ def test_short_key_names_stay_unique():
     assert short_names(ambiguous) == dict(zip(ambiguous, ambiguous, strict=True))
 
 
-def test_text_fits_80_columns_and_lists_each_reason_once(resnet):
+def test_scaling_report_fits_80_columns_and_lists_each_failure_reason_once(resnet):
     over = {NODES_KEY: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
     text = scale(resnet, over).text()
     assert max(map(len, text.splitlines())) <= 80
@@ -443,21 +443,21 @@ def test_rows_are_sorted_by_device_count_then_throughput(resnet):
 # -- several curves and joined keys ----------------------------------------------------
 
 
-def test_each_curve_has_a_conclusion(resnet):
+def test_conclusion_has_a_line_per_link_and_ends_with_the_fastest_point(resnet):
     conclusion = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [1, 2, 4]}).answer
     labels = [line.partition(":")[0] for line in conclusion.splitlines()]
     assert [f"link = {link}" in labels for link in LINKS] == [True, True]
     assert labels[-1] == "Fastest"
 
 
-def test_equal_points_are_reported_as_a_tie(resnet):
+def test_points_with_equal_throughput_are_reported_as_a_tie(resnet):
     # Nodes of one device each have no fabric that could make a difference.
     conclusion = scale(resnet, {"training.loss_copies": [1, 2]}).answer
     assert "tied with: loss_copies = 2" in conclusion
     assert "ahead" not in conclusion
 
 
-def test_keys_of_a_tuple_change_together(resnet):
+def test_keys_given_as_a_tuple_are_swept_together(resnet):
     joined_keys = ("cluster.network.link", "cluster.network.adapters_per_node")
     scaling = scale(resnet, {joined_keys: [(LINKS[0], 1), (LINKS[1], 4)]})
     assert scaling.keys == joined_keys
@@ -507,7 +507,7 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
             raise KeyboardInterrupt
         return predict_metrics(plan, engine)
 
-    monkeypatch.setattr(evaluation, "predict_metrics", interrupt_third_call)
+    monkeypatch.setattr(point_evaluation, "predict_metrics", interrupt_third_call)
     scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
     assert scaling.is_interrupted
     assert [point.settings[NODES_KEY] for point in scaling.points] == [1, 2]
@@ -515,11 +515,11 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
     assert scaling.to_json()["is_interrupted"] is True
 
 
-def test_an_interruption_before_the_first_point_still_prints(resnet, monkeypatch):
+def test_sweep_interrupted_before_its_first_point_gives_an_empty_report(resnet, monkeypatch):
     def interrupt(plan, engine):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(evaluation, "predict_metrics", interrupt)
+    monkeypatch.setattr(point_evaluation, "predict_metrics", interrupt)
     scaling = scale(resnet, {NODES_KEY: [1]})
     assert scaling.points == ()
     assert scaling.to_csv() == ""
@@ -534,7 +534,7 @@ def test_sweep_prints_nothing_without_a_terminal(resnet, capsys):
 # -- different models ------------------------------------------------------------------
 
 
-def test_models_with_different_flops_are_not_compared(resnet):
+def test_sweep_gives_no_speedup_between_models_with_different_flops_per_sample(resnet):
     names = ["resnet50", "vgg16"]
     scaling = scale(resnet, {"model.name": names, NODES_KEY: [1, 2]})
     assert [row["speedup"] for row in scaling.rows][::2] == [1.0, 1.0]
@@ -546,7 +546,7 @@ def test_models_with_different_flops_are_not_compared(resnet):
     assert f"highest at name = {best.settings['model.name']}" in at_one_size.answer
 
 
-def test_points_with_equal_flops_are_compared(resnet):
+def test_sweep_gives_a_speedup_between_precisions_of_the_same_model(resnet):
     scaling = scale(resnet, {"training.precision": ["fp16", "fp32"]})
     assert scaling.rows[1]["speedup"] < 1
     assert scaling.answer.startswith("Fastest")

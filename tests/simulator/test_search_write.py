@@ -36,7 +36,7 @@ def write_layout(tmp_path, text, changes, overrides=None, target="best.toml"):
     return target.read_text()
 
 
-def test_comments_and_aliases_stay_and_only_the_layout_is_added(tmp_path):
+def test_writing_the_best_layout_preserves_comments_and_key_aliases(tmp_path):
     text = write_layout(tmp_path, PLAN_TEXT, LAYOUT | {"stages": [17, 15]})
     assert text.startswith(PLAN_TEXT[: PLAN_TEXT.index("[batch]")])
     assert "tp = 4  # fits in a node" in text
@@ -49,17 +49,17 @@ def test_comments_and_aliases_stay_and_only_the_layout_is_added(tmp_path):
 def test_default_value_is_written_if_the_library_default_differs(tmp_path):
     text = PLAN_TEXT.replace("zero = 3\nprefetch = 2", '[training]\nlibrary = "nemo"')
     changes = {"micro": 1, "zero": 0, "sequence": False}
-    tables = tomllib.loads(write_layout(tmp_path, text, changes))
-    assert tables["parallelism"] == {"tp": 2, "zero": 0, "sequence": False}
+    plan_sections = tomllib.loads(write_layout(tmp_path, text, changes))
+    assert plan_sections["parallelism"] == {"tp": 2, "zero": 0, "sequence": False}
 
 
-def test_overrides_of_the_command_line_are_written(tmp_path):
+def test_command_line_overrides_are_written_to_the_output_plan(tmp_path):
     overrides = {"cluster.device": "a100", "run.tokens": 1e9}
-    tables = tomllib.loads(write_layout(tmp_path, PLAN_TEXT, LAYOUT, overrides))
-    assert (tables["cluster"]["gpu"], tables["run"]) == ("a100", {"tokens": 1e9})
+    plan_sections = tomllib.loads(write_layout(tmp_path, PLAN_TEXT, LAYOUT, overrides))
+    assert (plan_sections["cluster"]["gpu"], plan_sections["run"]) == ("a100", {"tokens": 1e9})
 
 
-def test_relative_paths_stay_relative(tmp_path):
+def test_relative_paths_are_rebased_to_the_output_plans_directory(tmp_path):
     config = {"model_type": "gpt2", "n_layer": 4, "n_embd": 256, "n_head": 4}
     config |= {"vocab_size": 1024, "n_positions": 128}
     (tmp_path / "config.json").write_text(json.dumps(config))
@@ -74,6 +74,6 @@ def test_inline_tables_and_dotted_keys_are_edited_in_place(tmp_path):
         'model = { name = "llama3-8b" }\nbatch = { global = 64 }\n'
         'cluster.device = "h100"\ncluster.devices_per_node = 8\n'
     )
-    tables = tomllib.loads(write_layout(tmp_path, text, LAYOUT))
-    assert tables["batch"] == {"global": 64, "micro": 1}
-    assert tables["parallelism"] == {"tensor": 4, "pipeline": 2}
+    plan_sections = tomllib.loads(write_layout(tmp_path, text, LAYOUT))
+    assert plan_sections["batch"] == {"global": 64, "micro": 1}
+    assert plan_sections["parallelism"] == {"tensor": 4, "pipeline": 2}

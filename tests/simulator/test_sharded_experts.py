@@ -43,8 +43,8 @@ EMBEDDING_PARAMS, HEAD_PARAMS = (
 def make_moe_zero_plan(zero, microbatches=1, **changes):
     options = {"data": DP_SIZE, "expert": EP_SIZE, "layers": LAYERS, "overlap": True}
     plan = make_cp_ep_plan(experts=MOE_KEYS, microbatches=microbatches, **options)
-    keys = {f"parallelism.{key}": value for key, value in changes.items()}
-    return plan.replace({"parallelism.zero": zero, **keys})
+    overrides = {f"parallelism.{key}": value for key, value in changes.items()}
+    return plan.replace({"parallelism.zero": zero, **overrides})
 
 
 def test_zero3_all_gathers_experts_in_the_expert_dp_group():
@@ -64,7 +64,7 @@ def test_zero3_all_gathers_experts_in_the_expert_dp_group():
     assert totals["reduce-scatter", "expert-data"] == (scattered, 2 * LAYERS)
 
 
-def test_zero_1_scatters_and_gathers_experts_once():
+def test_zero1_reduce_scatters_and_all_gathers_experts_once_per_step():
     totals = comm_totals(make_moe_zero_plan(1, microbatches=3))
     assert totals["reduce-scatter", "expert-data"][0] == 2 * GRAD_BYTES * LAYERS * EXPERT_PARAMS
     assert totals["all-gather", "expert-data"] == (2 * DTYPE_BYTES * LAYERS * EXPERT_PARAMS, 2)
@@ -79,7 +79,7 @@ def test_unreplicated_experts_are_neither_gathered_nor_reduced():
     assert {axis for _, axis in totals} == {"shard", "expert"}
 
 
-def test_experts_are_sharded_across_fewer_gpus():
+def test_expert_optimizer_state_is_sharded_over_fewer_gpus_than_dense_state():
     # Adam's 12 bytes are sharded 4 ways for dense parameters and 2 ways for experts.
     gpu_memory = peak_breakdown_and_rank(build_job(freeze_plan(make_moe_zero_plan(1))))[0]
     dense_params = LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
@@ -95,7 +95,7 @@ def random_sharded_cp_ep_plans(draw):
 
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
-def test_engines_agree_with_sharded_experts(plan):
+def test_analytical_and_event_engines_give_same_step_time_with_sharded_experts(plan):
     job = build_job(freeze_plan(plan))
     times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
@@ -103,7 +103,7 @@ def test_engines_agree_with_sharded_experts(plan):
 
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=10, database=None)
-def test_folding_changes_nothing_with_sharded_experts(plan):
+def test_simulating_all_ranks_or_only_distinct_ones_gives_same_time_and_bytes(plan):
     folded, unfolded = build_job(freeze_plan(plan)), build_job(freeze_plan(plan), is_folded=False)
     times = [simulate_timeline(job, "event").step_time for job in (folded, unfolded)]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
@@ -111,17 +111,17 @@ def test_folding_changes_nothing_with_sharded_experts(plan):
 
 
 def make_hsdp_plan(**changes):
-    """Build a plan with eight replicas in shard groups of s = 4."""
-    keys = {"cluster.devices_per_node": 8, "parallelism.data": 8, "batch.global": 8}
+    """Build an HSDP plan with eight replicas in shard groups of four."""
+    cluster_overrides = {"cluster.devices_per_node": 8, "parallelism.data": 8, "batch.global": 8}
     overrides = {f"parallelism.{key}": value for key, value in changes.items()}
-    return make_moe_zero_plan(3).replace(keys | {"parallelism.shard": 4} | overrides)
+    return make_moe_zero_plan(3).replace(cluster_overrides | {"parallelism.shard": 4} | overrides)
 
 
 def test_hsdp_shards_experts_within_groups_and_all_reduces_across_them():
     """Within a group, each half of the experts is sharded across s / e = 2 GPUs."""
-    totals, groups, ep_size = comm_totals(make_hsdp_plan()), 2, 2
-    gathered = groups * ep_size * DTYPE_BYTES * 2 * LAYERS * EXPERT_PARAMS
-    assert totals["all-gather", "expert-shard"] == (gathered, groups * 4 * LAYERS)
+    totals, num_shard_groups, ep_size = comm_totals(make_hsdp_plan()), 2, 2
+    gathered = num_shard_groups * ep_size * DTYPE_BYTES * 2 * LAYERS * EXPERT_PARAMS
+    assert totals["all-gather", "expert-shard"] == (gathered, num_shard_groups * 4 * LAYERS)
     assert ("all-gather", "expert-data") not in totals
     dense_params = LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
     replica_bytes = 4 * GRAD_BYTES * (dense_params / 4 + LAYERS * EXPERT_PARAMS / 2)

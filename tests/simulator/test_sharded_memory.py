@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.output.reporting.notes import state_notes
+from rehearsal.simulator.output.reporting.plan_notes import model_state_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
@@ -77,7 +77,7 @@ def test_zero_2_holds_unsharded_gradients_of_one_virtual_stage_at_a_time():
     assert per_stage.buffers < no_sync.buffers
 
 
-def test_fsdp_buffers_hold_the_root_two_blocks_and_their_gradients():
+def test_fsdp_buffers_hold_root_unit_two_gathered_blocks_and_two_blocks_of_gradients():
     # During a block's backward pass: the root unit, this block and the prefetched one, its new
     # gradients, and those being reduced. Each value takes 2 bytes.
     breakdown = memory_breakdown(3)
@@ -93,7 +93,7 @@ def test_without_resharding_all_parameters_stay_gathered():
     assert breakdown.buffers == 2 * (PARAMETERS + BLOCK_PARAMETERS + BLOCK_PARAMETERS)
 
 
-def test_zero_1_needs_no_buffers_and_zero_2_two_buckets():
+def test_zero_1_needs_no_gradient_buffers_and_zero_2_needs_two_buckets():
     # Filled from the last layer on: the norm and a block, then a block each.
     bucket = {"synchronization.bucket": f"{2 * BLOCK_PARAMETERS} B"}
     assert memory_breakdown(1, **bucket).buffers == 0
@@ -112,9 +112,9 @@ def test_zero_2_with_no_sync_is_as_fast_as_zero_1():
         for zero, overrides in ((2, no_sync), (1, {}))
     )
     assert zero_2.step_time_s == zero_1.step_time_s
-    (note,) = state_notes(zero_2.job.resolved)
+    (note,) = model_state_notes(zero_2.job.resolved)
     assert note.startswith("zero = 2 keeps unsharded gradients")
-    assert state_notes(zero_1.job.resolved) == []
+    assert model_state_notes(zero_1.job.resolved) == []
 
 
 @pytest.mark.parametrize("microbatches", [1, 4])

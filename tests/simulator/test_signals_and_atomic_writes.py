@@ -21,7 +21,7 @@ SLOW_SWEEP_SCRIPT = """
 import importlib, signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # ignored under nohup
-sweep = importlib.import_module("rehearsal.simulator.prediction.sweeping.evaluation")
+sweep = importlib.import_module("rehearsal.simulator.prediction.sweeping.point_evaluation")
 predict_point = sweep.predict_point
 def slow(*arguments, **options):
     time.sleep(0.1)
@@ -151,7 +151,7 @@ with atomic_write(Path(sys.argv[1])) as file:
 
 
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", ">(cat)"])
-def test_streams_and_pipes_are_written_directly(tmp_path, target):
+def test_atomic_write_to_stdout_or_a_pipe_appends_to_earlier_output(tmp_path, target):
     # A redirected stdout is a regular file that already holds the report.
     result = tmp_path / "result.txt"
     script = f'{{ {sys.executable} -c "$0" {target}; }} > {result}'
@@ -161,7 +161,7 @@ def test_streams_and_pipes_are_written_directly(tmp_path, target):
         assert time.monotonic() < deadline, result.read_text()
 
 
-def test_writing_to_a_full_device_raises():
+def test_atomic_write_to_dev_full_raises_no_space_left():
     with pytest.raises(OSError, match="No space left"):  # noqa: SIM117 - it is last
         with atomic_write(Path("/dev/full")) as file:
             file.write_text("a table")

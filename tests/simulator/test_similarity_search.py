@@ -13,7 +13,10 @@ from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.prediction.similarity_search.result import SCAN_EFFICIENCY, predict_search
+from rehearsal.simulator.prediction.similarity_search.search_prediction import (
+    SCAN_EFFICIENCY,
+    predict_search,
+)
 
 PLAN_PATH = Path(__file__).parents[2] / "plans" / "deep1b-4-titan-x.toml"
 PROBES = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -70,8 +73,8 @@ def query_time(plan, **changes):
     return predict_search(with_changes(plan, changes)).query_time_s
 
 
-def test_scan_rate_is_calibrated_on_one_published_time(sift1b):
-    """That is SIFT1B with 64 probes; all other times follow from the data sheet."""
+def test_default_scan_rate_reproduces_the_faiss_query_time_it_was_fitted_to(sift1b):
+    """The fit uses SIFT1B with 64 probes; all other times follow from the GPU's data sheet."""
     published = SIFT1B_TIMES[PROBES.index(64)] / 10_000
     assert query_time(sift1b, probes=64) == pytest.approx(published, rel=0.02)
     assert predict_search(sift1b).scan_rate == SCAN_EFFICIENCY * 336.5e9
@@ -85,7 +88,9 @@ def test_scan_rate_is_calibrated_on_one_published_time(sift1b):
         ("deep1b", KNN_GRAPH_TIMES, 1e9, 0.26),
     ],
 )
-def test_published_times_of_a_billion_vectors(name, times, queries, bound, request):
+def test_gpu_query_times_on_a_billion_vectors_match_faiss_benchmarks(
+    name, times, queries, bound, request
+):
     plan = request.getfixturevalue(name)
     errors = [
         query_time(plan, probes=probes) * queries / time - 1
@@ -95,7 +100,7 @@ def test_published_times_of_a_billion_vectors(name, times, queries, bound, reque
     assert max(map(abs, errors)) < bound
 
 
-def test_published_times_on_one_core(deep1b, tmp_path):
+def test_single_cpu_core_query_times_match_faiss_benchmarks(deep1b, tmp_path):
     """An exhaustive SIFT1M search sets the scan rate, which then predicts Deep1B.
 
     The last time, 3.66 ms, is also on a slide of Bordes (2016). The pass fraction of one fifth is
@@ -120,7 +125,7 @@ def test_published_times_on_one_core(deep1b, tmp_path):
         assert predicted == pytest.approx(published, rel=0.3)
 
 
-def test_memory_holds_codes_and_lookup_tables(deep1b, sift1b):
+def test_index_memory_counts_pq_codes_and_precomputed_lookup_tables(deep1b, sift1b):
     """Faiss's setups fit with 1.5 GiB reserved for queries, or 1 GiB on Deep1B.
 
     Deep1B does not fit with precomputed tables, so Faiss computes them in each search.
@@ -132,7 +137,7 @@ def test_memory_holds_codes_and_lookup_tables(deep1b, sift1b):
     assert not predict_search(with_changes(deep1b, {"id_bytes": 8})).fits
 
 
-def test_shards_split_codes_and_replicas_split_queries(deep1b):
+def test_index_shards_divide_code_memory_and_replicas_divide_query_work(deep1b):
     two_shards, four_shards, one_shard = (
         predict_search(with_changes(deep1b, {"shards": shards})) for shards in (2, 4, 1)
     )
@@ -148,7 +153,7 @@ def test_shards_split_codes_and_replicas_split_queries(deep1b):
     assert one_shard.breakdown.exchange_s == 0 < two_shards.breakdown.exchange_s
 
 
-def test_hosts_send_queries_over_their_network(deep1b):
+def test_slower_network_increases_query_exchange_time_but_not_scan_time(deep1b):
     hosts = {"cluster.nodes": 4, "cluster.devices_per_node": 1}
     slow = {"cluster.network.link": "ethernet-1"}
     fast = {"cluster.network.link": "ethernet-100"}
@@ -160,7 +165,7 @@ def test_hosts_send_queries_over_their_network(deep1b):
     assert times[0].scan_s == times[1].scan_s
 
 
-def test_single_query_reads_all_centroids(deep1b):
+def test_single_query_takes_at_least_the_time_to_read_all_centroids(deep1b):
     single_query = predict_search(with_changes(deep1b, {"batch": 1, "shards": 4}))
     assert single_query.breakdown.cells_s > 2**18 * 80 * 4 / 336.5e9
 
@@ -177,7 +182,7 @@ def test_single_query_reads_all_centroids(deep1b):
         (["vectors="], "similarity_search.vectors"),
     ],
 )
-def test_invalid_settings_are_rejected(changes, message, capsys):
+def test_invalid_similarity_search_settings_exit_with_code_2(changes, message, capsys):
     set_args = [arg for change in changes for arg in ("--set", f"similarity_search.{change}")]
     with pytest.raises(SystemExit) as exit_info:
         main([str(PLAN_PATH), *set_args])

@@ -13,7 +13,7 @@ from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.prediction.runs import mixing_matrix
 from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph, spectral_gap
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.process import limits
+from rehearsal.simulator.process import resource_limits
 
 LOCAL_SGD = {"synchronization.scheme": "local-sgd"}
 JITTER = {"cluster.jitter": 0.1}
@@ -26,11 +26,11 @@ BACKGROUND_BURSTS = [{"from": 0, "to": 1, "size": "1 kB", "period": "10 us"}]
 
 @pytest.fixture(autouse=True)
 def limit_memory_to_16_gb(monkeypatch):
-    monkeypatch.setattr(limits, "memory_limit", lambda: 16e9)
+    monkeypatch.setattr(resource_limits, "memory_limit", lambda: 16e9)
 
 
 def make_plan(nodes, changes):
-    tables = {
+    plan_sections = {
         "model": {"name": "gpt3-175b"},
         "batch": {"global": nodes},
         "cluster": {
@@ -40,7 +40,7 @@ def make_plan(nodes, changes):
             "network": {"link": "infiniband-ndr"},
         },
     }
-    return Plan.from_mapping(tables, changes)
+    return Plan.from_mapping(plan_sections, changes)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_plan_over_the_cpu_time_limit_is_rejected(nodes, changes, key):
         (64, LOCAL_SGD | {"synchronization.period": 2**20}),
     ],
 )
-def test_large_but_cheap_plans_are_accepted(nodes, changes):
+def test_large_plans_that_are_quick_to_simulate_pass_the_cost_check(nodes, changes):
     assert check_simulation_cost(make_plan(nodes, changes)) is None
 
 
@@ -138,7 +138,7 @@ def test_limit_error_points_at_the_line_of_the_plan(tmp_path):
 
 
 def test_plan_over_the_memory_limit_is_rejected(monkeypatch):
-    monkeypatch.setattr(limits, "memory_limit", lambda: 1e9)
+    monkeypatch.setattr(resource_limits, "memory_limit", lambda: 1e9)
     with pytest.raises(TooExpensive, match="of RAM"):
         check_simulation_cost(make_plan(2**19, JITTER))
 
@@ -156,7 +156,7 @@ def test_memory_error_is_not_reported_as_an_internal_error(capsys):
         ({"scheme": "gossip", "exchange": "ad-psgd"}, "scheme"),
     ],
 )
-def test_an_endless_run_is_stopped_early(monkeypatch, changes, key):
+def test_asynchronous_run_over_the_cpu_time_limit_raises_too_expensive(monkeypatch, changes, key):
     monkeypatch.setenv("REHEARSAL_MAX_CPU_TIME", "1 s")
     straggler = {"cluster.stragglers": [{"nodes": [0], "slowdown": 2**24}]}
     extra_changes = straggler if key == "scheme" else {}
@@ -184,7 +184,7 @@ def test_option_over_the_cpu_time_limit_is_rejected(
         run_command(["plan.toml", *options])
 
 
-def test_huge_all_to_all_benchmark_on_a_graph_is_rejected(tmp_path):
+def test_huge_all_to_all_benchmark_on_an_explicit_topology_raises_too_expensive(tmp_path):
     path = tmp_path / "plan.toml"
     cluster = make_plan(2**15, STAR).dump().partition("[cluster]")[2]
     benchmark = '[collective]\npattern = "all-to-all"\nsize = "1 GB"\n'
@@ -193,7 +193,7 @@ def test_huge_all_to_all_benchmark_on_a_graph_is_rejected(tmp_path):
         run_command([str(path)])
 
 
-def test_sweep_skips_a_rejected_point_and_retries_it_later(monkeypatch):
+def test_sweep_skips_a_too_expensive_point_and_predicts_it_once_the_limit_is_raised(monkeypatch):
     def run_sweep():
         base = make_plan(2, SMALL | JITTER | {"batch.global": 1024})
         return scale(base, {"cluster.nodes": [2, 1024]}).points
@@ -224,14 +224,14 @@ def test_long_sync_period_gives_the_throughput_of_local_steps():
     assert run.steps_per_s == pytest.approx(8 / run.step_time_s, rel=1e-3)
 
 
-def test_very_frequent_pauses_add_their_mean_time():
+def test_very_frequent_pauses_scale_the_step_time_by_their_duty_cycle():
     pauses = {"cluster.pauses": {"every": "1 ns", "lasts": "2 ns"}}
     paused, unpaused = (simulate(make_plan(1, SMALL | changes)) for changes in (pauses, {}))
     assert paused.step_time_s == pytest.approx(3 * unpaused.step_time_s, rel=1e-3)
 
 
 @pytest.mark.parametrize("kind", ["ring", "wheel", "exponential", "complete", "random"])
-def test_sparse_spectral_gap_equals_the_dense_one(monkeypatch, kind):
+def test_gossip_spectral_gap_is_the_same_with_sparse_and_dense_matrices(monkeypatch, kind):
     graph = build_neighbor_graph(kind, 50)
     dense = spectral_gap(graph)
     monkeypatch.setattr(mixing_matrix, "_MAX_DENSE_WORKERS", 0)

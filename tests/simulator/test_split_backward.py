@@ -1,4 +1,4 @@
-"""Split backward passes (I and W): their work, memory and dependencies."""
+"""Backward passes split into input and weight gradients: work, memory, dependencies."""
 
 import pytest
 from hypothesis import given, settings
@@ -42,7 +42,7 @@ def test_dgrad_and_wgrad_passes_together_equal_the_full_backward(shard, recomput
 
 
 @pytest.mark.parametrize("shard", SHARD_SPECS)
-def test_weight_gradients_send_nothing(shard):
+def test_weight_gradient_pass_has_no_collectives(shard):
     passes = build_layer_passes(BLOCK, shard, "none")
     assert items_of_type(passes.backward_weight, Message) == []
 
@@ -60,7 +60,7 @@ def pass_ops(job):
     return [op for op in job.workload.ops if op.name[0].isdigit()]
 
 
-def test_sends_follow_the_dgrad_pass_and_hosts_run_ahead():
+def test_gradient_send_waits_only_for_the_input_gradient_pass_without_blocking_the_host():
     job = build_job(freeze_plan(make_small_plan(pipeline=2, schedule="zb-h1", microbatches=2)))
     ops = job.workload.ops
     names = [op.name for op in ops]
@@ -133,13 +133,13 @@ def test_zb_h2_needs_more_activations_and_zb_h1_no_more_than_1f1b():
         ({"schedule": "zb-h1", "chunks": 2}, "require the interleaved schedule"),
     ],
 )
-def test_plans_that_do_not_suit_their_schedule_are_rejected(options, message):
+def test_invalid_microbatch_or_chunk_count_for_the_schedule_raises(options, message):
     with pytest.raises(PlanError, match=message):
         make_small_plan(pipeline=4, **options)
 
 
 @pytest.mark.parametrize("schedule", ["zb-v", "dualpipe"])
-def test_unfolding_bidirectional_schedules_changes_nothing(schedule):
+def test_zb_v_and_dualpipe_step_time_is_unchanged_when_every_rank_is_simulated(schedule):
     plan = make_small_plan(
         pipeline=2, tensor=2, data=2, schedule=schedule, microbatches=4, layers=4
     )
@@ -151,7 +151,7 @@ def test_unfolding_bidirectional_schedules_changes_nothing(schedule):
 
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_post_validation_never_lengthens_the_step(plan):
+def test_optimizer_post_validation_never_lengthens_the_step(plan):
     post_validated = simulate(plan.replace({"training.post_validation": True}))
     assert post_validated.step_time_s <= simulate(plan).step_time_s * (1 + 1e-12)
     assert post_validated.breakdown.total == pytest.approx(post_validated.step_time_s, rel=1e-9)

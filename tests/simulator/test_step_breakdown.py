@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.prediction.results.metrics import (
+from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
     build_comm_table,
     compute_breakdown,
@@ -85,7 +85,7 @@ def test_final_idle_time_is_synchronization_except_during_own_messages():
     assert result == Breakdown(2.0, 3.0, 0, 4.0, 0, 0)
 
 
-def test_breakdown_is_weighted_by_rank_multiplicity():
+def test_breakdown_weights_each_simulated_rank_by_the_devices_it_represents():
     sim_ranks = (SimulatedRank(0, 0, 0, 3), SimulatedRank(0, 1, 0, 1))
     result = breakdown_from_spans(
         4.0,
@@ -97,18 +97,18 @@ def test_breakdown_is_weighted_by_rank_multiplicity():
     assert result.total == pytest.approx(4.0)
 
 
-def test_comm_table_counts_each_group_once():
+def test_comm_table_counts_a_collective_once_per_process_group():
     tp_all_reduce = Message("sum", "all-reduce", "tensor", 8.0)
     gradients = Message("gradients", "all-reduce", "data", 16.0)
     send = Message("send", "send", "pipeline", 2.0)
     tp_all_reduces = Repeat((tp_all_reduce, Repeat((tp_all_reduce,), 2)), 3)
     sequence = KernelSequence("body", "forward", (tp_all_reduces, gradients, send))
     ops = tuple(Op("op", (0,), "compute", sequence, (), blocks_host=False) for _ in range(5))
-    rows = build_comm_table(
+    comm_table = build_comm_table(
         Workload((SimulatedRank(0, 0, 0, 8),), ops), ParallelDims(tensor=4, data=2, pipeline=1)
     )
     # 8 devices: 2 groups of 4 tensor ranks, 4 groups of 2 replicas, 8 senders.
-    assert {(row.op, row.axis): (row.bytes, row.count) for row in rows} == {
+    assert {(row.op, row.axis): (row.bytes, row.count) for row in comm_table} == {
         ("all-reduce", "tensor"): (5 * 9 * 2 * 8.0, 5 * 9 * 2),
         ("all-reduce", "data"): (5 * 4 * 16.0, 5 * 4),
         ("send", "pipeline"): (5 * 8 * 2.0, 5 * 8),

@@ -16,7 +16,7 @@ import pytest
 
 from rehearsal import Plan, scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.prediction.sweeping import cache, evaluation, executor
+from rehearsal.simulator.prediction.sweeping import cache, executor, point_evaluation
 from rehearsal.simulator.prediction.sweeping.executor import NoCluster, SweepExecutor
 from tests.laws.small_plans import make_small_plan
 
@@ -49,18 +49,18 @@ def forbid_prediction(monkeypatch):
     def fail(*_, **__):
         raise AssertionError("this was known")
 
-    return lambda: monkeypatch.setattr(evaluation, "predict_metrics", fail)
+    return lambda: monkeypatch.setattr(point_evaluation, "predict_metrics", fail)
 
 
 # -- cache -----------------------------------------------------------------------------
 
 
 def test_cached_points_are_not_predicted_again(cache_dir, forbid_prediction):
-    first = scale(small_plan(), SWEEP_GRID)
+    uncached = scale(small_plan(), SWEEP_GRID)
     forbid_prediction()
     cached = scale(small_plan(), SWEEP_GRID)
-    assert cached.points == first.points
-    assert cached.text() == first.text()
+    assert cached.points == uncached.points
+    assert cached.text() == uncached.text()
     with pytest.raises(AssertionError):
         scale(small_plan(), SWEEP_GRID, fresh=True)
     with pytest.raises(AssertionError):
@@ -73,27 +73,27 @@ def test_cache_restores_automatically_chosen_settings(cache_dir, forbid_predicti
     unset_keys = {"batch.micro": None, "parallelism.zero": None}
     large = small_plan().replace({**unset_keys, "model.hidden": 8192, "model.layers": 8})
     grid = {"model.heads": [64]}
-    first = scale(large, grid)
-    assert first.points[0].plan.parallelism.zero
+    uncached = scale(large, grid)
+    assert uncached.points[0].plan.parallelism.zero
     forbid_prediction()
-    assert scale(large, grid).points == first.points
+    assert scale(large, grid).points == uncached.points
 
 
 def test_cache_restores_automatic_activation_offload(cache_dir, forbid_prediction):
-    tables = {
+    plan_data = {
         "model": {"name": "llama3-8b"},
         "batch": {"global": 8, "micro": 1},
         "cluster": {"device": "h100", "devices_per_node": 8},
     }
     changes = {"training.library": "maxtext", "cluster.device": "tpu-v6e"}
     changes |= {"parallelism.recompute": "all-but-qkv", "batch.micro": 3, "batch.global": 24}
-    plan = Plan.from_mapping(tables, changes)
+    plan = Plan.from_mapping(plan_data, changes)
     grid = {"batch.global": [24]}
-    (first,) = scale(plan, grid).points
+    (uncached,) = scale(plan, grid).points
     forbid_prediction()
     (cached,) = scale(plan, grid).points
     assert cached.plan.training.offload_activations
-    assert cached == first
+    assert cached == uncached
 
 
 def test_cache_files_of_other_code_versions_are_deleted(cache_dir, monkeypatch):
@@ -104,7 +104,7 @@ def test_cache_files_of_other_code_versions_are_deleted(cache_dir, monkeypatch):
     assert file.stem.endswith("-other")
 
 
-def test_quick_sweeps_write_nothing(tmp_path, monkeypatch):
+def test_quick_sweep_writes_no_cache_file(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     scale(small_plan(), {"batch.micro": [1]})
     assert list(tmp_path.iterdir()) == []
@@ -138,7 +138,7 @@ def double(number):
     return 2 * number
 
 
-def test_few_quick_tasks_start_no_process(monkeypatch):
+def test_few_quick_tasks_run_without_starting_worker_processes(monkeypatch):
     monkeypatch.setattr(executor, "local_backend", None)
     with SweepExecutor() as sweep_executor:
         assert list(sweep_executor.map_unordered(double, range(3))) == [(0, 0), (1, 2), (2, 4)]
@@ -207,7 +207,7 @@ def test_unreachable_dask_scheduler_is_reported(dask, simulate):
             scale(small_plan(), SWEEP_GRID, on=address, fresh=True)
 
 
-def test_ray_backend_runs_in_rounds_because_it_cannot_stream(monkeypatch):
+def test_ray_backend_returns_all_results_although_it_cannot_stream_them(monkeypatch):
     """A mock Ray: joblib's threading backend, restricted to returning lists."""
     joblib = pytest.importorskip("joblib")
     threading_backend = joblib._parallel_backends.ThreadingBackend
@@ -246,7 +246,7 @@ assert not ray.is_initialized()
 
 
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray[client]")
-def test_the_real_ray_remote_accepts_the_version_task():
+def test_real_ray_can_wrap_and_pickle_the_code_version_task():
     """Runs in a subprocess, because importing Ray changes `sys.path` and logging."""
     command = [sys.executable, "-c", RAY_TASK_SCRIPT]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -266,7 +266,7 @@ def test_ray_connection_error_is_reported(monkeypatch, error_type):
         scale(small_plan(), SWEEP_GRID, on="ray://127.0.0.1:1", fresh=True)
 
 
-def test_without_ray_the_client_extra_is_advised(monkeypatch):
+def test_missing_ray_error_suggests_installing_ray_client(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     with pytest.raises(MissingOptional, match=r"pip install 'ray\[client\]'"):
         scale(small_plan(), SWEEP_GRID, on="ray://127.0.0.1:1", fresh=True)

@@ -5,7 +5,7 @@ import pytest
 from rehearsal import Plan, PlanError, simulate
 
 
-def topo_matrix(num_gpus, link_type, num_nics=0):
+def make_nvidia_smi_topo_matrix(num_gpus, link_type, num_nics=0):
     names = [f"GPU{k}" for k in range(num_gpus)] + [f"NIC{k}" for k in range(num_nics)]
     lines = ["\t".join([*names, "CPU Affinity"])]
     for a in range(num_gpus):
@@ -15,9 +15,11 @@ def topo_matrix(num_gpus, link_type, num_nics=0):
     return "\n".join(lines)
 
 
-NVSWITCH_NODE = topo_matrix(8, lambda _a, _b: "NV12", 4)
-NVLINK_PAIRS_NODE = topo_matrix(4, lambda a, b: "NV12" if a // 2 == b // 2 else "SYS", 1)
-PCIE_NODE = topo_matrix(4, lambda a, b: "PIX" if a // 2 == b // 2 else "SYS")
+NVSWITCH_NODE = make_nvidia_smi_topo_matrix(8, lambda _a, _b: "NV12", 4)
+NVLINK_PAIRS_NODE = make_nvidia_smi_topo_matrix(
+    4, lambda a, b: "NV12" if a // 2 == b // 2 else "SYS", 1
+)
+PCIE_NODE = make_nvidia_smi_topo_matrix(4, lambda a, b: "PIX" if a // 2 == b // 2 else "SYS")
 
 
 @pytest.fixture
@@ -32,7 +34,7 @@ def plan_with_topology(tmp_path):
     return make_plan
 
 
-def test_nvswitch_file_equals_the_explicit_cluster_keys(plan_with_topology):
+def test_nvswitch_topology_file_gives_the_same_step_time_as_explicit_keys(plan_with_topology):
     from_file = plan_with_topology(NVSWITCH_NODE)
     network = {"link": "infiniband-hdr", "adapters_per_node": 4}
     explicit = from_file.replace(
@@ -48,21 +50,21 @@ def test_nvswitch_file_equals_the_explicit_cluster_keys(plan_with_topology):
     assert simulate(from_file).step_time_s == simulate(explicit).step_time_s
 
 
-def test_replace_keeps_the_topology_file(plan_with_topology):
+def test_changing_the_node_count_keeps_the_topology_files_gpus_and_nics(plan_with_topology):
     changed = plan_with_topology(NVSWITCH_NODE, nodes=1).replace(nodes=4)
     assert (changed.cluster.num_devices, changed.cluster.network.adapters_per_node) == (32, 4)
 
 
 @pytest.mark.parametrize(("links", "has_graph"), [("NV4", False), ("NV2", True)])
-def test_fully_connected_gpus_need_no_graph_if_all_nvlinks_are_used(
+def test_fully_connected_gpus_count_as_non_blocking_only_with_all_nvlinks(
     plan_with_topology, links, has_graph
 ):
-    plan = plan_with_topology(topo_matrix(4, lambda _a, _b: links))
+    plan = plan_with_topology(make_nvidia_smi_topo_matrix(4, lambda _a, _b: links))
     assert plan.cluster.fabric == "nvlink-3"
     assert plan.cluster.has_graph == has_graph
 
 
-def test_non_uniform_links_produce_a_graph(plan_with_topology):
+def test_non_uniform_gpu_links_are_simulated_as_an_explicit_topology(plan_with_topology):
     pairs = plan_with_topology(NVLINK_PAIRS_NODE, device="a100-pcie-80gb", nodes=1)
     pcie = plan_with_topology(PCIE_NODE, device="a100-pcie-80gb", nodes=1)
     assert (pairs.cluster.fabric, pcie.cluster.fabric) == ("nvlink-3", "pcie-4-x16")

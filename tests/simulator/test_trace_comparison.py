@@ -6,7 +6,7 @@ import json
 import pytest
 
 from rehearsal import Plan, PlanError, compare_trace
-from rehearsal.simulator.analyses.traces.intervals import IntervalUnion, exposed_time_by_kind
+from rehearsal.simulator.analyses.traces.interval_union import IntervalUnion, exposed_time_by_kind
 from rehearsal.simulator.analyses.traces.loader import read_trace
 
 PLAN = {
@@ -57,7 +57,7 @@ def write_json(path, content):
 
 
 @pytest.mark.parametrize("name", ["trace.json", "trace.json.gz"])
-def test_gpu_trace_breakdown(tmp_path, name):
+def test_gpu_trace_is_split_into_compute_exposed_communication_and_idle_time(tmp_path, name):
     document = {"distributedInfo": {"rank": 3}, "traceEvents": GPU_EVENTS}
     step = read_trace(write_json(tmp_path / name, document))
     assert step.source == "PyTorch profiler, rank 3"
@@ -69,7 +69,7 @@ def test_gpu_trace_breakdown(tmp_path, name):
     assert step.idle_s == pytest.approx(20e-6)
 
 
-def test_cpu_trace_breakdown(tmp_path):
+def test_cpu_gloo_trace_is_split_into_compute_exposed_communication_and_idle_time(tmp_path):
     step = read_trace(write_json(tmp_path / "a.json", {"traceEvents": CPU_EVENTS}))
     assert step.compute_s == pytest.approx(40e-6)
     assert step.exposed_s == pytest.approx({"all-reduce": 40e-6})
@@ -130,7 +130,7 @@ def test_unsupported_files_are_rejected(tmp_path, text, problem):
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.json.gz"])
-def test_uncompressed_size_is_limited(tmp_path, monkeypatch, name):
+def test_trace_above_the_uncompressed_size_limit_is_rejected(tmp_path, monkeypatch, name):
     file = write_json(tmp_path / name, {"traceEvents": GPU_EVENTS, "pad": " " * 2_000_000})
     monkeypatch.setenv("REHEARSAL_MAX_TRACE_SIZE", "1 MB")
     with pytest.raises(PlanError, match="larger than 1 MB uncompressed"):
@@ -161,7 +161,7 @@ def test_zero_length_step_is_rejected(tmp_path):
         read_trace(write_json(tmp_path / "a.json", events))
 
 
-def test_overlapping_intervals_count_once():
+def test_overlapping_intervals_count_once_in_compute_and_exposed_time():
     compute = IntervalUnion([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)])
     assert compute.length_within(0.5, 10.0) == 3.5
     messages = [("a", (2.0, 5.0)), ("b", (4.0, 8.0)), ("a", (4.5, 5.0))]
@@ -185,7 +185,9 @@ def iter_step_events(markers, kernels, categories=("user_annotation", "cuda_runt
 @pytest.mark.parametrize(
     "categories", [("user_annotation", "cuda_runtime", "kernel"), ("Operator", "Runtime", "Kernel")]
 )
-def test_a_step_ends_with_its_last_kernel(tmp_path, categories, backlog):
+def test_traced_step_ends_with_its_last_gpu_kernel_not_its_host_marker(
+    tmp_path, categories, backlog
+):
     markers = [(0, 30), (30, 70), (100, 100)]
     kernels = [(backlog + 100 * index, 100) for index in range(3)]
     path = tmp_path / "trace.json"

@@ -6,8 +6,8 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli import main
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.report import text_report
@@ -19,7 +19,7 @@ from tests.conftest import disable_nccl_model
 from tests.laws.small_plans import make_networked_plan
 
 RTOL = 1e-9
-LARGE = {"hidden": 512, "data": 4}
+LARGE_MODEL_OPTIONS = {"hidden": 512, "data": 4}
 
 
 def get_builder(plan):
@@ -35,9 +35,9 @@ def link_bandwidth(result):
 
 def ring_transfer_time(result, bandwidth):
     """Return 2 (n - 1) / n · S / b for the data-parallel all-reduce."""
-    n = result.job.plan.parallelism.data
+    dp_size = result.job.plan.parallelism.data
     (row,) = [row for row in result.ledger if row.axis == "data"]
-    return 2 * (n - 1) / n * row.bytes / bandwidth
+    return 2 * (dp_size - 1) / dp_size * row.bytes / bandwidth
 
 
 # -- the order of a ring ---------------------------------------------------------------
@@ -70,7 +70,7 @@ def test_auto_ring_order_is_no_worse_than_rank_order(topology):
     assert not rank_order.job.routed.builder.ring_planner.orders
 
 
-def test_report_states_the_gain_of_the_ring_order():
+def test_report_states_how_much_the_best_ring_order_reduces_link_load():
     network_keys = {"probability": 0.3, "seed": 1}
     result = simulate(make_networked_plan("random", data=10, hidden=512, network=network_keys))
     (order,) = result.job.routed.builder.ring_planner.orders.values()
@@ -97,27 +97,27 @@ def test_two_rank_ring_is_not_reordered():
 
 
 ALGORITHMS = [name for pattern, name in COLLECTIVE_ALGORITHMS if pattern == "all-reduce"]
-PIPELINED = {"double-binary-tree", "in-network"}  # their chunk size depends on the links
+PIPELINED_ALGORITHMS = {"double-binary-tree", "in-network"}  # their chunk size depends on the links
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("dp", [2, 3, 6])
-def test_explicit_algorithm_on_a_star_matches_the_ideal_switch(algorithm, dp):
+def test_step_time_on_a_star_matches_a_non_blocking_network_for_each_algorithm(algorithm, dp):
     options = {"data": dp, "hidden": 512, "algorithm": algorithm}
     with disable_nccl_model():
         star, switch = (
             simulate(make_networked_plan(topology, **options), engine="analytical")
             for topology in ("star", "switch")
         )
-    used = star.job.routed.builder.traffic_by_collective
-    assert {collective.algorithm for collective in used} == {algorithm}
-    rel = 0.03 if algorithm in PIPELINED else RTOL
-    assert star.step_time_s == pytest.approx(switch.step_time_s, rel=rel)
+    used_collectives = star.job.routed.builder.traffic_by_collective
+    assert {collective.algorithm for collective in used_collectives} == {algorithm}
+    tolerance = 0.03 if algorithm in PIPELINED_ALGORITHMS else RTOL
+    assert star.step_time_s == pytest.approx(switch.step_time_s, rel=tolerance)
 
 
 def test_in_network_reduction_without_switches_is_infeasible():
     with pytest.raises(Infeasible, match="in-network reduction needs switches"):
-        simulate(make_networked_plan("full", **LARGE, algorithm="in-network"))
+        simulate(make_networked_plan("full", **LARGE_MODEL_OPTIONS, algorithm="in-network"))
 
 
 @pytest.mark.parametrize("topology", ["star", "ring", "full"])
@@ -131,7 +131,7 @@ def test_auto_algorithm_is_no_slower_than_a_ring(topology, hidden):
 
 
 def test_only_the_dp_all_reduce_uses_the_plan_algorithm():
-    """The others are as on a switch: rings, and NCCL's tree for the gradient norm."""
+    """Other collectives use NCCL's defaults: rings, and a tree for the gradient norm."""
     options = {"tensor": 4, "data": 2, "sequence": True, "algorithm": "tree"}
     collectives = get_builder(make_networked_plan("star", **options)).traffic_by_collective
     assert {collective.op for collective in collectives} >= {"all-gather", "reduce-scatter"}
@@ -148,7 +148,7 @@ def test_only_the_dp_all_reduce_uses_the_plan_algorithm():
 def leaf_spine_plan(**network_keys):
     """Build two leaves of two hosts, with an uplink of b / 4 to each of two spines."""
     sizes = {"leaves": 2, "hosts_per_leaf": 2, "spines": 2, "oversubscription": 4}
-    return make_networked_plan("leaf-spine", **LARGE, network=sizes | network_keys)
+    return make_networked_plan("leaf-spine", **LARGE_MODEL_OPTIONS, network=sizes | network_keys)
 
 
 def test_losing_one_of_two_uplinks_doubles_the_transfer_time():
@@ -158,8 +158,10 @@ def test_losing_one_of_two_uplinks_doubles_the_transfer_time():
     """
     healthy = simulate(leaf_spine_plan())
     broken = simulate(leaf_spine_plan(failed=[["switch 0", "switch 2"]]))
-    b = float(healthy.job.routed.builder.router.bandwidth.max())
-    extra_time = ring_transfer_time(healthy, b / 4) - ring_transfer_time(healthy, b / 2)
+    bandwidth = float(healthy.job.routed.builder.router.bandwidth.max())
+    extra_time = ring_transfer_time(healthy, bandwidth / 4) - ring_transfer_time(
+        healthy, bandwidth / 2
+    )
     assert broken.step_time_s == pytest.approx(healthy.step_time_s + extra_time, rel=RTOL)
     assert text_report(broken)
 
@@ -170,9 +172,13 @@ def test_detour_around_a_failed_link_adds_only_latency():
     Each of the 2 (n - 1) rounds waits for that message, which takes two more links.
     """
     hop_latency = {"hop_latency": "50 us"}
-    healthy = simulate(make_networked_plan("ring", **LARGE, order="rank", network=hop_latency))
+    healthy = simulate(
+        make_networked_plan("ring", **LARGE_MODEL_OPTIONS, order="rank", network=hop_latency)
+    )
     with_failure = hop_latency | {"failed": [["host 0", "host 1"]]}
-    broken = simulate(make_networked_plan("ring", **LARGE, order="rank", network=with_failure))
+    broken = simulate(
+        make_networked_plan("ring", **LARGE_MODEL_OPTIONS, order="rank", network=with_failure)
+    )
     extra = 2 * (4 - 1) * 2 * healthy.job.plan.cluster.network.hop_latency
     expected = healthy.step_time_s + extra
     assert broken.step_time_s == pytest.approx(expected, rel=RTOL)
@@ -183,13 +189,19 @@ PARTITIONING_FAILURES = [["host 0", "host 1"], ["host 2", "host 3"]]
 
 def test_partitioned_network_error_names_the_disconnected_hosts():
     with pytest.raises(Infeasible, match=r"partitioned by 2 failed links.*host 0.*host 1"):
-        simulate(make_networked_plan("ring", **LARGE, network={"failed": PARTITIONING_FAILURES}))
+        simulate(
+            make_networked_plan(
+                "ring", **LARGE_MODEL_OPTIONS, network={"failed": PARTITIONING_FAILURES}
+            )
+        )
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
 def test_cli_exits_with_3_on_a_partitioned_network(tmp_path, capsys, engine):
     path = tmp_path / "plan.toml"
-    plan = make_networked_plan("ring", **LARGE, network={"failed": PARTITIONING_FAILURES})
+    plan = make_networked_plan(
+        "ring", **LARGE_MODEL_OPTIONS, network={"failed": PARTITIONING_FAILURES}
+    )
     path.write_text(plan.dump(), encoding="utf-8")
     with pytest.raises(SystemExit) as exit_info:
         main([str(path), "--engine", engine])
@@ -203,8 +215,10 @@ def test_cli_exits_with_3_on_a_partitioned_network(tmp_path, capsys, engine):
 def test_link_at_half_rate_halves_the_ring_bandwidth():
     """Every round waits for that link: 2 (n - 1) / n · S · (2 / b - 1 / b) more."""
     network_keys = {"degraded": [{"link": ["host 0", "host 1"], "factor": 0.5}]}
-    healthy = simulate(make_networked_plan("ring", **LARGE, order="rank"))
-    degraded = simulate(make_networked_plan("ring", **LARGE, order="rank", network=network_keys))
+    healthy = simulate(make_networked_plan("ring", **LARGE_MODEL_OPTIONS, order="rank"))
+    degraded = simulate(
+        make_networked_plan("ring", **LARGE_MODEL_OPTIONS, order="rank", network=network_keys)
+    )
     expected = healthy.step_time_s + ring_transfer_time(healthy, link_bandwidth(healthy))
     assert degraded.step_time_s == pytest.approx(expected, rel=RTOL)
 
@@ -215,9 +229,11 @@ def test_link_at_half_rate_halves_the_ring_bandwidth():
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 16])
 def test_a_push_to_one_server_is_limited_by_its_port(num_workers):
     """n workers of S each need n S / b into one server, and S / b into n servers."""
-    size, b = 8e6, 1e9
+    size, bandwidth = 8e6, 1e9
     num_hosts = 2 * num_workers
-    star = RoutedNetwork(network=build_topology("star", hosts=num_hosts, bandwidth=b, latency=0.0))
+    star = RoutedNetwork(
+        network=build_topology("star", hosts=num_hosts, bandwidth=bandwidth, latency=0.0)
+    )
     central = COLLECTIVE_ALGORITHMS["push", "central"].build_rounds(
         num_workers, size, CollectiveOptions()
     )
@@ -226,14 +242,14 @@ def test_a_push_to_one_server_is_limited_by_its_port(num_workers):
     )
     central_push = Traffic.from_rounds(star, [range(num_workers + 1)], central, latency=0.0)
     sharded_push = Traffic.from_rounds(star, [range(num_hosts)], sharded, latency=0.0)
-    assert central_push.isolated_time() == pytest.approx(num_workers * size / b, rel=RTOL)
-    assert sharded_push.isolated_time() == pytest.approx(size / b, rel=RTOL)
+    assert central_push.isolated_time() == pytest.approx(num_workers * size / bandwidth, rel=RTOL)
+    assert sharded_push.isolated_time() == pytest.approx(size / bandwidth, rel=RTOL)
 
 
-def test_json_names_algorithms_and_orders():
-    data = simulate(make_networked_plan("ring", **LARGE)).to_json()
+def test_json_lists_the_ring_order_and_each_collectives_algorithm():
+    data = simulate(make_networked_plan("ring", **LARGE_MODEL_OPTIONS)).to_json()
     assert data["network"]["ring_orders"] == [[0, 1, 2, 3]]
-    (entry,) = data["messages"]
-    assert (entry["op"], entry["axis"], entry["ranks"]) == ("all-reduce", "data", 4)
-    assert (entry["algorithm"], entry["protocol"]) == ("ring", "simple")
+    (message,) = data["messages"]
+    assert (message["op"], message["axis"], message["ranks"]) == ("all-reduce", "data", 4)
+    assert (message["algorithm"], message["protocol"]) == ("ring", "simple")
     json.dumps(data, allow_nan=False)

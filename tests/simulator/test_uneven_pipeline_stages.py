@@ -55,7 +55,7 @@ def test_balanced_partition_minimizes_the_slowest_stage(
     assert best == slowest_stage_time(block_times, balanced, embedding_time, head_time)
 
 
-def test_explicit_stage_sizes_are_used():
+def test_explicit_stage_sizes_set_the_number_of_blocks_in_each_stage():
     sizes = [2, 3, 3, 2]
     base_plan = make_small_plan(pipeline=4, layers=12).replace(
         {"model.layers": 10, "parallelism.stages": sizes}
@@ -63,7 +63,7 @@ def test_explicit_stage_sizes_are_used():
     assert blocks_per_stage(build_job(freeze_plan(base_plan))) == sizes
 
 
-def test_a_large_vocabulary_moves_blocks_from_the_last_stage():
+def test_time_balancing_gives_the_last_stage_fewer_blocks_for_a_large_vocabulary():
     even = make_small_plan(pipeline=4, layers=16, vocabulary=65536, microbatches=8, hidden=2048)
     balanced = even.replace({"parallelism.balance": "time"})
     job = build_job(freeze_plan(balanced))
@@ -94,7 +94,7 @@ def test_first_and_last_stage_may_have_no_blocks():
     make_small_plan(pipeline=4, layers=16).replace({"parallelism.stages": [0, 8, 8, 0]})
 
 
-def test_balance_by_time_needs_no_even_division():
+def test_time_balancing_accepts_a_layer_count_not_divisible_by_the_pp_size():
     make_small_plan(pipeline=4, layers=16).replace(
         {"parallelism.balance": "time", "model.layers": 15}
     )

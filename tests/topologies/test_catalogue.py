@@ -18,7 +18,7 @@ from rehearsal.topologies.catalogue import (
     get_link,
     link_names,
 )
-from rehearsal.topologies.device_table import NUMBER_FORMATS
+from rehearsal.topologies.device_schema import NUMBER_FORMATS
 from rehearsal.topologies.units import parse_quantity
 
 CATALOGUE_DIR = Path(topologies.__file__).parent / "catalogue"
@@ -47,28 +47,28 @@ def read_toml(path):
 
 
 @pytest.mark.parametrize("path", ENTRY_FILES, ids=lambda path: path.stem)
-def test_every_number_has_a_source(path):
-    entry = read_toml(path)
-    sources = [entry["source"], *entry.get("source_of", {}).values()]
-    for source in sources:
-        assert set(source) <= {"name", "locator", "how", "confidence"}
-        assert source["name"]
-        assert source["locator"]
-        assert source["how"] in SOURCE_METHODS
+def test_every_catalogue_number_has_a_citation(path):
+    catalogue_entry = read_toml(path)
+    citations = [catalogue_entry["source"], *catalogue_entry.get("source_of", {}).values()]
+    for citation in citations:
+        assert set(citation) <= {"name", "locator", "how", "confidence"}
+        assert citation["name"]
+        assert citation["locator"]
+        assert citation["how"] in SOURCE_METHODS
         # A number recalled from memory must give a confidence.
-        assert source["how"] != "memory" or 0 < source["confidence"] <= 1
+        assert citation["how"] != "memory" or 0 < citation["confidence"] <= 1
 
 
 @pytest.mark.parametrize("path", ENTRY_FILES, ids=lambda path: path.stem)
-def test_file_has_only_allowed_keys_and_matches_its_name(path):
-    entry = read_toml(path)
+def test_catalogue_file_has_only_allowed_keys_and_is_named_after_its_entry(path):
+    catalogue_entry = read_toml(path)
     kind = path.parent.name
-    assert set(entry) <= ALLOWED_KEYS[kind]
-    assert entry["name"] == path.stem
-    for field in entry.get("source_of", {}):
+    assert set(catalogue_entry) <= ALLOWED_KEYS[kind]
+    assert catalogue_entry["name"] == path.stem
+    for field in catalogue_entry.get("source_of", {}):
         section, _, key = field.partition(".")
         assert section in ALLOWED_KEYS[kind]
-        assert not key or key in entry[section]
+        assert not key or key in catalogue_entry[section]
 
 
 CPU_SPECS = {  # cores, GHz, FLOP per cycle and core, memory channels, MT/s
@@ -93,40 +93,40 @@ ACCELERATORS = sorted(set(device_names()) - CPU_SPECS.keys() - BOARD_SPECS.keys(
 
 
 @pytest.mark.parametrize("name", BOARD_SPECS)
-def test_board_rates_follow_from_mac_units_and_bus_width(name):
+def test_board_peak_and_bandwidth_follow_from_mac_units_and_bus_width(name):
     mac_units, clock, width, transfers = BOARD_SPECS[name]
-    spec = get_device(name)
-    (peak,) = spec.peak.values()
+    device = get_device(name)
+    (peak,) = device.peak.values()
     assert peak == pytest.approx(2 * mac_units * clock * 1e6, rel=2e-3)
-    assert spec.memory_bandwidth == width * transfers * 1e6
+    assert device.memory_bandwidth == width * transfers * 1e6
 
 
 @pytest.mark.parametrize("name", CPU_SPECS)
-def test_cpu_rates_follow_from_cores_and_memory_channels(name):
-    cores, clock, flop, channels, transfers = CPU_SPECS[name]
-    spec = get_device(name)
-    assert spec.num_units == cores
-    assert spec.peak["fp32"] == pytest.approx(cores * clock * flop * 1e9)
-    rate = channels * 8 * transfers * 1e6
-    assert spec.memory_bandwidth == pytest.approx(rate, rel=2e-3)
+def test_cpu_peak_and_bandwidth_follow_from_cores_and_memory_channels(name):
+    num_cores, clock, flop, num_channels, transfers = CPU_SPECS[name]
+    device = get_device(name)
+    assert device.num_units == num_cores
+    assert device.peak["fp32"] == pytest.approx(num_cores * clock * flop * 1e9)
+    rate = num_channels * 8 * transfers * 1e6
+    assert device.memory_bandwidth == pytest.approx(rate, rel=2e-3)
     # Modules of 4 to 64 GiB, equal on all channels.
-    assert spec.memory / channels / 2**30 in {4, 8, 16, 32, 64}
+    assert device.memory / num_channels / 2**30 in {4, 8, 16, 32, 64}
 
 
 @pytest.mark.parametrize("name", ACCELERATORS)
-def test_device_is_plausible(name):
-    spec = get_device(name)
-    assert spec.name == name
-    assert set(spec.peak) <= set(NUMBER_FORMATS)
-    assert spec.peak
+def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
+    device = get_device(name)
+    assert device.name == name
+    assert set(device.peak) <= set(NUMBER_FORMATS)
+    assert device.peak
     # From DianNao and the M2090 to the GB300 in fp4; a wrong prefix falls outside.
-    assert all(4e11 < rate < 2e16 for rate in spec.peak.values())
-    assert 2e9 < spec.memory < 1e12
-    assert 1e11 < spec.memory_bandwidth < 1e13
-    assert 0 <= spec.num_units < 400
+    assert all(4e11 < rate < 2e16 for rate in device.peak.values())
+    assert 2e9 < device.memory < 1e12
+    assert 1e11 < device.memory_bandwidth < 1e13
+    assert 0 <= device.num_units < 400
     # Seconds to read the whole memory: 3 to 100 ms in every generation.
-    assert 3e-3 < spec.memory / spec.memory_bandwidth < 0.15
-    assert spec.source
+    assert 3e-3 < device.memory / device.memory_bandwidth < 0.15
+    assert device.source
 
 
 @pytest.mark.parametrize("name", device_names())
@@ -139,19 +139,19 @@ def test_lower_precision_formats_are_not_slower(name):
 
 
 @pytest.mark.parametrize("name", link_names())
-def test_link_is_plausible(name):
-    spec = get_link(name)
-    assert spec.name == name
-    assert 1e8 < spec.bandwidth < 1e12
-    assert 5e-7 < spec.latency < 1e-4
-    assert 0 < spec.efficiency <= 1
-    assert spec.source
+def test_link_bandwidth_latency_and_efficiency_are_in_plausible_ranges(name):
+    link = get_link(name)
+    assert link.name == name
+    assert 1e8 < link.bandwidth < 1e12
+    assert 5e-7 < link.latency < 1e-4
+    assert 0 < link.efficiency <= 1
+    assert link.source
 
 
 @pytest.mark.parametrize("path", sorted((CATALOGUE_DIR / "devices").glob("*.toml")), ids=str)
-def test_links_of_a_device_exist(path):
-    entry = read_toml(path)
-    assert {entry["fabric"], entry["host"]} <= set(link_names())
+def test_links_named_by_a_device_are_in_the_catalogue(path):
+    catalogue_entry = read_toml(path)
+    assert {catalogue_entry["fabric"], catalogue_entry["host"]} <= set(link_names())
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_mi250x_gcd_is_half_of_the_board():
     assert die.num_units * 2 == board.num_units
 
 
-def test_alias_resolves_to_the_same_entry():
+def test_alias_gives_same_device_or_link_as_full_name():
     assert get_device("a100") == get_device("a100-sxm4-80gb")
     assert get_link("pcie-3") == get_link("pcie-3-x16")
 
@@ -228,8 +228,8 @@ def test_alias_resolves_to_the_same_entry():
 @pytest.mark.parametrize("kind", ["devices", "links"])
 def test_aliases_are_unambiguous(kind):
     entries = [read_toml(path) for path in (CATALOGUE_DIR / kind).glob("*.toml")]
-    names = [entry["name"] for entry in entries]
-    aliases = [alias for entry in entries for alias in entry["aliases"]]
+    names = [catalogue_entry["name"] for catalogue_entry in entries]
+    aliases = [alias for catalogue_entry in entries for alias in catalogue_entry["aliases"]]
     assert len({*names, *aliases}) == len(names) + len(aliases)
 
 
@@ -270,7 +270,7 @@ def test_device_memory_matches_driver_reported_capacity(name, gibibytes):
     assert get_device(name).memory / 2**30 == pytest.approx(gibibytes, abs=0.06)
 
 
-def test_describe_lists_all_devices_and_links():
+def test_listing_has_one_row_per_device_and_link_with_formatted_rates():
     devices, links = describe_devices(), describe_links()
     assert [row["name"] for row in devices] == list(device_names())
     assert [row["name"] for row in links] == list(link_names())
@@ -289,7 +289,7 @@ def test_ethernet_links_are_sorted_by_bandwidth():
     assert rates == sorted(rates)
 
 
-def test_device_lookup_parses_one_file_and_imports_nothing_heavy():
+def test_device_lookup_parses_one_file_without_importing_numpy_or_simpy():
     script = (
         "import sys, tomllib\n"
         "parsed, loads = [], tomllib.loads\n"
@@ -312,11 +312,11 @@ def test_device_lookup_parses_one_file_and_imports_nothing_heavy():
 )
 def test_common_cloud_gpus_give_plausible_mfu(name):
     cluster = {"device": name, "devices_per_node": 2}
-    tables = {"model": {"name": "gpt2"}, "batch": {"global": 8}, "cluster": cluster}
-    assert 0.005 < simulate(Plan.from_mapping(tables)).mfu < 0.8
+    plan_data = {"model": {"name": "gpt2"}, "batch": {"global": 8}, "cluster": cluster}
+    assert 0.005 < simulate(Plan.from_mapping(plan_data)).mfu < 0.8
 
 
-def test_all_prices_share_one_source_and_date():
+def test_all_rental_prices_share_one_citation_and_date():
     prices = [price for name in device_names() if (price := rental.hourly_price(name))]
     assert len({(price.date, price.source.split(";")[0]) for price in prices}) == 1
 

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
 from rehearsal.topologies.graphs import GraphError, PartitionError, build_topology
-from rehearsal.topologies.graphs.families import build_node
 from rehearsal.topologies.graphs.node_graph import compute_nic_fractions, compute_node_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.topology_registry import build_node
 
 NODE_ARGS = {"adapter_bandwidth": 5.0, "bandwidth": 60.0, "latency": 2.0}
 PCIE_ARGS = {"pcie_bandwidth": 10.0, "pcie_latency": 0.5}
@@ -51,33 +51,37 @@ def route_fractions(routes, pair):
 
 
 def expected_fractions(cluster, sender, receiver):
-    """Compute a route naively: out through each NIC, across, in through each NIC."""
+    """Naively compute the fraction of a device pair's bytes that crosses each link."""
     node, num_devices = cluster.node, cluster.node.num_devices
     num_endpoints, intra_routes = node.network.num_hosts, INTRA_NODE_ROUTES[id(cluster)]
     nic_fractions = compute_nic_fractions(node, intra_routes)
     (from_node, a), (to_node, b) = divmod(sender, num_devices), divmod(receiver, num_devices)
-    segments = []
+    intra_node_legs = []
     if from_node == to_node:
-        segments.append((from_node, a * num_endpoints + b, 1.0))
+        intra_node_legs.append((from_node, a * num_endpoints + b, 1.0))
     else:
         for nic in range(node.num_nics):
             nic_endpoint = num_devices + nic
-            segments.append((from_node, a * num_endpoints + nic_endpoint, nic_fractions[a, nic]))
-            segments.append((to_node, nic_endpoint * num_endpoints + b, nic_fractions[b, nic]))
-    fractions = {}
+            intra_node_legs.append(
+                (from_node, a * num_endpoints + nic_endpoint, nic_fractions[a, nic])
+            )
+            intra_node_legs.append(
+                (to_node, nic_endpoint * num_endpoints + b, nic_fractions[b, nic])
+            )
+    link_fractions = {}
     if from_node != to_node:
-        fractions = route_fractions(cluster.inter_node.routes([(from_node, to_node)]), 0)
-    for node_index, pair, weight in segments:
+        link_fractions = route_fractions(cluster.inter_node.routes([(from_node, to_node)]), 0)
+    for node_index, pair, weight in intra_node_legs:
         inter_node, intra_node = cluster.inter_node.network, cluster.node.network
         for link, fraction in route_fractions(intra_routes, pair).items():
             global_link = inter_node.num_links + node_index * intra_node.num_links + link
-            fractions[global_link] = fractions.get(global_link, 0.0) + weight * fraction
-    return {link: weight for link, weight in fractions.items() if weight}
+            link_fractions[global_link] = link_fractions.get(global_link, 0.0) + weight * fraction
+    return {link: weight for link, weight in link_fractions.items() if weight}
 
 
 @settings(derandomize=True, deadline=None)
 @given(cluster_graphs, st.lists(st.tuples(device_indices, device_indices), max_size=6))
-def test_route_concatenates_segments_and_sums_their_latency(cluster, raw_pairs):
+def test_route_joins_intra_and_inter_node_links_and_sums_their_latency(cluster, raw_pairs):
     num_endpoints = cluster.num_endpoints
     pairs = [(a % num_endpoints, b % num_endpoints) for a, b in raw_pairs]
     routes = cluster.routes(pairs)
@@ -112,7 +116,7 @@ def test_total_link_load_equals_bytes_times_hops(cluster, seed):
     assert sizes[pairs[:, 0] != pairs[:, 1]].sum() == pytest.approx(device_egress)
 
 
-def test_device_is_limited_by_its_nic_and_node_by_all_nics():
+def test_device_bandwidth_is_limited_by_its_nic_and_node_bandwidth_by_all_nics():
     cluster = build_cluster_graph(("switch", 4, 4, {}))
     single_route = cluster.routes([(0, 4)])
     assert cluster.bandwidth[single_route.link].min() == NODE_ARGS["adapter_bandwidth"]
@@ -145,7 +149,7 @@ def test_single_node_has_no_inter_node_links():
     assert cluster.describe() == "1 node of a hybrid-cube-mesh of 8 devices, 4 NICs\none node"
 
 
-def test_metrics_and_description_come_from_inter_node_network():
+def test_cluster_description_has_node_line_and_inter_node_network_line():
     cluster = build_cluster_graph()
     assert cluster.describe().splitlines() == [
         "3 nodes of a hybrid-cube-mesh of 8 devices, 4 NICs",
@@ -153,7 +157,7 @@ def test_metrics_and_description_come_from_inter_node_network():
     ]
 
 
-def test_metrics_exclude_failed_links():
+def test_failed_link_increases_reported_diameter():
     cluster = build_cluster_graph(graph=("ring", {"hosts": 4}))
     failed = RoutedNetwork(network=cluster.inter_node.network, failed=(0, 1))
     broken = ClusterGraph(inter_node=failed, node=cluster.node)
@@ -162,7 +166,7 @@ def test_metrics_exclude_failed_links():
     assert broken.describe().endswith(failed.describe())
 
 
-def test_fewer_nodes_than_hosts_may_be_used():
+def test_cluster_with_fewer_nodes_than_hosts_has_only_their_devices():
     cluster = build_cluster_graph(graph=NETWORK_CASES[2], num_nodes=5)
     assert cluster.num_endpoints == 40
     with pytest.raises(GraphError, match=r"device indices are 0 to 39"):

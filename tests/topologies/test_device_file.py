@@ -86,7 +86,7 @@ server_device = "my-gpu.toml"
     assert fast.steps_per_s > slow.steps_per_s
 
 
-def test_profile_and_source_are_optional_in_data_sheet(tmp_path):
+def test_calibration_profile_and_citation_are_optional_in_data_sheet(tmp_path):
     path = tmp_path / "my-gpu.toml"
     path.write_text(DATA_SHEET, encoding="utf-8")
     custom_device = get_device(str(path))
@@ -97,7 +97,7 @@ def test_profile_and_source_are_optional_in_data_sheet(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "place", "words"),
+    ("valid_text", "invalid_text", "location", "hint"),
     [
         ('"96 GB"', "96", "2:1: memory: ", "'96 GB'"),
         ('"96 GB"', '"0 GB"', "2:1: memory: ", "zero"),
@@ -112,10 +112,14 @@ def test_profile_and_source_are_optional_in_data_sheet(tmp_path):
         ('"nvlink-4"', "nvlink-4", "4:10: syntax: ", 'fabric = "nvlink-4"'),
     ],
 )
-def test_data_sheet_error_reports_line_and_hint(get_sheet_errors, right, wrong, place, words):
-    assert right in DATA_SHEET
-    errors = get_sheet_errors(DATA_SHEET.replace(right, wrong, 1))
-    assert any(line.startswith(f"my-gpu.toml:{place}") and words in line for line in errors), errors
+def test_data_sheet_error_reports_line_and_hint(
+    get_sheet_errors, valid_text, invalid_text, location, hint
+):
+    assert valid_text in DATA_SHEET
+    errors = get_sheet_errors(DATA_SHEET.replace(valid_text, invalid_text, 1))
+    assert any(line.startswith(f"my-gpu.toml:{location}") and hint in line for line in errors), (
+        errors
+    )
 
 
 def test_all_data_sheet_errors_are_reported_together(get_sheet_errors):
@@ -129,7 +133,7 @@ def test_unrelated_toml_file_is_rejected_as_data_sheet(get_sheet_errors):
     assert "memory_bandwidth" in error
 
 
-def test_data_sheet_example_in_docs_simulates(tmp_path):
+def test_data_sheet_example_in_docs_gives_step_time_above_compute_bound(tmp_path):
     page = (ROOT / "docs" / "calibration.md").read_text(encoding="utf-8")
     section = page.partition("## A device from a data sheet")[2]
     sheet, plan = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)[:2]

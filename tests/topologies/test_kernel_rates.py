@@ -1,4 +1,4 @@
-"""Microbenchmark rates: inheritance, physical bounds and held-out measurements."""
+"""Kernel rates from microbenchmarks: reuse on similar GPUs, physical bounds, accuracy."""
 
 import random
 import statistics
@@ -9,13 +9,13 @@ import pytest
 
 from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR
 from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
-from rehearsal.calibration.fitting.microbenchmarks.fit_rates import training_kernel_problems
-from rehearsal.calibration.fitting.microbenchmarks.kernels import gemm_problems
+from rehearsal.calibration.fitting.microbenchmarks.fit_rates import iter_training_kernel_problems
+from rehearsal.calibration.fitting.microbenchmarks.kernels import iter_gemm_problems
 from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters, read_csv_rows
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates, analytical_kernel_time
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.catalogue import device_names, get_device, get_link
@@ -23,8 +23,8 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates import (
     attention_kernels,
     gemm_reference_device,
-    hardware_fields,
     load_kernel_rates,
+    microbenchmark_profile_fields,
     replace_profile_fields,
 )
 from rehearsal.topologies.profile_file import load_profile
@@ -36,7 +36,7 @@ NVLINK_GPUS = [name for name in GPUS if get_link(get_device(name).fabric).kind =
 def build_profile(name, precision="bf16", attention=""):
     gpu = get_device(name)
     return replace_profile_fields(
-        load_profile(gpu.profile), hardware_fields(gpu, precision, attention)
+        load_profile(gpu.profile), microbenchmark_profile_fields(gpu, precision, attention)
     )
 
 
@@ -70,13 +70,13 @@ def collective_time(name, pattern, size, num_ranks):
     return cost_model.message_time(Message("", pattern, "data", size))
 
 
-def test_every_section_names_its_source():
+def test_every_group_of_kernel_coefficients_has_a_citation():
     sections = [section for file in load_kernel_rates().values() for section in file.values()]
     assert sections
     assert all(section["source"] for section in sections)
 
 
-def test_unmeasured_architectures_keep_their_profile():
+def test_gpus_without_microbenchmarks_keep_their_calibration_profile():
     for name in set(device_names()) - set(GPUS):
         assert build_profile(name) == load_profile(get_device(name).profile)
 
@@ -99,10 +99,14 @@ def test_device_inherits_rates_from_most_similar_measured_device(name, reference
 def test_custom_device_inherits_rates_scaled_by_power_limit():
     h100 = get_device("h100-sxm5-80gb")
     custom = replace(h100, name="mine", num_units=0)
-    assert hardware_fields(replace(custom, num_units=132)) == hardware_fields(h100)
-    capped = hardware_fields(replace(custom, power=h100.power / 8))
-    for key in ("sustained_efficiency", "attention_sustained"):
-        assert capped[key] == pytest.approx(hardware_fields(h100)[key] / 2)
+    assert microbenchmark_profile_fields(
+        replace(custom, num_units=132)
+    ) == microbenchmark_profile_fields(h100)
+    capped = microbenchmark_profile_fields(replace(custom, power=h100.power / 8))
+    for field_name in ("sustained_efficiency", "attention_sustained"):
+        assert capped[field_name] == pytest.approx(
+            microbenchmark_profile_fields(h100)[field_name] / 2
+        )
 
 
 @pytest.mark.parametrize("name", GPUS)
@@ -178,13 +182,19 @@ def test_all_reduce_time_matches_held_out_nccl_tests():
 
 
 def test_inherited_gemm_rates_match_published_a100_pcie_timings():
-    label = "kernels-a100-pcie.csv product"
-    (table,) = (candidate for candidate in training_kernel_problems() if candidate.label == label)
-    errors = table.predict_times(build_profile(table.device), {}) / table.measured_times - 1
+    benchmark_name = "kernels-a100-pcie.csv product"
+    (benchmark,) = (
+        candidate
+        for candidate in iter_training_kernel_problems()
+        if candidate.label == benchmark_name
+    )
+    errors = (
+        benchmark.predict_times(build_profile(benchmark.device), {}) / benchmark.measured_times - 1
+    )
     assert np.median(abs(errors)) < 0.07
 
 
-def test_the_fit_recovers_a_known_rate_despite_outliers(tmp_path):
+def test_gemm_fit_recovers_known_flop_rate_despite_outliers(tmp_path):
     rng, rate = random.Random(0), 600e12
     lines = ["device,format,rows,columns,inner,vllm_us"]
     for index in range(60):
@@ -193,7 +203,7 @@ def test_the_fit_recovers_a_known_rate_despite_outliers(tmp_path):
         lines.append(f"h100-sxm5-80gb,bf16,{m},{n},{k},{time * 1e6}")
     (tmp_path / "products.csv").write_text("\n".join(lines))
     (tmp_path / "block-forward.csv").write_text("device\n")
-    (problem,) = gemm_problems(tmp_path)
+    (problem,) = iter_gemm_problems(tmp_path)
 
     def predicted_over_measured(values):
         profile = replace(load_profile("generic"), **values)
@@ -207,6 +217,6 @@ def test_the_fit_recovers_a_known_rate_despite_outliers(tmp_path):
     )
 
 
-def test_fit_rejects_directory_without_benchmark_tables(tmp_path, capsys):
+def test_fit_rejects_directory_without_benchmark_csv_files(tmp_path, capsys):
     assert main([str(tmp_path)]) == 2
     assert "lacks products.csv" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Versioned profile files are validated strictly, and unversioned ones leniently."""
+"""Calibration profile files are validated strictly if versioned, and leniently if not."""
 
 import re
 import tomllib
@@ -8,12 +8,12 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.notes import profile_notes
+from rehearsal.simulator.output.reporting.plan_notes import profile_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import (
     PROFILES_DIR,
     UnknownProfileError,
-    ignored_keys,
+    find_unknown_profile_keys,
     load_profile,
 )
 
@@ -29,7 +29,7 @@ UNKNOWN_KEY_EDITS = {
 
 @pytest.fixture(scope="module")
 def profile_text():
-    """Return the measured profile with most kernel points removed."""
+    """Return the text of a measured calibration profile with most kernel timings removed."""
     return re.sub(r"(?s)(= \[\n  \[[^\n]*\n)(?:  \[[^\n]*\n)+", r"\1", MEASURED_PROFILE.read_text())
 
 
@@ -38,7 +38,9 @@ def load_plan_with_device(path):
 
 
 @pytest.mark.parametrize("key", UNKNOWN_KEY_EDITS)
-def test_unknown_key_is_a_note_without_format_and_an_error_with_it(tmp_path, profile_text, key):
+def test_unknown_key_is_ignored_in_unversioned_profile_but_error_in_versioned(
+    tmp_path, profile_text, key
+):
     unversioned, versioned = tmp_path / "old.toml", tmp_path / "later.toml"
     unversioned.write_text(profile_text.replace(*UNKNOWN_KEY_EDITS[key]))
     versioned.write_text(f"format = 1\n{unversioned.read_text()}")
@@ -56,16 +58,16 @@ def test_newer_format_version_is_rejected(tmp_path, profile_text):
         load_profile(str(path))
 
 
-def test_bundled_profiles_have_no_unknown_keys():
+def test_bundled_calibration_profiles_have_no_unknown_keys():
     paths = [*PROFILES_DIR.glob("*.toml"), *(ROOT / "plans/profiles").glob("*.toml")]
     assert MEASURED_PROFILE.exists()
     for path in (*paths, MEASURED_PROFILE):
-        assert ignored_keys(str(path)) == [], path
+        assert find_unknown_profile_keys(str(path)) == [], path
         assert tomllib.loads(path.read_text()).get("format", 1) == 1
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "message"),
+    ("valid_text", "invalid_text", "message"),
     [
         ("is_complete = true", 'format = "1"', "format: expected an integer.* without quotes"),
         ("num_units = 1", 'num_units = "1"', "device.num_units: .* 1 without quotes"),
@@ -75,23 +77,25 @@ def test_bundled_profiles_have_no_unknown_keys():
         ('host_step = "0 s"', "host_step = 5", "constants.host_step: .*'5 us'"),
     ],
 )
-def test_a_wrong_value_is_reported_with_key_and_line(tmp_path, profile_text, right, wrong, message):
-    line = profile_text.splitlines().index(right) + 1
+def test_invalid_profile_value_is_reported_with_key_and_line(
+    tmp_path, profile_text, valid_text, invalid_text, message
+):
+    line = profile_text.splitlines().index(valid_text) + 1
     path = tmp_path / "machine.toml"
-    path.write_text(profile_text.replace(right, wrong))
+    path.write_text(profile_text.replace(valid_text, invalid_text))
     for key in ("device", "profile"):
         with pytest.raises(PlanError, match=f"machine.toml:{line}:1: {message}"):
             Plan.load(ROOT / "plans/gpt-175b-512gpu.toml", [f"cluster.{key}={path}"])
 
 
-def test_a_missing_constant_is_named(tmp_path, profile_text):
+def test_missing_profile_constant_is_named_in_the_error(tmp_path, profile_text):
     path = tmp_path / "machine.toml"
     path.write_text(profile_text.replace('host_step = "0 s"', ""))
     with pytest.raises(PlanError, match=r"constants\.host_step: is missing; add it"):
         load_plan_with_device(path)
 
 
-def test_dimensionless_numbers_may_be_quoted_or_not(tmp_path):
+def test_quoted_and_unquoted_dimensionless_numbers_parse_alike(tmp_path):
     for number in ("0.5", '"0.5"'):
         path = tmp_path / "mine.toml"
         error = f"[error]\nfamilies = []\nlow = 0\nhigh = {number}"

@@ -55,7 +55,7 @@ UNITS = ["s", "B", "B/s", "FLOP", "FLOP/s", "1"]
         ("+2.", "1", 2.0),
     ],
 )
-def test_parse_is_exact_in_base_units(text, unit, expected):
+def test_parse_quantity_returns_exact_value_in_base_units(text, unit, expected):
     assert parse_quantity(text, unit) == expected
 
 
@@ -106,7 +106,7 @@ def test_unit_error_states_problem_and_expected_dimension(text, unit, problem):
 
 
 @pytest.mark.parametrize(
-    ("unit", "kind", "first", "second"),
+    ("unit", "dimension_name", "first_suggestion", "second_suggestion"),
     [
         ("s", "a time", "5 us", "5 ms"),
         ("B", "a data size", "5 GB", "5 GiB"),
@@ -115,16 +115,18 @@ def test_unit_error_states_problem_and_expected_dimension(text, unit, problem):
         ("FLOP/s", "a FLOP rate", "5 GFLOP/s", "5 TFLOP/s"),
     ],
 )
-def test_bare_number_is_rejected_with_two_suggested_units(unit, kind, first, second):
+def test_bare_number_is_rejected_with_two_suggested_units(
+    unit, dimension_name, first_suggestion, second_suggestion
+):
     with pytest.raises(UnitError) as error:
         parse_quantity("5", unit)
-    hint = f"expected {kind}, such as '{first}' or '{second}'"
+    hint = f"expected {dimension_name}, such as '{first_suggestion}' or '{second_suggestion}'"
     assert str(error.value) == f"'5' has no unit, {hint}"
-    assert parse_quantity(first, unit) != parse_quantity(second, unit)
+    assert parse_quantity(first_suggestion, unit) != parse_quantity(second_suggestion, unit)
 
 
 @pytest.mark.parametrize(
-    ("text", "unit", "ambiguity", "first", "second"),
+    ("text", "unit", "ambiguity", "first_meaning", "second_meaning"),
     [
         ("80 Gb", "B", "bits or bytes", "80 Gbit", "80 GB"),
         ("80 gb", "B", "bits or bytes", "80 Gbit", "80 GB"),
@@ -136,13 +138,15 @@ def test_bare_number_is_rejected_with_two_suggested_units(unit, kind, first, sec
         ("5 m", "s", "minutes or milliseconds", "5 min", "5 ms"),
     ],
 )
-def test_ambiguous_unit_is_rejected_with_both_meanings(text, unit, ambiguity, first, second):
+def test_ambiguous_unit_is_rejected_with_both_meanings(
+    text, unit, ambiguity, first_meaning, second_meaning
+):
     with pytest.raises(UnitError) as error:
         parse_quantity(text, unit)
     symbol = text.split()[1]
     problem = f"{text!r} is ambiguous, {symbol!r} may mean {ambiguity}"
-    assert str(error.value) == f"{problem}: write '{first}' or '{second}'"
-    assert parse_quantity(first, unit) != parse_quantity(second, unit)
+    assert str(error.value) == f"{problem}: write '{first_meaning}' or '{second_meaning}'"
+    assert parse_quantity(first_meaning, unit) != parse_quantity(second_meaning, unit)
 
 
 def test_flops_with_lowercase_s_is_ambiguous():
@@ -182,7 +186,7 @@ def test_zero_is_valid_for_times_sizes_and_plain_numbers():
         (math.nan, "1", "nan"),
     ],
 )
-def test_format_keeps_the_number_below_a_thousand(value, unit, expected):
+def test_format_quantity_picks_prefix_that_keeps_number_below_1000(value, unit, expected):
     assert format_quantity(value, unit) == expected
 
 
@@ -210,7 +214,7 @@ def test_memory_is_displayed_in_binary_prefixes_up_to_gib(value, expected):
     ("value", "symbol", "expected"),
     [(0.0025, "us", 2500.0), (50e9, "GB/s", 50.0), (3.0, "s", 3.0), (2**30, "GiB", 1)],
 )
-def test_convert_to_unit(value, symbol, expected):
+def test_convert_to_unit_scales_value_from_base_units(value, symbol, expected):
     assert convert_to_unit(value, symbol) == expected
 
 
@@ -250,7 +254,9 @@ def test_format_memory_round_trips_within_printed_digits(value, digits):
     st.decimals(min_value="0.001", max_value=1000, places=3),
     st.sampled_from([("us", "1e-6", "s"), ("GB", "1e9", "B"), ("%", "0.01", "1")]),
 )
-def test_parse_equals_the_decimal_product(number, symbol_size_unit):
+def test_parsed_value_equals_exact_decimal_product_of_number_and_unit_size(
+    number, symbol_size_unit
+):
     symbol, size, unit = symbol_size_unit
     expected = float(number * Decimal(size))
     assert parse_quantity(f"{number} {symbol}", unit) == expected

@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import torch
 
-from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
+from rehearsal.calibration.torch_engine.p2p_collectives import (
+    P2PCommunicator,
+    run_collective_algorithm,
+)
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 
 WORLD_SIZE = 8
@@ -13,7 +16,7 @@ DTYPE_BYTES = 8
 
 
 def option_variants(algorithm, num_ranks):
-    """Return the options with which an algorithm is tested."""
+    """Return the `CollectiveOptions` (roots, rings, servers) to test an algorithm with."""
     variants = [CollectiveOptions()]
     if "root" in algorithm.schedule_options:
         variants = [CollectiveOptions(root=root) for root in (0, num_ranks - 1)]
@@ -38,10 +41,10 @@ def option_variants(algorithm, num_ranks):
 
 
 def all_cases():
-    """List `(table key, ranks, options)` for all point-to-point algorithms."""
+    """List `((pattern, algorithm), num_ranks, options)` for all point-to-point algorithms."""
     return [
-        (key, num_ranks, options)
-        for key, algorithm in COLLECTIVE_ALGORITHMS.items()
+        (algorithm_key, num_ranks, options)
+        for algorithm_key, algorithm in COLLECTIVE_ALGORITHMS.items()
         if not algorithm.is_in_switch
         for num_ranks in range(2, WORLD_SIZE + 1)
         for options in option_variants(algorithm, num_ranks)
@@ -50,7 +53,7 @@ def all_cases():
     ]
 
 
-def rank_data(rank, length):
+def make_rank_data(rank, length):
     """Return values that differ between ranks and positions."""
     return torch.arange(length, dtype=torch.float64) * 10 + rank
 
@@ -60,13 +63,13 @@ def count_servers(algorithm, num_ranks, options):
 
 
 def make_input(algorithm, rank, num_ranks, options):
-    """Build a participant's input tensor."""
+    """Build the tensor that `rank` passes to the collective algorithm."""
     length = num_ranks * BLOCK_NUMEL
     is_root = rank == options.root
     num_servers = count_servers(algorithm, num_ranks, options)
     match algorithm.pattern:
         case "all-gather" | "gather" | "neighbour-exchange":
-            return rank_data(rank, BLOCK_NUMEL)
+            return make_rank_data(rank, BLOCK_NUMEL)
         case "broadcast" | "scatter" if not is_root:
             return torch.zeros(length, dtype=torch.float64)
         case "push" if rank >= num_ranks:  # a server, which has added nothing yet
@@ -78,20 +81,20 @@ def make_input(algorithm, rank, num_ranks, options):
             if 0 <= server < num_servers:
                 shard_size = length // num_servers
                 shard = slice(server * shard_size, (server + 1) * shard_size)
-                buffer[shard] = rank_data(0, length)[shard]
+                buffer[shard] = make_rank_data(0, length)[shard]
             return buffer
         case _:
-            return rank_data(rank, length)
+            return make_rank_data(rank, length)
 
 
 def check_result(algorithm, rank, num_ranks, options, result):
-    """Describe what is wrong with a participant's result; empty if it is correct."""
+    """Describe what is wrong with a rank's collective result; empty if it is correct."""
     if algorithm.pattern in {"reduce", "gather"} and rank != options.root:
         return ""
     if algorithm.pattern == "neighbour-exchange":
         left, right = (rank - 1) % num_ranks, (rank + 1) % num_ranks
-        rows = result.reshape(2 * num_ranks, BLOCK_NUMEL)
-        result = torch.cat([rows[left], rows[num_ranks + right]])
+        exchanged_blocks = result.reshape(2 * num_ranks, BLOCK_NUMEL)
+        result = torch.cat([exchanged_blocks[left], exchanged_blocks[num_ranks + right]])
     expected = expected_result(algorithm, rank, num_ranks, options)
     if algorithm.pattern == "push":
         num_servers = count_servers(algorithm, num_ranks, options)
@@ -107,10 +110,10 @@ def check_result(algorithm, rank, num_ranks, options, result):
 
 
 def expected_result(algorithm, rank, num_ranks, options):
-    """Return a participant's expected result; None if it is unspecified."""
+    """Return what the collective must produce on `rank`; None if that is unspecified."""
     length = num_ranks * BLOCK_NUMEL
     local_block = slice(rank * BLOCK_NUMEL, (rank + 1) * BLOCK_NUMEL)
-    inputs = [rank_data(other_rank, length) for other_rank in range(num_ranks)]
+    inputs = [make_rank_data(other_rank, length) for other_rank in range(num_ranks)]
     total, root_input = sum(inputs), inputs[options.root]
     left, right = (rank - 1) % num_ranks, (rank + 1) % num_ranks
     blocks = torch.cat([tensor[:BLOCK_NUMEL] for tensor in inputs])
@@ -124,18 +127,18 @@ def expected_result(algorithm, rank, num_ranks, options):
         "broadcast": root_input,
         "scatter": root_input[local_block],
         "all-to-all": torch.cat([tensor[local_block] for tensor in inputs]),
-        "pull": rank_data(0, length),
+        "pull": make_rank_data(0, length),
         "neighbour-exchange": torch.cat(
-            [rank_data(left, BLOCK_NUMEL), rank_data(right, BLOCK_NUMEL)]
+            [make_rank_data(left, BLOCK_NUMEL), make_rank_data(right, BLOCK_NUMEL)]
         ),
     }.get(algorithm.pattern)
 
 
 def run_cases(rank_context, cases):
-    """Return the error and the bytes sent of each case, on one rank."""
+    """Run each collective case on this rank; return its error message and bytes sent."""
     rank, outcomes = rank_context.rank, []
-    for tag, (key, num_ranks, options) in enumerate(cases):
-        algorithm = COLLECTIVE_ALGORITHMS[key]
+    for tag, (algorithm_key, num_ranks, options) in enumerate(cases):
+        algorithm = COLLECTIVE_ALGORITHMS[algorithm_key]
         communicator = P2PCommunicator(group_ranks=range(WORLD_SIZE), rank=rank, tag=tag)
         if rank < algorithm.num_participants(num_ranks, options):
             tensor = make_input(algorithm, rank, num_ranks, options)

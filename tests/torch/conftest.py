@@ -23,7 +23,7 @@ def _one_thread():
 
 @pytest.fixture(scope="module")
 def worlds():
-    """A pool of local worlds that the tests of one module share."""
+    """A pool of local rank processes, shared by the tests of one module."""
     from small_plans import WorldPool  # noqa: PLC0415 - it imports torch, which is optional
 
     pool = WorldPool()

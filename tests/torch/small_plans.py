@@ -1,18 +1,18 @@
-"""Small test plans, and a pool of worlds that run them."""
+"""Small test plans, and a pool of local rank processes that run them."""
 
 import tomllib
 from contextlib import ExitStack
 from functools import partial
 
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
-from rehearsal.calibration.torch_engine.processes.slots import local_slots
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld
-from rehearsal.calibration.torch_engine.task import build_task
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.trainer import train
+from rehearsal.calibration.torch_engine.training_task import build_task
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
-from tests.oracles.single_process import train_single_process
+from tests.oracles.reference_training import train_single_process
 
 COMMON_SECTIONS = """
 [training]
@@ -106,7 +106,7 @@ def make_plan(plan_toml, **changes):
 
 
 class WorldPool:
-    """Starts one world per size on first use, and reuses it."""
+    """Starts a set of local rank processes per world size on first use, and reuses it."""
 
     def __init__(self):
         self._stack = ExitStack()
@@ -130,15 +130,15 @@ class WorldPool:
         return reports, self.reference_parameters(task)
 
     def reference_parameters(self, task):
-        """Return what one process learns, cached across the layouts of a model."""
+        """Return the parameters after single-process training, cached across parallel layouts."""
         plan = task.plan
         rules = plan.parallelism.layers
         per_slice_updates = [rule.updates for rule in rules if rule.updates == "each-portion"]
         layout_key = (plan.parallelism.data, rules) if per_slice_updates else ()
-        key = repr((plan.model, plan.batch, plan.training, layout_key))
-        if key not in self._reference_cache:
-            (self._reference_cache[key],) = self.run(partial(train_single_process, task), 1)
-        return self._reference_cache[key]
+        cache_key = repr((plan.model, plan.batch, plan.training, layout_key))
+        if cache_key not in self._reference_cache:
+            (self._reference_cache[cache_key],) = self.run(partial(train_single_process, task), 1)
+        return self._reference_cache[cache_key]
 
     def close(self):
         self._stack.close()

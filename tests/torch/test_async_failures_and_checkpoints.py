@@ -19,10 +19,10 @@ from rehearsal.calibration.torch_engine.async_training.checkpoint import (  # no
     load_checkpoint,
     save_checkpoint,
 )
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.server import (  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.parameter_server import (  # noqa: E402
     SandblasterCoordinator,
 )
+from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.worker_plans import (  # noqa: E402
     build_local_plan,
     expendable_ranks,
@@ -31,14 +31,14 @@ from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.failures import WorkerExit  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.slots import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.rank_placement import host_slots, local_slots  # noqa: E402
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 TOLERANCE = 5e-6
 BACKUP_WORKER_KEYS = {"synchronization__scheme": "backup-workers", "training__optimizer": "sgd"}
@@ -99,7 +99,7 @@ def test_surviving_workers_finish_after_a_worker_is_killed(sync_keys):
     assert [len(result.times) for result in results[:2]] == [4, 4]
 
 
-def test_coordinator_reassigns_unpushed_items_of_a_departed_worker():
+def test_sandblaster_coordinator_reassigns_unpushed_work_of_a_disconnected_worker():
     coordinator = SandblasterCoordinator(num_items=3, num_backups=0)
     assert [coordinator.assign_work_item(0, worker) for worker in (0, 0, 1)] == [0, 1, 2]
     assert coordinator.claim_result(0, 0, 0)
@@ -109,7 +109,7 @@ def test_coordinator_reassigns_unpushed_items_of_a_departed_worker():
     assert coordinator.assign_work_item(0, 0) == 2
 
 
-def test_checkpoint_survives_a_killed_server(tmp_path):
+def test_checkpoint_is_loadable_after_the_parameter_server_is_killed(tmp_path):
     path = tmp_path / "learnt.npz"
     with pytest.raises(RankError, match=r"rank 3 \(server on node 0\): was killed by"):
         run_with_killed_rank(3, checkpoint_path=path)
@@ -126,7 +126,9 @@ def test_checkpoint_survives_a_killed_server(tmp_path):
         ("local-sgd", "adam", 1),
     ],
 )
-def test_resumed_run_matches_an_uninterrupted_run(tmp_path, worlds, scheme, optimizer, num_workers):
+def test_resumed_run_learns_the_same_parameters_as_an_uninterrupted_run(
+    tmp_path, worlds, scheme, optimizer, num_workers
+):
     path, device_override = tmp_path / "learnt.npz", {"cluster.devices_per_node": num_workers}
     overrides = {"synchronization.scheme": scheme, "training.optimizer": optimizer}
     plan = make_plan(MLP).replace(overrides | device_override)
@@ -172,7 +174,7 @@ def test_invalid_checkpoint_is_rejected_with_a_clear_message(tmp_path, content, 
         run(STALE_SYNCHRONOUS_PLAN, RunOptions(resume=path))
 
 
-def test_checkpoint_is_replaced_atomically(tmp_path):
+def test_failed_checkpoint_write_leaves_the_previous_checkpoint_intact(tmp_path):
     path = tmp_path / "learnt.npz"
     weights = {"a.weight": np.ones(STALE_SYNCHRONOUS_PLAN.build_model().parameters, np.float32)}
     save_checkpoint(path, TrainingCheckpoint(2, weights))

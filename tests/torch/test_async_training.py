@@ -1,4 +1,4 @@
-"""Asynchronous and local-update schemes match their formulas and predictions.
+"""Asynchronous and local-update schemes learn and communicate as their formulas predict.
 
 The reference steps all workers in one process. Its exchange functions take a matrix with one row of
 flattened weights per worker.
@@ -41,14 +41,14 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
+from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 TOLERANCE = 5e-6
 WARM_UP = 2  # DDP needs two steps to rebuild its buckets
@@ -56,17 +56,17 @@ NUM_PERIODS = WARM_UP + 2
 
 
 def local_sgd_reference(weights, step):
-    """Local SGD with a period of two steps."""
+    """Average all workers' weights after every second step, as local SGD does."""
     return weights.mean(0).expand_as(weights) if step % 2 == 0 else weights
 
 
 def post_local_sgd_reference(weights, step):
-    """Three periods of two steps; the first period averages after every step."""
+    """Apply post-local SGD: average after each step in one period of three, else every two."""
     return local_sgd_reference(weights, 2 if step % 6 == 1 else step)
 
 
 def make_diloco_reference():
-    """DiLoCo with two fragments, one due after each step of a two-step period."""
+    """Build a DiLoCo exchange that updates one half of the weights after each step in turn."""
     global_weights, momentum = None, None
 
     def exchange(weights, step):
@@ -86,7 +86,7 @@ def make_diloco_reference():
 
 
 def make_layerwise_diloco_reference():
-    """DiLoCo with even layers due after the first step and odd ones after the second."""
+    """Build a DiLoCo exchange that updates the even and the odd layers on alternate steps."""
     layer_sizes = [fan_in * fan_out + fan_out for fan_in, fan_out in pairwise((16, 32, 32, 32, 10))]
     is_first_fragment = torch.cat([torch.full((n,), k % 2 == 0) for k, n in enumerate(layer_sizes)])
     global_weights, momentum = None, None
@@ -114,7 +114,7 @@ def hierarchical_sgd_reference(weights, step):
 
 
 def wheel_gossip_reference(weights, step):
-    """D-PSGD on a wheel of five, with weight 1/5 on spokes and 1/4 on the rim."""
+    """Average weights as D-PSGD does on a five-worker wheel: 1/5 per spoke, 1/4 on the rim."""
     del step
     hub, rim = weights[:1], weights[1:]
     rim_neighbors = (rim.roll(1, 0) + rim.roll(-1, 0)) / 4
@@ -128,18 +128,18 @@ def ring_gossip_reference(weights, step):
 
 
 def sgp_reference(weights, step):
-    """SGP: average with the previous worker and the next one in alternation."""
+    """Apply stochastic gradient push: average with the previous and next worker in turn."""
     return (weights + weights.roll(1 if step % 2 else -1, 0)) / 2
 
 
 def single_worker_reference(weights, step):
-    """A single worker, whose server's step equals its own."""
+    """Leave the weights unchanged, as a lone worker's server takes the same step as it does."""
     del step
     return weights
 
 
 def make_easgd_reference():
-    """EASGD of one worker every second step; the worker moves one step later."""
+    """Build a one-worker EASGD exchange of period two, whose worker moves one step late."""
     center, elastic_difference = INITIAL_WEIGHTS.clone(), torch.zeros_like(INITIAL_WEIGHTS)
 
     def exchange(weights, step):
@@ -196,13 +196,13 @@ def make_overlapped_diloco_reference():
 
 
 def synchronous_reference(weights, step):
-    """Synchronous SGD, as without backup workers or with a staleness bound of 0."""
+    """Average all workers' weights after every step, which equals synchronous SGD."""
     del step
     return weights.mean(0).expand_as(weights)
 
 
 def make_async_diloco_reference():
-    """Asynchronous DiLoCo whose quorum is all workers."""
+    """Build an asynchronous DiLoCo exchange whose outer step waits for all workers."""
     global_weights, momentum = INITIAL_WEIGHTS.clone(), torch.zeros_like(INITIAL_WEIGHTS)
 
     def exchange(weights, step):
@@ -218,7 +218,7 @@ def make_async_diloco_reference():
 
 
 def make_project_adam_reference():
-    """A single Project Adam worker, which loads each pull one step late."""
+    """Build the exchange of one Project Adam worker, which loads pulled weights a step late."""
     previous_weights, server_weights, pulled_weights = INITIAL_WEIGHTS, INITIAL_WEIGHTS, None
 
     def exchange(weights, step):
@@ -389,17 +389,17 @@ def train_reference(plan, exchange):
                     for parameters in parameters_by_worker
                 ]
             )
-            for row, worker_parameters in zip(
+            for worker_weights, worker_parameters in zip(
                 exchange(weights, step + 1), parameters_by_worker, strict=True
             ):
-                segments = row.split([p.numel() for p in worker_parameters])
-                for parameter, segment in zip(worker_parameters, segments, strict=True):
-                    parameter.copy_(segment.view_as(parameter))
+                chunks = worker_weights.split([p.numel() for p in worker_parameters])
+                for parameter, chunk in zip(worker_parameters, chunks, strict=True):
+                    parameter.copy_(chunk.view_as(parameter))
     return [params_to_numpy(network) for network in networks for _ in range(devices_per_replica)]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_scheme_matches_reference_and_predicted_communication(worlds, case):
+def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messages(worlds, case):
     sync_keys, overrides, exchange = CASES[case]
     plan = make_scheme_plan(case.partition(",")[0], sync_keys, overrides)
     check_runnable(freeze_plan(plan))
@@ -423,7 +423,7 @@ def test_scheme_matches_reference_and_predicted_communication(worlds, case):
     assert not RunComparison(case, simulate(plan), measured).comm_mismatches
 
 
-def test_dynamic_steps_give_stragglers_fewer_steps(worlds):
+def test_dynamic_steps_give_a_slow_worker_fewer_local_steps_per_period(worlds):
     straggler = {"cluster__stragglers": [{"nodes": [2], "slowdown": 2.0}]}
     sync_keys = {"period": 4, "dynamic_steps": True, "servers": 1}
     plan = make_scheme_plan(
@@ -444,7 +444,7 @@ def test_dynamic_steps_give_stragglers_fewer_steps(worlds):
 
 
 def replicate_shard(rank_context, plan):
-    """Return a server's replica of the other server's shard; empty on workers."""
+    """Return a server's backup of the other server's parameter shard; empty on workers."""
     groups = ProcessGroups(plan.parallelism.parallel_dims, rank_context.rank, "cpu")
     connections = connect_server_replicas(freeze_plan(plan), groups)
     if rank_context.rank < plan.world_size:
@@ -456,14 +456,14 @@ def replicate_shard(rank_context, plan):
     return {primary: replica.tolist() for primary, replica in replicator.replicas.items()}
 
 
-def test_server_replicas_converge_to_the_last_published_shard(worlds):
+def test_each_server_backup_ends_with_the_other_servers_latest_shard(worlds):
     sync_keys = PROJECT_ADAM | {"servers": 2, "copies": 2}
     plan = make_scheme_plan("project-adam", sync_keys, {"training__optimizer": "sgd"})
     replicas = worlds.run(partial(replicate_shard, plan=plan), 4)
     assert replicas == [{}, {}, {1: [319.0] * 3}, {0: [219.0] * 3}]
 
 
-def test_optimizer_state_survives_sharding_by_whole_variables():
+def test_optimizer_state_is_unchanged_after_sharding_across_servers_and_merging():
     sync_keys = PROJECT_ADAM | {"servers": 3, "whole_variables": True}
     plan = make_scheme_plan("asynchronous", sync_keys | {"copies": None}, {})
     sharding = build_server_sharding(freeze_plan(plan), 3)
@@ -498,12 +498,12 @@ def test_ad_psgd_preserves_the_mean_and_reduces_the_variance(worlds):
 
 
 def count_parameters_left_to_step(rank_context, sync_keys):
-    """Count the parameters that the optimizer still has after each step's passes."""
+    """Count the parameters that layer-wise averaging has not yet updated after backward."""
     layers = [torch.nn.Linear(2, 2) for _ in range(3)]
     network = torch.nn.Sequential(*layers)
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     group = torch.distributed.group.WORLD
-    averager, counts = (
+    averager, counts_by_step = (
         LayerwiseAverager(sync_keys, layers, group, optimizer, num_microbatches=2),
         [],
     )
@@ -511,11 +511,13 @@ def count_parameters_left_to_step(rank_context, sync_keys):
         optimizer.zero_grad()
         for _ in range(2):
             network(torch.ones(1, 2)).sum().backward()
-        counts.append(sum(len(param_group["params"]) for param_group in optimizer.param_groups))
+        counts_by_step.append(
+            sum(len(param_group["params"]) for param_group in optimizer.param_groups)
+        )
         optimizer.step()
         averager(step)
     averager.close()
-    return counts
+    return counts_by_step
 
 
 def test_layerwise_averaging_steps_each_layer_during_backward(worlds):
@@ -539,10 +541,10 @@ def increment_shared_weights(rank_context, writes):
 
 @pytest.mark.parametrize("writes", ["free", "in-turn", "locked"])
 def test_hogwild_loses_no_updates_with_a_lock_or_write_order(worlds, writes):
-    first, second = worlds.run(partial(increment_shared_weights, writes=writes), 2)
-    assert (first == second).all()
-    assert (first <= 200).all()
-    assert (first > (0 if writes == "free" else 199)).all()
+    rank0_weights, rank1_weights = worlds.run(partial(increment_shared_weights, writes=writes), 2)
+    assert (rank0_weights == rank1_weights).all()
+    assert (rank0_weights <= 200).all()
+    assert (rank0_weights > (0 if writes == "free" else 199)).all()
 
 
 def test_hogwild_threads_share_weights_and_send_nothing(worlds):
@@ -551,20 +553,19 @@ def test_hogwild_threads_share_weights_and_send_nothing(worlds):
     check_runnable(freeze_plan(plan))
     process_plan = threads_as_processes(freeze_plan(plan))
     task = build_task(
-        build_job(build_local_plan(process_plan)),
-        warm_up=1,
-        steps=3,
-        return_parameters=True,
+        build_job(build_local_plan(process_plan)), warm_up=1, steps=3, return_parameters=True
     )
     reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
-    first, second = (report.trained_parameters for report in reports)
-    assert max_relative_error(first, second) == 0
-    assert max_relative_error(first, params_to_numpy(build_network(plan))) > TOLERANCE
+    rank0_parameters, rank1_parameters = (report.trained_parameters for report in reports)
+    assert max_relative_error(rank0_parameters, rank1_parameters) == 0
+    assert max_relative_error(rank0_parameters, params_to_numpy(build_network(plan))) > TOLERANCE
     assert simulate(plan).run.exchanges_per_period == build_comm_table(reports) == ()
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_workers):
+def test_project_adam_threads_learn_like_one_worker_and_send_the_predicted_pushes(
+    worlds, num_workers
+):
     cpu_overrides = {"cluster__device": "xeon-8180", "cluster__cores": 2}
     node_overrides = THREE_NODES | {
         "cluster__nodes": num_workers,
@@ -579,8 +580,8 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
     job = build_job(build_local_plan(process_plan))
     task = build_task(job, warm_up=WARM_UP, steps=1, return_parameters=True)
     reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
-    first, second = (report.trained_parameters for report in reports[:2])
-    assert max_relative_error(first, second) == 0
+    thread0_parameters, thread1_parameters = (report.trained_parameters for report in reports[:2])
+    assert max_relative_error(thread0_parameters, thread1_parameters) == 0
     if num_workers == 1:
         (expected,) = train_reference(
             make_scheme_plan("project-adam", PROJECT_ADAM, overrides), make_project_adam_reference()
@@ -588,7 +589,7 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
         update_size = max_relative_error(params_to_numpy(build_network(plan)), expected)
         # Each race between the two threads adds an error of 1/8. Losing one thread's gradients
         # would give 1/2.
-        assert max_relative_error(first, expected) < 0.4 * update_size
+        assert max_relative_error(thread0_parameters, expected) < 0.4 * update_size
     measured = aggregate_reports(process_plan, WARM_UP, reports)
     assert not RunComparison("", simulate(plan), measured).comm_mismatches
 
@@ -601,13 +602,15 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
         ("gossip", {"workers": 2}, FOUR_DEVICES, "workers"),
     ],
 )
-def test_unsupported_scheme_combination_is_rejected_by_key(scheme, sync_keys, overrides, key):
+def test_unsupported_async_setting_raises_an_error_that_names_its_plan_key(
+    scheme, sync_keys, overrides, key
+):
     with pytest.raises(PlanError) as caught:
         check_runnable(freeze_plan(make_scheme_plan(scheme, sync_keys, overrides)))
     assert [issue.key for issue in caught.value.faults] == [f"synchronization.{key}"]
 
 
-def test_workers_choose_the_same_automatic_defaults_as_the_prediction():
+def test_async_worker_resolves_the_same_microbatch_size_as_the_prediction():
     """A worker's 64 sequences do not fit on a V100 as one micro-batch."""
     plan = Plan.from_mapping(
         {

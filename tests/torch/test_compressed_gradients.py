@@ -12,17 +12,17 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback, ScaledSignCodec  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.gradients import PowerSgdReduction  # noqa: E402
+from rehearsal.calibration.torch_engine.compression.gradient_compression import PowerSgdReduction  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles import compressed_training  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 METHODS = ["fp16", "bf16", "top-k", "random-k", "sign", "one-bit", "power-sgd"]
 STEPS = 3
@@ -60,15 +60,15 @@ def assert_matches_reference(reports, expected, method):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_compressed_all_reduce_matches_the_reference(worlds, method):
+def test_compressed_all_reduce_learns_the_same_weights_as_the_numpy_reference(worlds, method):
     plan = make_compressed_plan(method)
-    order = list if method == "power-sgd" else backward_order
-    expected = compressed_training.train_reference(plan, STEPS, order)
+    parameter_order = list if method == "power-sgd" else backward_order
+    expected = compressed_training.train_reference(plan, STEPS, parameter_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
 @slow
-def test_one_bit_pads_chunks_not_divisible_by_three_ranks(worlds):
+def test_one_bit_compression_matches_the_reference_when_chunks_need_padding(worlds):
     plan = make_compressed_plan("one-bit", cluster__devices_per_node=3, batch__global=12)
     expected = compressed_training.train_reference(plan, STEPS, backward_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, "one-bit")
@@ -76,7 +76,7 @@ def test_one_bit_pads_chunks_not_divisible_by_three_ranks(worlds):
 
 @slow
 @pytest.mark.parametrize("method", ["top-k", "one-bit"])
-def test_inter_node_compression_matches_the_reference(worlds, method):
+def test_compression_only_between_nodes_learns_the_reference_weights(worlds, method):
     sync_keys = {"compression_between_nodes": True}
     network = {"link": "ethernet-10"}
     plan = make_compressed_plan(
@@ -94,15 +94,17 @@ def test_inter_node_compression_matches_the_reference(worlds, method):
         ("sign", {}, {"parallelism__zero": 1, "parallelism__overlap_gather": False}),
     ],
 )
-def test_compression_keeps_replicas_identical(worlds, method, sync_keys, overrides):
-    first, second = train_and_check_communication(
+def test_compression_keeps_weights_identical_across_data_parallel_ranks(
+    worlds, method, sync_keys, overrides
+):
+    rank0_report, rank1_report = train_and_check_communication(
         worlds, make_compressed_plan(method, GPT, sync_keys, model__layers=1, **overrides)
     )
-    assert max_relative_error(first.trained_parameters, second.trained_parameters) == 0
+    assert max_relative_error(rank0_report.trained_parameters, rank1_report.trained_parameters) == 0
 
 
 @pytest.mark.parametrize("method", ["top-k", "random-k", "sign"])
-def test_compressed_pushes_match_the_reference(worlds, method):
+def test_compressed_pushes_to_a_parameter_server_learn_the_reference_weights(worlds, method):
     sync_keys = {"scheme": "downpour"}
     plan = make_compressed_plan(
         method, sync_keys=sync_keys, cluster__devices_per_node=1, batch__global=8
@@ -133,7 +135,7 @@ def test_full_rank_power_sgd_is_exact_after_an_overflow(worlds):
         assert values == pytest.approx([2, 0, 0, 4, 6, 2], abs=1e-4)
 
 
-def test_error_feedback_discards_an_overflow():
+def test_error_feedback_does_not_carry_an_infinite_gradient_into_the_next_step():
     codec = ErrorFeedback(ScaledSignCodec())
     overflowed = codec.decode(codec.encode(torch.tensor([torch.inf, 1.0])), 2)
     assert not overflowed.isfinite().any()

@@ -1,4 +1,4 @@
-"""Datasets on disk give the same result in every layout, and clear errors."""
+"""Training on a dataset from disk matches a single process, and bad data is rejected."""
 
 from functools import partial
 
@@ -12,12 +12,12 @@ from test_run_and_validate_commands import run_cli  # noqa: E402
 
 from rehearsal.calibration.torch_engine.batches import get_global_batch  # noqa: E402
 from rehearsal.calibration.torch_engine.datasets import load_dataset  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task, total_num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task, total_num_steps  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import max_relative_error, train_single_process  # noqa: E402
+from tests.oracles.reference_training import max_relative_error, train_single_process  # noqa: E402
 
 TOLERANCE = 5e-6  # fp32 sums in a different order
 WARM_UP, STEPS = 1, 1
@@ -87,7 +87,7 @@ def test_data_parallel_matches_one_process_on_a_class_directory(worlds, tmp_path
     )
 
 
-def test_targets_are_the_next_tokens(token_file):
+def test_language_model_targets_are_the_inputs_shifted_by_one_token(token_file):
     plan = make_plan(GPT)
     task = build_task(build_job(freeze_plan(plan)), samples=open_dataset(plan, token_file))
     inputs, targets = get_global_batch(task, plan.build_model(), 1)
@@ -114,7 +114,7 @@ def test_epoch_visits_every_sample_once(token_file):
     assert order != load_dataset(token_file, model, 8, 7, 1).sample_order
 
 
-def test_images_are_read_with_pillow(tmp_path):
+def test_image_folder_yields_scaled_pixels_and_labels_and_rejects_a_wrong_size(tmp_path):
     pil_image = pytest.importorskip("PIL.Image")
     plan = make_plan(LENET_PLAN)
     rng = np.random.default_rng(0)
@@ -179,7 +179,9 @@ def test_masked_language_model_rejects_disk_data(token_file):
         open_dataset(bert, token_file)
 
 
-def test_run_command_reads_the_data_option(capsys, tmp_path, token_file):
+def test_run_command_trains_on_the_data_file_and_rejects_a_missing_one(
+    capsys, tmp_path, token_file
+):
     path = tmp_path / "plan.toml"
     path.write_text(make_plan(GPT).dump())
     args = ["run", str(path), "--steps", "1", "--data"]

@@ -11,9 +11,9 @@ from test_parallel_layouts import TOLERANCE
 from test_run_and_validate_commands import run_cli
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.task import build_comm_table
+from rehearsal.calibration.torch_engine.training_task import build_comm_table
 from rehearsal.simulator.planning.plan import Plan
-from tests.oracles.single_process import max_relative_error
+from tests.oracles.reference_training import max_relative_error
 
 ROOT = Path(__file__).parents[2]
 PLAN = ROOT / "plans" / "gpt-small-2cpu.toml"
@@ -30,8 +30,8 @@ def test_documented_communication_table_matches_a_run(capsys, monkeypatch):
     assert comm_section in page
 
 
-def test_documented_plan_matches_one_process():
-    """Use momentum, because Adam amplifies gradients that are pure rounding error.
+def test_documented_example_plan_learns_the_same_weights_as_one_process():
+    """The test uses momentum, as Adam amplifies gradients that are pure rounding error.
 
     The key biases have such gradients, since they shift all scores of a query equally.
     """

@@ -52,7 +52,7 @@ def test_dry_run_matches_real_communication_and_peak_memory():
     assert dry.peak_memory[0].measured == pytest.approx(real.memory_peak_bytes, rel=0.05)
 
 
-def test_dry_run_command_lists_changes_and_rejects_real_run_options(capsys, tmp_path):
+def test_dry_run_command_lists_overridden_keys_and_rejects_the_steps_option(capsys, tmp_path):
     path = tmp_path / "plan.toml"
     path.write_text(make_plan(MLP, training__offload=True).dump())
     code, out, _ = run_cli(capsys, "validate", str(path), "--dry-run")

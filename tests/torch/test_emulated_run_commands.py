@@ -24,7 +24,9 @@ def plan_file(tmp_path):
 
 @needs_emulation
 @pytest.mark.parametrize("compute", ["timed", "real"])
-def test_run_sends_over_the_emulated_network(capsys, plan_file, compute):
+def test_emulated_run_all_reduces_the_gradients_at_the_emulated_bandwidth(
+    capsys, plan_file, compute
+):
     args = ["run", plan_file, *EMULATED_FLAGS, "--compute", compute]
     code, out, _ = run_cli(capsys, *args)
     document = json.loads(out)
@@ -40,7 +42,9 @@ def test_run_sends_over_the_emulated_network(capsys, plan_file, compute):
 
 @needs_emulation
 @pytest.mark.parametrize("compute", ["timed", "real"])
-def test_validate_matches_communication_on_an_emulated_network(capsys, plan_file, compute):
+def test_validate_on_an_emulated_network_measures_the_predicted_communication(
+    capsys, plan_file, compute
+):
     args = ["validate", plan_file, *EMULATED_FLAGS, "--compute", compute]
     code, out, _ = run_cli(capsys, *args)
     document = json.loads(out)
@@ -51,7 +55,7 @@ def test_validate_matches_communication_on_an_emulated_network(capsys, plan_file
 
 
 @needs_emulation
-def test_parameter_servers_run_on_an_emulated_switch(capsys, tmp_path):
+def test_parameter_servers_send_the_predicted_messages_on_an_emulated_network(capsys, tmp_path):
     path = tmp_path / "served.toml"
     plan = make_plan_mapping(topology="switch")
     plan["synchronization"] = {"scheme": "parameter-server"}
@@ -62,7 +66,7 @@ def test_parameter_servers_run_on_an_emulated_switch(capsys, tmp_path):
 
 
 @needs_emulation
-def test_timed_async_workers_sleep_for_their_step_times(capsys, tmp_path):
+def test_timed_async_worker_with_half_the_speed_takes_about_half_as_many_steps(capsys, tmp_path):
     """One server and two workers, of which the second is half as fast."""
     path = tmp_path / "apart.toml"
     plan = make_plan_mapping(hosts=2, topology="switch")
@@ -89,12 +93,12 @@ def test_multipath_routing_cannot_be_emulated(capsys, tmp_path, compute):
     assert message in rejection_message(capsys, tmp_path, plan, compute)
 
 
-def test_timed_compute_requires_a_topology_graph(capsys, tmp_path):
+def test_compute_timed_option_requires_an_explicit_network_topology(capsys, tmp_path):
     plan = make_plan_mapping(topology="switch")
     assert "explicit network topology" in rejection_message(capsys, tmp_path, plan, "timed")
 
 
-def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
+def test_network_emulation_is_rejected_for_a_single_node(capsys, tmp_path):
     plan = make_plan_mapping(hosts=1)
     del plan["cluster"]["network"]
     plan["cluster"] |= {"devices_per_node": 2, "fabric": "pcie-2-x16"}
@@ -104,7 +108,7 @@ def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
 
 
 def rejection_message(capsys, tmp_path, plan, compute):
-    """Return the one-line error of a run that exits with code 2."""
+    """Run `plan` on an emulated network, expect exit code 2, and return the error line."""
     path = tmp_path / "plan.toml"
     path.write_text(Plan.from_mapping(plan).dump())
     args = ["run", str(path), *EMULATED_FLAGS, "--compute", compute]
@@ -115,7 +119,7 @@ def rejection_message(capsys, tmp_path, plan, compute):
     return line
 
 
-def test_timed_compute_requires_an_emulated_network(capsys, plan_file):
+def test_compute_timed_option_requires_an_emulated_network(capsys, plan_file):
     code, _, err = run_cli(capsys, "run", plan_file, "--compute", "timed")
     assert code == 2
     assert "--compute timed requires --network emulated" in err

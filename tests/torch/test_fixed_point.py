@@ -1,4 +1,4 @@
-"""Fixed-point training: rounding, the experiment of Gupta et al., and DP."""
+"""Fixed-point training: stochastic rounding, convergence and data parallelism."""
 
 from functools import partial
 
@@ -17,24 +17,24 @@ from rehearsal.calibration.torch_engine.fixed_point import (  # noqa: E402
     register_update_rounding,
 )
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
-from rehearsal.simulator.analyses.learning.problems.digits import read_digits  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.simulator.analyses.learning.problems.digits_mlp import read_digits  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 
-def stochastic_format(fraction_bits):
+def make_stochastic_format(fraction_bits):
     return FixedPointFormat(torch.int16, fraction_bits, torch.Generator().manual_seed(0))
 
 
 def test_stochastic_rounding_is_unbiased_and_saturates():
-    rounded = stochastic_format(8)(torch.full((40_000,), -0.25 / 256))
+    rounded = make_stochastic_format(8)(torch.full((40_000,), -0.25 / 256))
     assert set(rounded.tolist()) == {0.0, -1 / 256}
     assert float(rounded.mean()) == pytest.approx(-0.25 / 256, rel=0.03)
-    saturated = stochastic_format(8)(torch.tensor([1e6, -1e6, 127.5]))
+    saturated = make_stochastic_format(8)(torch.tensor([1e6, -1e6, 127.5]))
     assert saturated.tolist() == [128 - 1 / 256, -128, 127.5]
 
 
@@ -61,7 +61,7 @@ def test_stochastic_rounding_learns_where_round_to_nearest_stalls():
     """With 8 fractional bits, most updates are below half of the resolution."""
     fp32_loss = train_on_digits(None)
     assert fp32_loss < 0.3
-    assert train_on_digits(stochastic_format(8)) < 1.2 * fp32_loss
+    assert train_on_digits(make_stochastic_format(8)) < 1.2 * fp32_loss
     assert train_on_digits(FixedPointFormat(torch.int16, 8, None)) > 0.8 * np.log(10)
 
 
@@ -81,9 +81,9 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
         )
     finally:
         worlds.close()
-    (row,) = build_comm_table(reports)
-    assert row.bytes == 2 * plan.build_model().parameters
-    assert simulate(plan).ledger == (row,)
+    (all_reduce_row,) = build_comm_table(reports)
+    assert all_reduce_row.bytes == 2 * plan.build_model().parameters
+    assert simulate(plan).ledger == (all_reduce_row,)
     assert max_relative_error(reports[0].trained_parameters, reports[1].trained_parameters) == 0
     for name, values in reports[0].trained_parameters.items():
         assert not (values * 2**fraction_bits % 1).any()
@@ -93,7 +93,7 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
 @pytest.mark.parametrize(
     ("key", "value"), [("training.optimizer", "adam"), ("parallelism.tensor", 2)]
 )
-def test_unsupported_fixed_point_setting_is_rejected_by_key(key, value):
+def test_unsupported_fixed_point_setting_raises_an_error_that_names_its_plan_key(key, value):
     with pytest.raises(PlanError) as caught:
         check_runnable(freeze_plan(make_plan(MLP, **FIXED_POINT).replace({key: value})))
     assert [issue.key for issue in caught.value.faults] == [key]

@@ -17,12 +17,12 @@ from rehearsal.calibration.torch_engine import trainer  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.step_profiler import events_to_spans  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 
-def test_gpu_profile_keeps_kernels_and_drops_their_launches():
+def test_gpu_profiler_spans_include_kernels_but_not_their_cpu_launches():
     on_gpu = {"device_type": DeviceType.CUDA}
     details_by_event = {
         "aten::mm": {},
@@ -55,14 +55,16 @@ def train_with_mock_device(task, rank_context):
         ]
 
 
-def test_step_times_and_memory_peaks_come_from_the_device():
+def test_run_reports_the_step_times_and_peak_memory_that_the_device_measured():
     plan = make_plan(
         MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
     )
     task = build_task(build_job(freeze_plan(plan)), warm_up=1, steps=2)
     ((rank_report, calls),) = launch(partial(train_with_mock_device, task), 1)
-    order = "set_device tf32 reset_peak_memory " + "synchronize measure_time " * 2 + "peak_memory"
-    assert [call[0] for call in calls[:8]] == order.split()
+    expected_order = (
+        "set_device tf32 reset_peak_memory " + "synchronize measure_time " * 2 + "peak_memory"
+    )
+    assert [call[0] for call in calls[:8]] == expected_order.split()
     assert calls[1][1] == {"enabled": True}
     measured = aggregate_reports(freeze_plan(plan), 1, [rank_report])
     document = measured.to_json()

@@ -1,4 +1,4 @@
-"""Machine calibration and the GPU suite, at toy size on a CPU.
+"""Machine calibration and the GPU benchmark suite, run at toy size on a CPU.
 
 Measured times are never compared. The tests check what was measured, that a plan can use it, and
 that an interruption leaves a usable file.
@@ -40,7 +40,7 @@ from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.planning.text.toml_writer import to_toml  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective  # noqa: E402
-from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time  # noqa: E402
+from rehearsal.simulator.pricing.kernel_interpolation import interpolate_kernel_time  # noqa: E402
 from rehearsal.topologies.measured_kernels import KernelMeasurement  # noqa: E402
 from rehearsal.topologies.profile_file import load_profile  # noqa: E402
 
@@ -67,7 +67,7 @@ def suite(tmp_path_factory):
     return folder, gpu_suite.run_suite(folder, "cpu", "toy", TIME_BUDGET)
 
 
-def test_suite_writes_a_profile_and_results(suite):
+def test_gpu_suite_writes_a_calibration_profile_and_step_time_results(suite):
     folder, results = suite
     assert tomllib.loads((folder / "results.toml").read_text())["took"]
     assert {row["of"] for row in results["summary"]} == {"eager steps"}
@@ -81,7 +81,7 @@ def test_suite_writes_a_profile_and_results(suite):
     assert 0 < profile.links["loopback"].efficiency <= 1
 
 
-def test_score_file_reproduces_the_suite_errors(suite):
+def test_simulating_the_written_score_file_reproduces_the_gpu_suite_step_time_errors(suite):
     folder, results = suite
     assert results["failed"] == []
     cli_result = CliRunner().invoke(cli, ["score", str(folder / "scores.toml"), "--rows"])
@@ -99,7 +99,9 @@ def test_score_file_reproduces_the_suite_errors(suite):
         assert error == pytest.approx(result["error"], abs=1e-4)
 
 
-def test_suite_keeps_finished_results_when_other_parts_fail(suite, tmp_path, monkeypatch):
+def test_gpu_suite_keeps_finished_results_when_calibration_and_other_runs_fail(
+    suite, tmp_path, monkeypatch
+):
     """Calibration and one plan fail; the other plan and the first steps are kept."""
 
     def failing_calibrate(*_, **__):
@@ -124,7 +126,7 @@ def test_suite_keeps_finished_results_when_other_parts_fail(suite, tmp_path, mon
     assert len(results["steps"]) == 1
 
 
-def test_pipeline_on_one_gpu_is_skipped_not_failed(tmp_path, monkeypatch):
+def test_gpu_suite_skips_a_pipeline_plan_if_there_is_only_one_gpu(tmp_path, monkeypatch):
     for module in (gpu_suite, plan_validation):
         monkeypatch.setattr(module, "get_device", lambda _: Device())
     for name in ("calibrate", "benchmark_copies", "benchmark_fp8_gemms", "iter_step_comparisons"):
@@ -148,7 +150,7 @@ def test_rank_crash_during_link_calibration_keeps_kernel_results(tmp_path, monke
     assert load_profile(str(profile_path)).kernels
 
 
-def test_memory_bandwidth_ignores_view_kernels():
+def test_calibrated_memory_bandwidth_ignores_view_ops_that_move_no_data():
     view = TimedKernel("view forward", KernelMeasurement((1e12,), 0.0, 1e12, 1e-6), 0.0, 0.0)
     assert KernelSweep(timer=FAST_CLOCK, measurements=[view]).build_kernel_table().bandwidth < 1e12
 
@@ -178,8 +180,10 @@ def test_gpu_kernel_is_timed_with_a_cold_cache(monkeypatch):
 
 
 @pytest.mark.slow
-def test_nccl_timings_are_fitted_into_the_profile_links(suite, tmp_path):
-    """Fit synthetic timings of two nodes of 4 H100, and use them in a plan."""
+def test_calibration_profile_fitted_to_nccl_timings_predicts_an_unmeasured_message_size(
+    suite, tmp_path
+):
+    """The synthetic timings are those of two nodes with four H100s each."""
     groups = [RankGroup(range(4), 1), RankGroup(range(8), 2)]
     cluster = assumed_cluster("NVIDIA H100 80GB HBM3", groups)
     profile = tomllib.loads((suite[0] / "gpu.toml").read_text())
@@ -190,14 +194,14 @@ def test_nccl_timings_are_fitted_into_the_profile_links(suite, tmp_path):
     )
     time_fn_by_nodes = {1: lambda size: 15e-6 + size / 150e9, 2: lambda size: 60e-6 + size / 30e9}
     for ranks, nodes in groups:
-        rows = [
+        timings = [
             CollectiveTiming(
                 "nccl", pattern, size, time_fn_by_nodes[nodes](size), len(ranks), nodes
             )
             for pattern in ("send", "all-reduce")
-            for size in link_benchmark.GPU_SIZES[::2]
+            for size in link_benchmark.GPU_MESSAGE_SIZES[::2]
         ]
-        profile["links"] |= fit_link_tables(rows, cluster, to_toml(profile), print)
+        profile["links"] |= fit_link_tables(timings, cluster, to_toml(profile), print)
     (tmp_path / "h100.toml").write_text(to_toml(profile))
     for nodes, time in time_fn_by_nodes.items():
         cluster_section = {"device": str(tmp_path / "h100.toml"), "devices_per_node": 4}
@@ -207,7 +211,7 @@ def test_nccl_timings_are_fitted_into_the_profile_links(suite, tmp_path):
         assert predicted.time_s == pytest.approx(time(2**28), rel=0.1)
 
 
-def test_plan_loads_a_device_profile_from_its_own_directory(suite):
+def test_plan_finds_a_calibration_profile_in_the_directory_of_the_plan_file(suite):
     folder, _ = suite
     plan_toml = """
     [model]
@@ -227,7 +231,7 @@ def test_plan_loads_a_device_profile_from_its_own_directory(suite):
     assert result.step_time_s > 0
 
 
-def test_exhausted_budget_writes_no_empty_profile(tmp_path):
+def test_calibration_with_no_time_budget_writes_no_profile(tmp_path):
     profile_path = tmp_path / "machine.toml"
     messages = []
     with pytest.raises(KeyboardInterrupt):  # nothing at all was measured
@@ -235,7 +239,7 @@ def test_exhausted_budget_writes_no_empty_profile(tmp_path):
     assert not profile_path.exists()
 
 
-def test_interrupt_saves_finished_measurements(tmp_path):
+def test_interrupted_calibration_saves_its_finished_measurements(tmp_path):
     profile_path = tmp_path / "machine.toml"
 
     def interrupt_at_mlp(line):
@@ -249,7 +253,7 @@ def test_interrupt_saves_finished_measurements(tmp_path):
     assert "relu activation forward" in profile["kernels"]["fp32"]["points"]
 
 
-def test_error_saves_a_partial_profile_and_keeps_the_old_one(tmp_path):
+def test_failed_calibration_saves_a_partial_profile_and_keeps_the_old_file(tmp_path):
     profile_path = tmp_path / "machine.toml"
     profile_path.write_text("old")
 
@@ -264,7 +268,7 @@ def test_error_saves_a_partial_profile_and_keeps_the_old_one(tmp_path):
     assert "relu activation forward" in profile["kernels"]["fp32"]["points"]
 
 
-def test_sweep_measures_every_kernel_of_a_model(tmp_path):
+def test_kernel_sweep_measures_a_time_for_every_kernel_of_a_model(tmp_path):
     """A kernel without a measured curve would fall back to the roofline estimate."""
     sweep = KernelSweep(timer=FAST_CLOCK, log=lambda _: None)
     sweep.benchmark_model(GPT, 2)
@@ -282,12 +286,12 @@ def test_sweep_measures_every_kernel_of_a_model(tmp_path):
 
 def test_link_fit_recovers_a_synthetic_bandwidth():
     """A two-rank all-reduce takes 10 us, two steps of 20 us, and S bytes at 1 GB/s."""
-    rows = [
+    timings = [
         CollectiveTiming("gloo", pattern, size, 50e-6 + size / 1e9)
         for pattern in ("send", "all-reduce")
         for size in (1_000, 100_000, 10_000_000)
     ]
-    link_constants = fit_loopback(rows)
+    link_constants = fit_loopback(timings)
     assert float(link_constants["efficiency"]) == pytest.approx(0.25, rel=0.01)  # of 4 GB/s
 
 
@@ -298,8 +302,8 @@ def test_calibrate_reports_a_missing_gpu():
     assert "torch finds no NVIDIA GPU" in str(cli_result.exception)
 
 
-def test_calibration_grids_exclude_the_models_of_studies():
-    from rehearsal.calibration.machine.study_models import STUDIES  # noqa: PLC0415 - data
+def test_calibration_does_not_benchmark_the_models_used_to_validate_it():
+    from rehearsal.calibration.machine.validation_models import STUDIES  # noqa: PLC0415 - data
 
     for name in ("cpu", "gpu"):
         measured = [model for model, _ in GRIDS[name].models]
@@ -308,6 +312,6 @@ def test_calibration_grids_exclude_the_models_of_studies():
 
 @pytest.mark.gpu
 @needs_gpu
-def test_suite_runs_eager_and_graph_steps_on_a_gpu(tmp_path):
+def test_gpu_suite_times_eager_and_cuda_graph_steps(tmp_path):
     results = gpu_suite.run_suite(tmp_path, "cuda", "toy", 120.0)
     assert {"eager", "graph"} <= {row["mode"] for row in results["steps"]}

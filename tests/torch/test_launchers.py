@@ -25,11 +25,8 @@ from rehearsal.calibration.torch_engine.async_training.connections import create
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.world import WorldTimeouts
-from rehearsal.calibration.torch_engine.runner import (
-    compute_rank_order,
-    require_shared_files,
-)
+from rehearsal.calibration.torch_engine.processes.local_world import WorldTimeouts
+from rehearsal.calibration.torch_engine.runner import compute_rank_order, require_shared_files
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import load_profile
@@ -49,18 +46,18 @@ SRUN_ENV = {
 TORCHRUN_ENV = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "head", "MASTER_PORT": "5"}
 
 
-def test_srun_variables_are_parsed():
+def test_rank_world_size_and_address_are_read_from_srun_variables():
     launch_info = detect_launch(SRUN_ENV)
     assert launch_info[:5] == (11, 16, "1", 3, "gpu07")
     assert launch_info.port != detect_launch(SRUN_ENV | {"SLURM_STEP_ID": "1"}).port
 
 
-def test_sbatch_script_is_not_a_distributed_job():
+def test_sbatch_script_without_srun_is_not_detected_as_a_distributed_job():
     assert detect_launch({"SLURM_PROCID": "0", "SLURM_NTASKS": "8"}) is None
     assert detect_launch(SRUN_ENV | {"SLURM_STEP_NUM_TASKS": "1"}) is None
 
 
-def test_torchrun_inside_srun_takes_precedence():
+def test_torchrun_variables_take_precedence_over_those_of_srun():
     assert detect_launch(SRUN_ENV | TORCHRUN_ENV)[:2] == (1, 4)
 
 
@@ -111,7 +108,7 @@ def test_checkpoints_need_a_shared_file_system(tmp_path):
 
 
 def run_slow_peer(rank_context):
-    """Rank 0 twice sleeps past the timeout, which only hits rank 1's second receive."""
+    """Delay rank 0 past the timeout twice; only rank 1's wait for a reply must time out."""
     groups = ProcessGroups(make_plan(MLP).parallelism.parallel_dims, rank_context.rank, "cpu")
     connection = create_connection((0, 1), groups)
     if rank_context.rank == 0:
@@ -191,8 +188,8 @@ def test_calibration_under_torchrun_measures_links_within_and_between_nodes(tmp_
         " changes=['cluster.network.link=roce-200'])"
     )
     run_concurrently(torchrun_commands(2, str(script)))
-    rows = tomllib.loads(profile_path.read_text())["exchanges"]
-    assert {(row["ranks"], row["nodes"]) for row in rows} == {(2, 1), (4, 2)}
+    link_timings = tomllib.loads(profile_path.read_text())["exchanges"]
+    assert {(row["ranks"], row["nodes"]) for row in link_timings} == {(2, 1), (4, 2)}
     assert {"loopback", "roce-200"} <= load_profile(str(profile_path)).links.keys()
     sections = tomllib.loads(MLP) | {"cluster": {"device": str(profile_path), "nodes": 2}}
     assert Plan.from_mapping(sections).build_cluster().network.name == "roce-200"

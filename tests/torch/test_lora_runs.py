@@ -10,10 +10,10 @@ from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_keys import apply_backend_overrides  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
+from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 LORA = {"model__adapter_rank": 4}
 LORA_QV = LORA | {"model__adapter_matrices": ["q_proj", "v_proj"]}
@@ -39,7 +39,7 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_lora_and_chunked_loss_match_one_process_and_prediction(case, worlds):
+def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_messages(case, worlds):
     plan_toml, overrides = CASES[case]
     plan = apply_backend_overrides(make_plan(plan_toml, **overrides))
     assert plan.model.loss_chunks == overrides.get("model__loss_chunks")
@@ -60,7 +60,7 @@ def test_lora_trainable_parameter_count_matches_the_prediction(targets):
     assert sum(p.numel() for p in parameters if p.requires_grad) == model.parameters
 
 
-def test_lora_on_v_proj_changes_only_the_values():
+def test_lora_on_v_proj_changes_attention_values_but_not_queries_or_keys():
     plan = make_plan(LLAMA, **LORA, model__adapter_matrices=["v_proj"])
     block, qkv_outputs = build_module(plan.build_model()).layers[1], []
     block.qkv_layout.register_forward_hook(lambda _, __, output: qkv_outputs.append(output))

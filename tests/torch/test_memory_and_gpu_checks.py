@@ -12,7 +12,7 @@ from test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F40
 from rehearsal.calibration.torch_engine import runner  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
 from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.world import get_fork_client  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.local_world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
@@ -50,8 +50,8 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
     assert "in total, but this machine has 210 MB free" in err
 
 
-def test_server_hosts_count_towards_required_memory(monkeypatch):
-    """Two ranks and their host need more than 3 x 127 MiB."""
+def test_parameter_server_process_counts_towards_the_required_host_memory(monkeypatch):
+    """Two ranks and a server exceed the free memory, three times one process's overhead."""
     server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
     monkeypatch.setattr(runner, "free_memory", lambda: 3 * 127.0 * MIB)
     with pytest.raises(Infeasible, match="2 ranks"):
@@ -120,7 +120,7 @@ def test_rocm_build_counts_as_a_gpu_build(monkeypatch):
     assert gpus.local_gpus() == [("GPU-0", 1e9)]
 
 
-def test_launched_rank_queries_only_its_own_gpu(monkeypatch):
+def test_rank_under_a_launcher_queries_only_its_own_gpu(monkeypatch):
     """Under --gpus-per-task every rank sees a GPU 0; UUIDs tell them apart."""
     queried_ranks, peer_gpu = [], gpus.GpuInfo("GPU-a", 1e9)
     monkeypatch.setattr(gpus, "_require_gpu_build", list)

@@ -16,11 +16,11 @@ from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler  # noqa: E402
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import build_trainer, train  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import params_to_numpy  # noqa: E402
+from tests.oracles.reference_training import params_to_numpy  # noqa: E402
 
 FP16 = {"training__precision": "fp16"}
 BF16 = {"training__precision": "bf16", "cluster__device": "a100"}
@@ -87,9 +87,9 @@ def test_fp16_adam_matches_fp32_losses(worlds):
 
 
 def overflow_on_rank_1(task, rank_context):
-    """Return whether an overflowing step and the next changed weights, and the scale."""
+    """Overflow on rank 1, then step normally; return which steps updated, and the loss scale."""
     trainer = build_trainer(task, rank_context)
-    original_finish, changed = trainer.gradient_reducer.finish, []
+    original_finish, did_weights_change = trainer.gradient_reducer.finish, []
 
     def finish_with_overflow():
         original_finish()
@@ -105,8 +105,8 @@ def overflow_on_rank_1(task, rank_context):
         before = [to_local_tensor(parameter.detach()).clone() for parameter in parameters]
         trainer.prepare_step(step_index)()
         after = [to_local_tensor(parameter.detach()) for parameter in parameters]
-        changed.append(not all(map(torch.equal, before, after)))
-    return changed, trainer.loss_scaler.scale
+        did_weights_change.append(not all(map(torch.equal, before, after)))
+    return did_weights_change, trainer.loss_scaler.scale
 
 
 @pytest.mark.slow
@@ -128,7 +128,7 @@ def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, 
 
 @pytest.mark.parametrize(("has_masters", "final_value"), [(True, 0.95), (False, 1.0)])
 def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_value):
-    """100 updates of 0.05 x 0.01, each an eighth of bf16's spacing below 1."""
+    """Each of the 100 updates is 0.05 x 0.01, an eighth of bf16's spacing just below 1."""
     plan = make_plan(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
     weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
     optimizer = make_optimizer(freeze_plan(plan), [weight])
@@ -138,7 +138,7 @@ def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_va
     assert weight.tolist() == pytest.approx([final_value] * 4, abs=2**-8)
 
 
-def test_master_weights_reload_overwritten_parameters():
+def test_master_weights_adopt_parameter_values_overwritten_between_steps():
     weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
     optimizer = make_optimizer(freeze_plan(make_plan(MLP, **BF16)), [weight])
     optimizer.reload_changed_weights = True

@@ -18,11 +18,11 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import build
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
-from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
+from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 TOLERANCE = 2e-5
 slow = pytest.mark.slow
@@ -80,7 +80,7 @@ SERVER_CASES = {
     "case",
     [pytest.param(name, marks=() if name == "downpour, tensor" else slow) for name in SERVER_CASES],
 )
-def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
+def test_model_parallel_worker_with_parameter_servers_learns_like_one_process(worlds, case):
     plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
     plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)
     expected = worlds.reference_parameters(
@@ -91,7 +91,7 @@ def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
 
 
 @slow
-def test_sharded_lbfgs_matches_torch_lbfgs(worlds):
+def test_lbfgs_sharded_across_servers_learns_the_same_weights_as_torch_lbfgs(worlds):
     plan = make_worker_plan(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
     single_process_plan = make_plan(MLP, training__optimizer="lbfgs")
     expected = worlds.reference_parameters(
@@ -106,7 +106,9 @@ def test_sharded_lbfgs_matches_torch_lbfgs(worlds):
 @pytest.mark.parametrize(
     ("plan_toml", "parallelism"), [(LLAMA, {"zero": 3}), (MLP, {"tensor": 2})], ids=["fsdp", "tp"]
 )
-def test_sharded_diloco_workers_match_unsharded_ones(worlds, plan_toml, parallelism):
+def test_sharded_diloco_workers_learn_the_same_weights_as_unsharded_workers(
+    worlds, plan_toml, parallelism
+):
     expected, _ = train_and_check_communication(
         worlds, make_worker_plan(plan_toml, 2, 1, "diloco", period=2)
     )
@@ -119,20 +121,25 @@ def test_sharded_diloco_workers_match_unsharded_ones(worlds, plan_toml, parallel
 
 
 @pytest.mark.parametrize(("payload", "bits"), [("int8", 8), ("int4", 4)])
-def test_quantized_payload_has_the_expected_size_and_error(worlds, payload, bits):
-    """Each of two roundings is off by at most half a level of the largest delta."""
+def test_quantized_diloco_all_reduce_sends_fewer_bits_with_bounded_weight_error(
+    worlds, payload, bits
+):
+    """A delta is quantized twice, each time with an error of at most half a level."""
     plan = make_worker_plan(MLP, 2, 1, "diloco", period=2)
     unquantized, _ = train_and_check_communication(worlds, plan)
-    first, second = train_and_check_communication(
+    worker0_report, worker1_report = train_and_check_communication(
         worlds, plan.replace({"synchronization.payload": payload})
     )
-    assert max_relative_error(first.trained_parameters, second.trained_parameters) == 0
+    assert (
+        max_relative_error(worker0_report.trained_parameters, worker1_report.trained_parameters)
+        == 0
+    )
     initial = params_to_numpy(build_module(plan.build_model()))
     max_update, max_error = (
         max(abs(weights[name] - unquantized.trained_parameters[name]).max() for name in initial)
-        for weights in (initial, first.trained_parameters)
+        for weights in (initial, worker0_report.trained_parameters)
     )
     assert 0 < max_error < 2 * max_update / (2 ** (bits - 1) - 1)
     # An all-to-all and an all-gather, each of all parameters and a few scales.
     payload_bytes = plan.build_model().parameters * bits / 8
-    assert first.transport_bytes == pytest.approx(2 * payload_bytes, rel=0.02)
+    assert worker0_report.transport_bytes == pytest.approx(2 * payload_bytes, rel=0.02)

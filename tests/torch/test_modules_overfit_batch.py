@@ -1,4 +1,4 @@
-"""A small model of every family overfits one batch, so its graph is connected."""
+"""A small model of every family has gradients everywhere and overfits one batch."""
 
 import pytest
 

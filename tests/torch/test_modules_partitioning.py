@@ -1,4 +1,4 @@
-"""Modules under pipeline cuts, tensor parallelism and activation checkpointing."""
+"""Splitting a module by pipeline stage, TP rank or sequence does not change its results."""
 
 from copy import deepcopy
 
@@ -70,7 +70,7 @@ def run_tensor_parallel(layer, inputs, tp_size):
     return [values[PREVIOUS_OUTPUT] for values in values_by_rank]
 
 
-def test_contiguous_weight_shards_reproduce_the_block(model):
+def test_tensor_parallel_weight_shards_reproduce_the_block_output(model):
     block = build_module(model).layers[1]
     inputs = torch.randn(2, 8, 16, generator=torch.Generator().manual_seed(1))
     expected = block(inputs)
@@ -78,7 +78,7 @@ def test_contiguous_weight_shards_reproduce_the_block(model):
         torch.testing.assert_close(output, expected, rtol=1e-5, atol=1e-5)
 
 
-def test_pipeline_chunks_reproduce_the_full_network(model):
+def test_pipeline_stages_run_in_turn_reproduce_the_full_model_output(model):
     full_network = build_module(model, seed=5)
     inputs, _ = make_random_batch(model, 2)
     layer_ranges = (range(2), range(2, len(model.layers)))
@@ -98,13 +98,13 @@ def test_pipeline_chunks_reproduce_the_full_network(model):
 
 
 @pytest.mark.parametrize("family", ["gpt", "bert"])
-def test_embeddings_are_summed_without_dropout(family):
+def test_embedding_output_depends_on_the_tokens_when_dropout_is_off(family):
     embedding = build_module(create_model(family, DIMENSIONS | {"dropout": False})).layers[0]
     tokens = torch.zeros((1, DIMENSIONS["sequence_length"]), dtype=torch.long)
     assert not torch.equal(embedding(tokens), embedding(tokens + 1))
 
 
-def test_chunks_keep_the_parameter_names_of_the_full_network(model):
+def test_pipeline_stages_keep_the_parameter_names_of_the_full_model(model):
     full_network = build_module(model, device="meta")
     names = [
         name
@@ -169,10 +169,10 @@ def test_selective_recompute_keeps_gradients_equal():
     baseline, recomputing = build_module(model), build_module(model)
     for layer in recomputing.layers:
         layer.recomputes_attention = True
-    pairs = zip(
+    gradient_pairs = zip(
         compute_gradients(baseline, model), compute_gradients(recomputing, model), strict=True
     )
-    for expected, actual in pairs:
+    for expected, actual in gradient_pairs:
         torch.testing.assert_close(actual, expected)
 
 
@@ -186,9 +186,9 @@ def test_identical_experts_act_like_one_dense_mlp():
             module.weight.copy_(module.weight[:1].expand_as(module.weight).clone())
     tokens = torch.randn(2, 8, 16, generator=torch.Generator().manual_seed(1))
     routes = block.routing(block.router(tokens))
-    rows = block.dispatch(tokens, routes)
-    rows = block.experts_swiglu(block.experts_gate_up(rows), routes)
-    actual = block.combine(block.experts_down(rows), routes)
+    routed_tokens = block.dispatch(tokens, routes)
+    routed_tokens = block.experts_swiglu(block.experts_gate_up(routed_tokens), routes)
+    actual = block.combine(block.experts_down(routed_tokens), routes)
     up_weight, down_weight = block.experts_gate_up.weight[0], block.experts_down.weight[0]
     expected = block.experts_swiglu(tokens @ up_weight) @ down_weight
     torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)

@@ -1,4 +1,4 @@
-"""Every layout and scheme obeys the rules of CUDA and NCCL; see `nccl_rules`.
+"""Every parallel layout and scheme uses torch.distributed as CUDA and NCCL require.
 
 To cover a new layout or scheme, add a line to `PLANS`.
 """
@@ -25,20 +25,20 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import build
 from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.torch_engine.parallelism import ring_attention  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import find_p2p_feature  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES  # noqa: E402
+from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES  # noqa: E402
 from tests.torch.nccl_rules import GPU, check_nccl_rules, run_observed  # noqa: E402
-from tests.torch.nccl_rules.messages import LoggedCall, LoggedWait  # noqa: E402
-from tests.torch.nccl_rules.replay import find_violations  # noqa: E402
+from tests.torch.nccl_rules.communication_log import LoggedCall, LoggedWait  # noqa: E402
+from tests.torch.nccl_rules.log_replay import find_violations  # noqa: E402
 
 pytestmark = pytest.mark.xdist_group("nccl rules")
 
 
 def layout_case(plan_toml, world_size=2, extra_overrides=None, **parallelism):
-    """Return a case on one node, with two micro-batches per pipeline stage."""
+    """Return the TOML and overrides of a one-node plan with the given parallelism."""
     overrides = {f"parallelism__{key}": value for key, value in parallelism.items()}
     if plan_toml not in {MLP, LOCALLY_CONNECTED}:
         num_layers = parallelism.get("pipeline", 1)
@@ -53,7 +53,7 @@ def layout_case(plan_toml, world_size=2, extra_overrides=None, **parallelism):
 
 
 def scheme_case(name, num_nodes=2, devices_per_node=1, extra_overrides=None, **synchronization):
-    """Return a case of an MLP on several nodes."""
+    """Return the TOML and overrides of a multi-node MLP plan with a synchronization scheme."""
     overrides = {f"synchronization__{key}": value for key, value in synchronization.items()}
     overrides |= {"cluster__nodes": num_nodes, "cluster__network__link": "infiniband-ndr"}
     overrides |= {"synchronization__scheme": name, **(extra_overrides or {})}
@@ -147,7 +147,7 @@ def build_named_plan(name):
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n in FAST_PLANS else pytest.mark.slow) for n in PLANS]
 )
-def test_plan_obeys_nccl_rules(worlds, name):
+def test_plan_runs_without_nccl_deadlocks_or_device_mismatches(worlds, name):
     result = check_nccl_rules(build_named_plan(name), worlds=worlds)
     assert result.violations == []
     assert result.comparison.comm_mismatches == []
@@ -164,7 +164,7 @@ def test_plan_obeys_nccl_rules(worlds, name):
     assert all(torch.tensor(result.comparison.measured.losses).isfinite())
 
 
-def test_plans_cover_every_gpu_scheme():
+def test_nccl_checks_cover_every_synchronization_scheme_that_runs_on_gpus():
     covered_schemes = {build_named_plan(name).synchronization.scheme for name in PLANS}
     assert set(SCHEMES) - covered_schemes <= {"hogwild"}
 
@@ -178,7 +178,7 @@ def run_calibration(rank_context):
 
 
 @pytest.mark.slow
-def test_calibration_obeys_nccl_rules(worlds):
+def test_calibration_runs_without_nccl_deadlocks_or_device_mismatches(worlds):
     results = worlds.run(partial(run_observed, run_calibration, nullcontext), 4)
     _, violations, logs = zip(*results, strict=True)
     assert not any(violations)
@@ -239,7 +239,7 @@ def slow_param(*values):
         ("ddp", inject_default_timeout, "ignores --timeout"),
     ],
 )
-def test_checker_detects_an_injected_bug(worlds, name, fault, message):
+def test_nccl_rule_checker_detects_an_injected_bug(worlds, name, fault, message):
     violations = check_nccl_rules(
         build_named_plan(name), worlds=worlds, inject_bug=fault
     ).violations
@@ -247,7 +247,7 @@ def test_checker_detects_an_injected_bug(worlds, name, fault, message):
 
 
 @pytest.mark.slow
-def test_checker_detects_mixed_tensor_types_in_the_optimizer(worlds):
+def test_nccl_rule_checker_detects_tensors_and_dtensors_in_one_optimizer_group(worlds):
     plan = build_named_plan("zero-3 with a whole layer")
     with pytest.raises(RankError, match=r"_foreach.*mixed torch\.Tensor and DTensor"):
         check_nccl_rules(plan, worlds=worlds, inject_bug=inject_single_param_group)
@@ -287,12 +287,12 @@ LOGS = {
 
 
 @pytest.mark.parametrize("name", LOGS)
-def test_replay_classifies_handwritten_logs(name):
+def test_replay_of_communication_logs_finds_deadlocks_and_unmatched_sends(name):
     violations = find_violations(LOGS[name])
     assert bool(violations) == bool(name)
     assert all(name.partition(":")[0] in violation for violation in violations)
 
 
-def test_replay_rejects_gpu_tensors_sent_over_gloo():
+def test_replay_of_communication_logs_rejects_gpu_tensors_sent_over_gloo():
     (violation,) = find_violations(LOGS[""], backend="gloo")
     assert "Gloo cannot send" in violation

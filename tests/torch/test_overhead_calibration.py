@@ -6,11 +6,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from rehearsal.calibration.machine import overheads  # noqa: E402
+from rehearsal.calibration.machine import host_overheads  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import QUICK_GRID  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import model_from_config  # noqa: E402
+from rehearsal.calibration.machine.operator_replay import record_operators  # noqa: E402
 from rehearsal.calibration.machine.operator_timing import iter_operator_calls  # noqa: E402
-from rehearsal.calibration.machine.replay import record_operators  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Linear  # noqa: E402
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS  # noqa: E402
@@ -54,33 +54,35 @@ def make_profile_text(constants):
     return PROFILE_HEADER + "\n".join(lines)
 
 
-def test_host_overheads_are_recovered_from_probe_step_times():
+def test_fit_recovers_known_host_overheads_from_the_step_times_that_they_produce():
     fixed_constants = {"crowding": 1.2, "overlap_slowdown": 2.0}
     profile_text = make_profile_text(fixed_constants | HOST_OVERHEADS)
-    step_times = [overheads.predict_probe_time(probe, profile_text) for probe in overheads.PROBES]
-    fitted_constants = overheads.fit_host_times(step_times, fixed_constants, make_profile_text)
+    step_times = [
+        host_overheads.predict_probe_time(probe, profile_text) for probe in host_overheads.PROBES
+    ]
+    fitted_constants = host_overheads.fit_host_times(step_times, fixed_constants, make_profile_text)
     assert fitted_constants == pytest.approx(fixed_constants | HOST_OVERHEADS, rel=0.02)
 
 
 def test_cpu_contention_slows_only_multi_rank_runs():
     single_rank_slowdown, _, tp_slowdown, _ = (
-        overheads.predict_probe_time(probe, make_profile_text({"crowding": 1.5}))
-        / overheads.predict_probe_time(probe, make_profile_text({}))
-        for probe in overheads.PROBES
+        host_overheads.predict_probe_time(probe, make_profile_text({"crowding": 1.5}))
+        / host_overheads.predict_probe_time(probe, make_profile_text({}))
+        for probe in host_overheads.PROBES
     )
     assert single_rank_slowdown == 1
     assert 1.05 < tp_slowdown <= 1.5
 
 
-def test_kernels_are_timed_at_the_sizes_that_predictions_look_up(tmp_path):
-    section = next(
+def test_calibration_times_kernels_at_the_sizes_that_predictions_look_up(tmp_path):
+    llama_section = next(
         model_section
         for model_section, _ in QUICK_GRID.models
         if model_section.get("family") == "llama"
     )
     path = Path(tmp_path, "core.toml")
     path.write_text(make_profile_text({}))
-    model = overheads.build_probe_plan(path, {}).build_model()  # has the same dimensions
+    model = host_overheads.build_probe_plan(path, {}).build_model()  # has the same dimensions
     shard = ShardSpec(1, dtype_bytes=4.0)
     required_kernels = {
         (kernel.function, kernel.bytes_accessed)
@@ -89,7 +91,7 @@ def test_kernels_are_timed_at_the_sizes_that_predictions_look_up(tmp_path):
         for kernel in operator.forward(shard)
     }
     operator_replays = record_operators(
-        model_from_config(section), 1, dtype=torch.float32, device="cpu"
+        model_from_config(llama_section), 1, dtype=torch.float32, device="cpu"
     )
     jobs = [job for replay in operator_replays for job in iter_operator_calls(replay, 4.0)]
     assert required_kernels <= {
@@ -99,7 +101,7 @@ def test_kernels_are_timed_at_the_sizes_that_predictions_look_up(tmp_path):
     assert {len(job.kernels) for job in gemm_jobs} == {1}
 
 
-def test_different_kernels_get_separate_curves():
+def test_calibration_times_linear_bias_and_dropout_add_kernels_under_their_own_names():
     def kernel_functions(section):
         model = model_from_config(section)
         operator_replays = record_operators(model, 1, dtype=torch.float32, device="cpu")

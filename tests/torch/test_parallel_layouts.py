@@ -1,4 +1,4 @@
-"""Every parallel layout matches one process and the predicted communication.
+"""Every parallel layout learns what one process does, and communicates as predicted.
 
 Communication is recorded at torch's dispatcher; the prediction sees only the plan.
 """
@@ -11,10 +11,10 @@ from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 # Three fp32 steps with layout- and CPU-dependent summation order: about a hundred rounding errors
 # (1.2e-7) relative to a tensor's largest value.
@@ -135,18 +135,12 @@ CASES = {
             "parallelism__recompute": "full",
         },
     ),
-    "MoE x SP": (
-        MOE,
-        {"parallelism__tensor": 2, "parallelism__sequence": True},
-    ),
+    "MoE x SP": (MOE, {"parallelism__tensor": 2, "parallelism__sequence": True}),
     "EP x ZeRO-1": (
         MOE,
         {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
     ),
-    "EP x FSDP": (
-        MOE,
-        {"parallelism__expert": 2, "parallelism__zero": 3},
-    ),
+    "EP x FSDP": (MOE, {"parallelism__expert": 2, "parallelism__zero": 3}),
     "CP, all-gather": (
         LLAMA,
         {"parallelism__context": 2, "parallelism__context_method": "all-gather"},
@@ -172,10 +166,7 @@ CASES = {
         LLAMA,
         {"parallelism__context": 2, "parallelism__recompute": "selective"},
     ),
-    "CP, ring of 4": (
-        LLAMA,
-        {"cluster__devices_per_node": 4, "parallelism__context": 4},
-    ),
+    "CP, ring of 4": (LLAMA, {"cluster__devices_per_node": 4, "parallelism__context": 4}),
     "CP x DP x TP": (
         LLAMA,
         {
@@ -282,10 +273,7 @@ CASES = {
         },
     ),
     "FSDP, MLP": (MLP, {"parallelism__zero": 3}),
-    "FSDP of 4, uneven shards": (
-        MLP,
-        {"cluster__devices_per_node": 4, "parallelism__zero": 3},
-    ),
+    "FSDP of 4, uneven shards": (MLP, {"cluster__devices_per_node": 4, "parallelism__zero": 3}),
     "FSDP of 3 x TP, uneven shards": (
         GPT,
         {
@@ -310,10 +298,7 @@ CASES = {
             "parallelism__sequence": True,
         },
     ),
-    "HSDP, shard group of 1": (
-        LLAMA,
-        {"parallelism__zero": 3, "parallelism__shard": 1},
-    ),
+    "HSDP, shard group of 1": (LLAMA, {"parallelism__zero": 3, "parallelism__shard": 1}),
     "FSDP x PP, resharded": (
         GPT,
         {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__pipeline": 2},
@@ -395,7 +380,7 @@ def _with_two_microbatches(plan):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_layout_matches_one_process_and_predicted_communication(worlds, case):
+def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_messages(worlds, case):
     plan_toml, overrides = CASES[case]
     plan = _with_two_microbatches(make_plan(plan_toml, **overrides))
     reports, expected = worlds.train_with_reference(plan)
@@ -414,9 +399,14 @@ def test_fp16_gradients_halve_the_all_reduce_size(worlds):
     plan = make_plan(MLP, training__gradient_precision="fp16")
     reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 1e-3
-    (row,) = build_comm_table(reports)
-    assert (row.op, row.axis, row.bytes, row.count) == ("all-reduce", "data", 5972, 1)
-    assert simulate(plan).ledger == (row,)
+    (all_reduce_row,) = build_comm_table(reports)
+    assert (all_reduce_row.op, all_reduce_row.axis, all_reduce_row.bytes, all_reduce_row.count) == (
+        "all-reduce",
+        "data",
+        5972,
+        1,
+    )
+    assert simulate(plan).ledger == (all_reduce_row,)
 
 
 @pytest.mark.parametrize(

@@ -17,13 +17,13 @@ from rehearsal.calibration.torch_engine.parameter_servers.process_layout import 
     num_processes,
 )
 from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import assign_tensor_owners  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.slots import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.rank_placement import host_slots, local_slots  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 TOLERANCE = 5e-6  # fp32 sums in a different order
 SERVER_SCHEME = {"synchronization__scheme": "parameter-server"}
@@ -129,7 +129,7 @@ def total_transport_bytes(reports):
     return sum(report.transport_bytes for report in reports)
 
 
-def test_transport_bytes_match_a_manual_count(worlds):
+def test_bytes_sent_by_pushes_and_pulls_match_a_manual_count(worlds):
     """Count the transfers of S = 11,944 bytes in a push and a pull.
 
     * One node, two devices: 2 S to the host and back, 4 S in total.
@@ -164,13 +164,13 @@ def test_parameters_are_pulled_in_the_compute_dtype():
     """2986 gradients are pushed in fp32, and as many parameters are pulled in fp16."""
     plan = make_server_plan(MLP, training__precision="fp16", training__gradient_precision="fp32")
     for overlap in (True, False):
-        rows = simulate(plan.replace({"synchronization.overlap": overlap})).ledger
-        bytes_by_op = {row.op: row.bytes for row in rows}
+        comm_table = simulate(plan.replace({"synchronization.overlap": overlap})).ledger
+        bytes_by_op = {row.op: row.bytes for row in comm_table}
         assert bytes_by_op == {"pull": 2 * 2986, "push": 4 * 2986}
 
 
 @pytest.mark.parametrize("plan_toml", [MLP, GPT])
-def test_whole_variable_placement_matches_the_simulator(plan_toml):
+def test_assigning_whole_tensors_to_servers_gives_the_predicted_load_balance(plan_toml):
     model = make_plan(plan_toml).build_model()
     network = build_module(model)
     chunk = StageModule(network, range(len(network.layers)))
@@ -184,7 +184,7 @@ def test_whole_variable_placement_matches_the_simulator(plan_toml):
     assert effective_num_servers(variable_sizes(model), 3) == pytest.approx(sum(loads) / max(loads))
 
 
-def test_error_names_a_killed_host():
+def test_error_names_the_parameter_server_process_that_was_killed():
     plan = make_server_plan(MLP, **TWO_NODES)
     task = build_task(build_job(freeze_plan(plan)))
     rank_slots = (

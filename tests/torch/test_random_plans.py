@@ -1,4 +1,4 @@
-"""Random plans that once exposed a bug, and one that combines many axes."""
+"""Random plans that once exposed a bug still match one process and the prediction."""
 
 import pytest
 
@@ -9,10 +9,10 @@ from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from tests.oracles.single_process import max_relative_error  # noqa: E402
+from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 # Twice the usual tolerance, because some plans have more reductions.
 TOLERANCE = 4e-5
@@ -56,7 +56,7 @@ def test_random_plan_matches_one_process_and_predicted_communication(worlds, gen
 
 
 @pytest.mark.parametrize("key", UNSUPPORTED_PLANS)
-def test_unsupported_plan_is_rejected_by_key(key):
+def test_unsupported_plan_raises_an_error_that_names_the_offending_key(key):
     with pytest.raises(PlanError) as caught:
         check_runnable(freeze_plan(make_plan(MLP, **UNSUPPORTED_PLANS[key])))
     assert [issue.key for issue in caught.value.faults] == [key]

@@ -10,7 +10,7 @@ from test_modules import count_step_flops  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from rehearsal.simulator.prediction.results.utilization import hardware_flop  # noqa: E402
+from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 SHARED_EXPERT = {"model__shared_experts": 1}

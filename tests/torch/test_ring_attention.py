@@ -1,4 +1,4 @@
-"""Ring attention against attention over the whole sequence."""
+"""Ring attention matches full attention, uses linear memory and overlaps its sends."""
 
 from functools import partial
 from itertools import product
@@ -12,12 +12,12 @@ import torch.distributed as dist  # noqa: E402
 from worlds import launch  # noqa: E402
 
 from rehearsal.calibration.devices import Device  # noqa: E402
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder  # noqa: E402
 from rehearsal.calibration.torch_engine.parallelism.context_parallel import shard_sequence_positions  # noqa: E402
 from rehearsal.calibration.torch_engine.parallelism.ring_attention import (  # noqa: E402
     AttentionRing,
     RingAttention,
 )
-from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
 
 KEY_DIM, VALUE_DIM = 6, 4  # head dimensions, unequal as in latent attention
 
@@ -101,9 +101,9 @@ def test_ring_attention_matches_full_attention_outputs_and_gradients(rank_result
     assert all(error < 1e-12 for error, _, _ in rank_results)
 
 
-def test_memory_is_linear_in_the_sequence_length(rank_results):
+def test_ring_attention_memory_is_linear_in_the_sequence_length(rank_results):
     assert all(growth < 2.05 for _, growth, _ in rank_results)
 
 
-def test_every_exchange_overlaps_a_kernel(rank_results):
+def test_ring_attention_overlaps_every_kv_exchange_with_an_attention_kernel(rank_results):
     assert {order for _, _, order in rank_results} == {"skw" * 2 + "k" + "skw" * 3}

@@ -46,7 +46,9 @@ def test_run_prints_measurements_as_json(capsys, plan_file):
     assert sum(document["breakdown"].values()) == pytest.approx(document["step_time_s"])
 
 
-def test_validate_compares_communication_and_writes_a_trace(capsys, plan_file, tmp_path):
+def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
+    capsys, plan_file, tmp_path
+):
     trace = tmp_path / "trace.json"
     args = ["validate", plan_file, "--steps", "1", "--json", "--trace", str(trace)]
     code, out, _ = run_cli(capsys, *args)

@@ -9,13 +9,10 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, MOE, make_plan  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.local_model import (  # noqa: E402
-    build_local_model,
-    gather_full_parameters,
-)
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder  # noqa: E402
+from rehearsal.calibration.torch_engine.local_model import build_local_model, gather_full_parameters  # noqa: E402
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
-from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
@@ -30,7 +27,7 @@ CASES = {
 
 
 def build_and_compare(task, rank_context):
-    """Return whether values match, the peak bytes, and whether heartbeats are complete."""
+    """Initialize a rank's shard; return if it is right, its peak bytes, and if it reported."""
     parallelism, heartbeats = task.plan.parallelism, []
     groups = ProcessGroups(parallelism.parallel_dims, rank_context.rank, task.device)
     groups.create_groups(required_axes(parallelism))
@@ -46,7 +43,7 @@ def build_and_compare(task, rank_context):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_shards_equal_slices_of_the_full_initialization(case, worlds):
+def test_initialized_shards_equal_slices_of_the_single_process_weights(case, worlds):
     plan_toml, overrides = CASES[case]
     plan = make_plan(
         plan_toml, **WIDE_MODEL, **TP_ON_FOUR_DEVICES, **overrides, synchronization__overlap=False
@@ -58,7 +55,7 @@ def test_shards_equal_slices_of_the_full_initialization(case, worlds):
         assert has_heartbeats
 
 
-def test_initialization_tiles_are_independent():
+def test_embedding_initialized_in_tiles_has_the_right_std_and_no_repeated_rows():
     weight = (
         build_module(make_plan(GPT, **WIDE_MODEL).build_model()).layers[0].word_embedding.weight
     )

@@ -1,4 +1,4 @@
-"""Every shipped plan runs once it is shrunk, and obeys NCCL's rules."""
+"""Every example plan runs once scaled down to this machine, and obeys NCCL's rules."""
 
 import math
 from functools import cache
@@ -10,10 +10,10 @@ pytest.importorskip("torch")
 
 from rehearsal.calibration.torch_engine.benchmarks import run_benchmark
 from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.shrinking.hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.plans import shrink_plan
+from rehearsal.calibration.torch_engine.shrinking.local_hardware import Hardware
+from rehearsal.calibration.torch_engine.shrinking.shrink_plan import shrink_plan
 from rehearsal.calibration.torch_engine.validation import predict_and_run
-from rehearsal.simulator.cli.plan_io import load_plan
+from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from tests.torch.nccl_rules import check_nccl_rules
@@ -24,7 +24,7 @@ SHORT_RUN = RunOptions(steps=1, warm_up=2, is_profiled=False)
 
 @cache
 def run_and_check(plan):
-    """Return the comparison and rule violations; equal shrunk plans run only once."""
+    """Run a plan once; return its comparison with the prediction and its NCCL rule violations."""
     if plan.synchronization.has_threads:  # never on GPUs
         return predict_and_run("plan", plan, SHORT_RUN), []
     result = check_nccl_rules(plan, warm_up=1 if plan.parallelism.pipeline > 1 else 2)
@@ -33,7 +33,7 @@ def run_and_check(plan):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_shrunk_plan_matches_predicted_communication(path):
+def test_scaled_down_example_plan_sends_the_predicted_messages(path):
     plan = shrink_plan(load_plan(str(path), ()), Hardware("cpu", 2)).plan
     if isinstance(plan, SimilaritySearchPlan):
         pytest.importorskip("faiss")

@@ -1,4 +1,4 @@
-"""Locally connected layers on a grid of ranks: gradients, and halo traffic."""
+"""Spatially partitioned layers learn what one process does, and send the predicted halos."""
 
 import pytest
 
@@ -10,9 +10,9 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from tests.oracles.single_process import params_to_numpy  # noqa: E402
+from tests.oracles.reference_training import params_to_numpy  # noqa: E402
 
 slow = pytest.mark.slow
 
@@ -20,7 +20,9 @@ slow = pytest.mark.slow
 @pytest.mark.parametrize(
     ("tp_size", "dp_size"), [(2, 1), pytest.param(4, 1, marks=slow), pytest.param(2, 2, marks=slow)]
 )
-def test_spatial_partitioning_matches_one_process(worlds, tp_size, dp_size):
+def test_spatially_partitioned_layers_learn_the_same_weights_as_one_process(
+    worlds, tp_size, dp_size
+):
     """Patches are uneven, and the 10 x 10 windows read most of a neighbor's patch.
 
     The feature maps are 28, 26, 17, 15, 6 and 4 wide.
@@ -40,6 +42,6 @@ def test_spatial_partitioning_matches_one_process(worlds, tp_size, dp_size):
 
 
 @slow
-def test_dry_run_counts_the_halos_of_inner_patches():
+def test_dry_run_on_a_3x3_rank_grid_sends_the_predicted_halo_exchanges():
     plan = make_plan(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
     assert dry_run("3 x 3", plan).is_comm_as_predicted

@@ -1,4 +1,4 @@
-"""Timed runs execute the simulator's ops and send their messages for real."""
+"""`--compute timed` runs replay the simulated ops and send their messages for real."""
 
 import pytest
 
@@ -7,12 +7,12 @@ pytest.importorskip("torch.distributed")
 from timed_plans import WIDTH, make_unfolded_job, needs_emulation
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.timed.program import (
+from rehearsal.calibration.torch_engine.timed.rank_programs import (
     build_rank_programs,
     expected_wire_bytes,
 )
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
-from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 
 GRADIENT_BYTES = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
 PIPELINE = {"parallelism": {"pipeline": 3}, "num_microbatches": 4}
@@ -24,7 +24,7 @@ def approx_bytes(size):
     return pytest.approx(size, rel=1e-12)
 
 
-def test_every_op_is_in_the_programs_of_its_ranks():
+def test_every_simulated_op_is_replayed_by_each_rank_that_takes_part():
     job = make_unfolded_job(**PIPELINE_AND_DATA)
     actual = {
         (rank_op.op_index, program.rank)
@@ -37,7 +37,7 @@ def test_every_op_is_in_the_programs_of_its_ranks():
     assert expected == actual
 
 
-def test_every_send_has_one_receiver():
+def test_every_pipeline_send_has_exactly_one_matching_receive():
     job = make_unfolded_job(**PIPELINE)
     sends = [
         (op_index, job.routed.messages[op.sequence].message.pair[1])
@@ -59,22 +59,24 @@ def test_every_send_has_one_receiver():
     # its whole buffer to another rank and receives the result.
     [("ring", 4), ("tree", 4), ("parameter-server", 4), ("halving-doubling", 4)],
 )
-def test_expected_wire_bytes_match_the_algorithm(algorithm, num_buffers):
+def test_each_all_reduce_algorithm_on_three_ranks_sends_four_times_the_gradient_bytes(
+    algorithm, num_buffers
+):
     job = make_unfolded_job(synchronization={"algorithm": algorithm})
     assert num_buffers * GRADIENT_BYTES == expected_wire_bytes(job)
 
 
 def test_pipeline_sends_activations_and_their_gradients():
-    """Two boundaries, four micro-batches of 64 samples, both directions, and a norm."""
+    """Four micro-batches cross two stage boundaries both ways; the norm is all-reduced."""
     job = make_unfolded_job(**PIPELINE)
     activation_bytes, dims = 4 * 64 * WIDTH, job.plan.parallelism.parallel_dims
-    rows = {row.axis: row for row in build_comm_table(job.workload, dims)}
-    assert 2 * 2 * 4 * activation_bytes == rows["pipeline"].bytes
-    norm_bytes = 2 * 2 * rows["model"].bytes  # a tree of three ranks, up and down
+    row_by_axis = {row.axis: row for row in build_comm_table(job.workload, dims)}
+    assert 2 * 2 * 4 * activation_bytes == row_by_axis["pipeline"].bytes
+    norm_bytes = 2 * 2 * row_by_axis["model"].bytes  # a tree of three ranks, up and down
     assert 2 * 2 * 4 * activation_bytes + norm_bytes == expected_wire_bytes(job)
 
 
-def test_timed_run_rejects_a_single_switch():
+def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
     with pytest.raises(UnrunnableError, match="explicit network topology"):
         build_rank_programs(make_unfolded_job(topology="switch"))
 
@@ -95,21 +97,23 @@ def test_timed_run_rejects_a_single_switch():
 def test_timed_run_sends_the_predicted_bytes(overrides):
     """The run itself raises an error if a sum or a received message is wrong."""
     job = make_unfolded_job(**overrides)
-    run = run_timed(job, repeats=1)
-    assert approx_bytes(expected_wire_bytes(job)) == run.wire_bytes
-    assert build_comm_table(job.workload, job.plan.parallelism.parallel_dims) == run.comm_table
-    (step_time,) = run.step_times
-    assert step_time == max(span.end for span in run.timeline.spans)
-    assert len(run.timeline.spans) == sum(len(op.ranks) for op in job.workload.ops)
+    timed_run = run_timed(job, repeats=1)
+    assert approx_bytes(expected_wire_bytes(job)) == timed_run.wire_bytes
+    assert (
+        build_comm_table(job.workload, job.plan.parallelism.parallel_dims) == timed_run.comm_table
+    )
+    (step_time,) = timed_run.step_times
+    assert step_time == max(span.end for span in timed_run.timeline.spans)
+    assert len(timed_run.timeline.spans) == sum(len(op.ranks) for op in job.workload.ops)
 
 
 @needs_emulation
-def test_ops_run_in_dependency_and_stream_order():
+def test_replayed_ops_start_after_their_dependencies_and_stream_predecessors():
     job = make_unfolded_job(**PIPELINE_AND_DATA)
-    run = run_timed(job, repeats=1)
-    end_times = {(id(span.op), span.rank): span.end for span in run.timeline.spans}
+    timed_run = run_timed(job, repeats=1)
+    end_times = {(id(span.op), span.rank): span.end for span in timed_run.timeline.spans}
     last_end_by_stream = {}
-    for span in run.timeline.spans:
+    for span in timed_run.timeline.spans:
         dependency_ends = [
             end_times.get((id(job.workload.ops[k]), span.rank)) for k in span.op.dependencies
         ]

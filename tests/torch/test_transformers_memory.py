@@ -1,4 +1,4 @@
-"""A sample of `benchmarks/transformers_memory.py`: formulas against real modules."""
+"""Predicted activation and peak memory match real Hugging Face Transformers modules."""
 
 import pytest
 
@@ -14,7 +14,7 @@ MODEL_TYPES = (
 
 
 @pytest.mark.parametrize("model_type", MODEL_TYPES)
-def test_saved_activations_and_launches_match_transformers(model_type):
+def test_predicted_saved_activations_and_kernel_launches_match_hugging_face_blocks(model_type):
     errors = transformers_memory.block_errors(
         transformers_memory.load_config(model_type, num_blocks=2)
     )
@@ -32,6 +32,6 @@ def test_saved_activations_match_transformers_under_autocast(model_type):
     ("model_type", "recompute"),
     [("llama", "none"), ("gpt2", "full"), ("mixtral", "none"), ("gpt_oss", "full")],
 )
-def test_peak_memory_matches_fsdp2(model_type, recompute):
+def test_predicted_peak_memory_is_within_5_percent_of_fsdp2(model_type, recompute):
     config = transformers_memory.load_config(model_type, num_blocks=3)
     assert abs(transformers_memory.fsdp_error(config, recompute)) < 0.05

@@ -1,4 +1,4 @@
-"""Small plans for timed runs, and helpers that find leaked processes and namespaces."""
+"""Small plans for `--compute timed` runs, and finders of leaked processes and namespaces."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ WIDTH = 64
 
 
 def make_plan_mapping(topology="ring", hosts=3, rate="100 Mbit/s", microbatch_size=64, **sections):
-    """Return the plan of a data-parallel six-layer MLP; `sections` replace its parts."""
+    """Return a data-parallel MLP plan on an emulated network; `sections` override its TOML."""
     network = {"topology": topology, "link": "ethernet-1", "bandwidth": rate, "multipath": "one"}
     parallelism = sections.get("parallelism", {})
     dp_size = hosts // (parallelism.get("pipeline", 1) * parallelism.get("tensor", 1))
@@ -37,15 +37,15 @@ def make_plan_mapping(topology="ring", hosts=3, rate="100 Mbit/s", microbatch_si
     }
 
 
-def make_unfolded_job(**overrides):
-    """Build the job of such a plan, with every rank simulated."""
+def make_all_ranks_job(**overrides):
+    """Build the job of a `make_plan_mapping` plan, simulating every rank separately."""
     return build_job(
         freeze_plan(Plan.from_mapping(make_plan_mapping(**overrides))), is_folded=False
     )
 
 
 def network_namespaces():
-    """Return the network namespaces that have a process."""
+    """Return the Linux network namespaces that contain at least one process."""
     namespaces = set()
     for proc_dir in Path("/proc").glob("[0-9]*"):
         try:

@@ -1,4 +1,4 @@
-"""Tasks for test ranks, and helpers that launch and list processes."""
+"""Functions for test ranks to run, and helpers that launch and list processes."""
 
 import os
 import signal
@@ -9,14 +9,14 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.torch_engine.processes.slots import local_slots
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.timed.task import create_stream_groups
 from rehearsal.calibration.torch_engine.trainer import train
 
 
 def launch(task, world_size, **world_kwargs):
-    """Run a task in a new world, and return the results of its ranks."""
+    """Run `task` on `world_size` new local rank processes, and return their results."""
     with LocalWorld(local_slots(world_size), **world_kwargs) as world:
         return world.run(task)
 
@@ -28,7 +28,7 @@ def sum_of_ranks(rank_context):
 
 
 def stream_group_timeout(_):
-    """Return the timeout of a timed run's process group, in seconds."""
+    """Return the timeout of a per-stream process group of `--compute timed`, in seconds."""
     (group,) = create_stream_groups(["data"]).values()
     return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
 

@@ -1,10 +1,5 @@
 """Network graphs of hosts, switches and links: generators, metrics and routing."""
 
-from rehearsal.topologies.graphs.families import (
-    NETWORK_FAMILIES,
-    build_topology,
-    describe_topologies,
-)
 from rehearsal.topologies.graphs.network import (
     Cable,
     GraphError,
@@ -14,6 +9,11 @@ from rehearsal.topologies.graphs.network import (
 )
 from rehearsal.topologies.graphs.routing import Routes, compute_routes
 from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
+from rehearsal.topologies.graphs.topology_registry import (
+    NETWORK_FAMILIES,
+    build_topology,
+    describe_topologies,
+)
 
 __all__ = [
     "NETWORK_FAMILIES",

@@ -13,7 +13,7 @@ from itertools import combinations, pairwise
 
 import numpy as np
 
-from rehearsal.topologies.graphs.layouts import RingLayout
+from rehearsal.topologies.graphs.closed_form_routing import RingRouting
 from rehearsal.topologies.graphs.network import (
     Cable,
     CableArray,
@@ -33,9 +33,13 @@ def ring(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     if hosts < 2:
         raise GraphError(f"a ring needs at least 2 hosts, got {hosts}")
     cables = [CableArray(*_grid_edges((hosts,), wraps=True), bandwidth, latency)]
-    layout = RingLayout(hosts) if hosts > 2 else None
+    closed_form_routing = RingRouting(hosts) if hosts > 2 else None
     return build_network(
-        f"ring of {hosts}", hosts, cables, bisection_half=range(hosts // 2), layout=layout
+        f"ring of {hosts}",
+        hosts,
+        cables,
+        bisection_half=range(hosts // 2),
+        layout=closed_form_routing,
     )
 
 
@@ -89,9 +93,9 @@ def hypercube(*, dimension: int, bandwidth: BytesPerSecond, latency: Seconds) ->
         if not host >> bit & 1
     ]
     name = f"hypercube of {dimension} dimensions"
-    half = range(num_hosts // 2)
+    bisection_half = range(num_hosts // 2)
     return build_network(
-        name, num_hosts, cables, shape=(2,) * dimension, wraps=True, bisection_half=half
+        name, num_hosts, cables, shape=(2,) * dimension, wraps=True, bisection_half=bisection_half
     )
 
 
@@ -108,10 +112,12 @@ def _build_grid(
     num_hosts = math.prod(sizes)
     longest_axis = max(range(len(sizes)), key=lambda axis: sizes[axis])
     stride = math.prod(sizes[longest_axis + 1 :])
-    size, half = sizes[longest_axis], []
+    size, bisection_half = sizes[longest_axis], []
     if size % 2 == 0:  # otherwise a straight cut is not balanced
-        half = [host for host in range(num_hosts) if host // stride % size < size // 2]
-    return build_network(name, num_hosts, cables, shape=sizes, wraps=wraps, bisection_half=half)
+        bisection_half = [host for host in range(num_hosts) if host // stride % size < size // 2]
+    return build_network(
+        name, num_hosts, cables, shape=sizes, wraps=wraps, bisection_half=bisection_half
+    )
 
 
 def _grid_edges(sizes: tuple[int, ...], *, wraps: bool) -> tuple[IntArray, IntArray]:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.layouts import RoutingLayout
+from rehearsal.topologies.graphs.closed_form_routing import ClosedFormRouting
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
@@ -88,7 +88,7 @@ class Network:
     shape: tuple[int, ...] = ()
     wraps: bool = False
     bisection_half: tuple[int, ...] = ()
-    layout: RoutingLayout | None = None
+    layout: ClosedFormRouting | None = None
     degraded_links: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
@@ -152,7 +152,7 @@ def build_network(  # noqa: PLR0913 - one argument per field of `Network`
     shape: tuple[int, ...] = (),
     wraps: bool = False,
     bisection_half: Sequence[int] = (),
-    layout: RoutingLayout | None = None,
+    layout: ClosedFormRouting | None = None,
 ) -> Network:
     """Build a `Network` from a list of cables.
 
@@ -167,11 +167,19 @@ def build_network(  # noqa: PLR0913 - one argument per field of `Network`
     if num_hosts < 1:
         raise GraphError(f"{name} has {num_hosts} hosts; a network needs at least 1")
     switch_count = len(levels) - num_hosts if levels else num_switches
-    rows = [np.array([cable for cable in cables if isinstance(cable, Cable)]).reshape(-1, 4)]
-    if len(rows[0]) < len(cables):
-        rows = [np.stack(np.broadcast_arrays(*cable), -1).reshape(-1, 4) for cable in cables]
-    table = np.concatenate(rows, dtype=np.float64)
-    endpoints, bandwidth, latency = table[:, :2].astype(np.int64), table[:, 2], table[:, 3]
+    cable_arrays = [
+        np.array([cable for cable in cables if isinstance(cable, Cable)]).reshape(-1, 4)
+    ]
+    if len(cable_arrays[0]) < len(cables):
+        cable_arrays = [
+            np.stack(np.broadcast_arrays(*cable), -1).reshape(-1, 4) for cable in cables
+        ]
+    cable_matrix = np.concatenate(cable_arrays, dtype=np.float64)
+    endpoints, bandwidth, latency = (
+        cable_matrix[:, :2].astype(np.int64),
+        cable_matrix[:, 2],
+        cable_matrix[:, 3],
+    )
     if not np.all((bandwidth > 0) & np.isfinite(bandwidth)):
         raise GraphError(f"{name}: link bandwidth must be positive and finite")
     if not np.all((latency >= 0) & np.isfinite(latency)):

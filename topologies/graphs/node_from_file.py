@@ -52,7 +52,7 @@ class NodeBandwidths(NamedTuple):
 def build_node_from_topology(
     topology: NodeTopology, num_nics: int, bandwidths: NodeBandwidths, max_nvlinks: int
 ) -> NodeGraph:
-    """Build the graph of the node that a topology file describes.
+    """Build the NVLink and PCIe links of the node that a topology file describes.
 
     Args:
         num_nics: NICs to use. If the file lists none, they are spread over the devices.
@@ -84,7 +84,7 @@ def build_node_from_topology(
 
 
 def _with_num_nics(topology: NodeTopology, num_nics: int) -> NodeTopology:
-    """Return the topology with `num_nics` NICs, next to devices if it has none."""
+    """Keep the `num_nics` nearest NICs, or add NICs beside the devices if none are listed."""
     if topology.num_nics:
         return topology.keep_nearest_nics(num_nics)
     nic_devices = [index * topology.num_devices // num_nics for index in range(num_nics)]

@@ -47,7 +47,7 @@ class NodeGraph:
 
     @cached_property
     def routes(self) -> Routes:
-        """The result of `compute_node_routes`."""
+        """The routes between all pairs of this node's devices and NICs."""
         return compute_node_routes(self)
 
 
@@ -133,12 +133,12 @@ def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
         device_label = node.network.labels[int(np.argmax(min_hops))]
         raise GraphError(f"{node.network.name}: {device_label} has no route to a NIC")
     is_nearest = hops_to_nic == min_hops
-    fractions = np.zeros(is_nearest.shape)
+    nic_fractions = np.zeros(is_nearest.shape)
     for nic_mask in np.unique(is_nearest, axis=0):
         members = np.flatnonzero((is_nearest == nic_mask).all(1))
         nics = np.flatnonzero(nic_mask)
         for rank, device in enumerate(members):
             start = rank * len(nics) // len(members)
             end = max((rank + 1) * len(nics) // len(members), start + 1)
-            fractions[device, nics[start:end]] = 1 / (end - start)
-    return fractions
+            nic_fractions[device, nics[start:end]] = 1 / (end - start)
+    return nic_fractions

@@ -17,7 +17,7 @@ def segment_sum(keys: IntArray, values: FloatArray, num_groups: int) -> FloatArr
 
 
 def expand_groups(offsets: IntArray, groups: IntArray) -> tuple[IntArray, IntArray]:
-    """List all members of the selected groups.
+    """Return the indices of all elements in the selected rows of a CSR-style ragged array.
 
     Args:
         offsets: Start of each group, followed by the end of the last.

@@ -10,12 +10,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from rehearsal.topologies.graphs.network import (
-    Cable,
-    GraphError,
-    Network,
-    build_network,
-)
+from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 _MAX_ATTEMPTS = 100
@@ -37,14 +32,14 @@ def erdos_renyi(
         raise GraphError(f"probability must be above 0 and at most 1, got {probability}")
     a, b = np.triu_indices(hosts, 1)
 
-    def sample(rng: np.random.Generator) -> EdgeList:
+    def sample_edges(rng: np.random.Generator) -> EdgeList:
         chosen = rng.random(len(a)) < probability
         return list(zip(a[chosen].tolist(), b[chosen].tolist(), strict=True))
 
     name = f"random of {hosts}, probability {probability:g}, seed {seed}"
     threshold = np.log(hosts) / hosts
     hint = f"use a probability above (ln n) / n = {threshold:.3g}"
-    edges = _sample_connected(sample, hosts, seed, name, hint)
+    edges = _sample_connected(sample_edges, hosts, seed, name, hint)
     cables = [Cable(*pair, bandwidth, latency) for pair in edges]
     return build_network(name, hosts, cables)
 
@@ -63,28 +58,28 @@ def random_regular(
             " from 2 to hosts - 1, and hosts · degree must be even"
         )
 
-    def sample(rng: np.random.Generator) -> EdgeList:
+    def sample_edges(rng: np.random.Generator) -> EdgeList:
         import networkx as nx  # noqa: PLC0415 - slow to import
 
         graph = nx.random_regular_graph(degree, hosts, seed=rng)
         return sorted((min(pair), max(pair)) for pair in graph.edges)
 
     name = f"random of {hosts}, degree {degree}, seed {seed}"
-    edges = _sample_connected(sample, hosts, seed, name, "use a larger degree")
+    edges = _sample_connected(sample_edges, hosts, seed, name, "use a larger degree")
     cables = [Cable(*pair, bandwidth, latency) for pair in edges]
     return build_network(name, hosts, cables)
 
 
 def _sample_connected(
-    sample: Callable[[np.random.Generator], EdgeList],
+    sample_edges: Callable[[np.random.Generator], EdgeList],
     num_hosts: int,
     seed: int,
     name: str,
     hint: str,
 ) -> EdgeList:
-    """Draw samples from successive child seeds until one is connected."""
+    """Return the edges of the first connected graph drawn from successive child seeds."""
     for attempt in range(_MAX_ATTEMPTS):
-        edges = sample(np.random.default_rng([seed, attempt]))
+        edges = sample_edges(np.random.default_rng([seed, attempt]))
         if is_connected(num_hosts, edges):
             return edges
     raise GraphError(f"{name}: none of {_MAX_ATTEMPTS} random graphs was connected; {hint}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.layouts import MultipathPolicy
+from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy
 from rehearsal.topologies.graphs.network import Network, PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
@@ -56,7 +56,7 @@ class RoutedNetwork:
     representative: IntArray = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        """Validate the routing options and find the link bundles."""
+        """Validate the routing options and group the links that always carry equal loads."""
         # Routing no pairs only runs the argument checks.
         self.routes(())
         representative = bundle_representatives(self.network, self.spread, self.failed)
@@ -97,13 +97,13 @@ class RoutedNetwork:
         )
 
     def describe(self) -> str:
-        """Return one line with the metrics and the number of failed cables."""
+        """Return a one-line summary of the topology's metrics and its failed cables."""
         text = summarize_network(self.network, self.failed)
         return f"{text}, {format_failed_links(self.failed)}" if self.failed else text
 
 
 def default_path_policy(network: Network) -> PathPolicy:
-    """Return the paths that real hardware with this topology uses.
+    """Return the routing policy that real hardware with this topology uses.
 
     Grids route in dimension order and tiered networks up and down, since neither can deadlock. All
     other networks use shortest paths.
@@ -138,7 +138,7 @@ def summarize_network(network: Network, failed: Iterable[int] = ()) -> str:
 def compute_link_loads(
     routed_network: RoutedNetwork, endpoints: IntArray, amounts: FloatArray
 ) -> FloatArray:
-    """Return the load on every link when pairs of hosts send.
+    """Return the total traffic on every link, given the traffic between pairs of hosts.
 
     Evenly split traffic takes the same next hops whatever its source, so all traffic to one host
     merges into a single flow. The cost then depends on the number of receivers, not of pairs.
@@ -151,9 +151,9 @@ def compute_link_loads(
         PartitionError: Failed links separate a pair.
     """
     network = routed_network.network
-    has_layout = network.layout is not None and network.num_switches > 0
+    has_closed_form_routing = network.layout is not None and network.num_switches > 0
     is_single_path = routed_network.spread != "split" or routed_network.paths == "dimension-order"
-    if has_layout or is_single_path or routed_network.failed:
+    if has_closed_form_routing or is_single_path or routed_network.failed:
         loads = np.zeros(network.num_links)
         for start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
             batch = slice(start, start + _MAX_PAIRS_PER_BATCH)
@@ -168,9 +168,11 @@ def compute_link_loads(
     for start in range(0, len(receivers), batch_size):
         in_batch = (receiver_index >= start) & (receiver_index < start + batch_size)
         destinations = receivers[start : start + batch_size] + is_up_down * network.num_nodes
-        key = (receiver_index[in_batch] - start) * graph.num_states + endpoints[in_batch, 0]
+        flow_id = (receiver_index[in_batch] - start) * graph.num_states + endpoints[in_batch, 0]
         is_remote = endpoints[in_batch, 0] != endpoints[in_batch, 1]
-        loads += _propagate_flows(graph, destinations, key[is_remote], amounts[in_batch][is_remote])
+        loads += _propagate_flows(
+            graph, destinations, flow_id[is_remote], amounts[in_batch][is_remote]
+        )
     return loads
 
 
@@ -190,14 +192,18 @@ def _propagate_flows(
     while len(key):
         key, inverse = np.unique(key, return_inverse=True)
         amount = segment_sum(inverse, amount, len(key))
-        row, state = np.divmod(key, graph.num_states)
+        destination_index, state = np.divmod(key, graph.num_states)
         flow_index, position = expand_groups(graph.out_offsets, state)
         edge = graph.out_edges[position]
-        next_key = row[flow_index] * graph.num_states + graph.target[edge]
-        is_nearer = hops[next_key] == hops[key[flow_index]] - 1
-        flow_index, edge, next_key = flow_index[is_nearer], edge[is_nearer], next_key[is_nearer]
-        forwarded = amount[flow_index] * num_paths[next_key] / num_paths[key[flow_index]]
+        next_flow_id = destination_index[flow_index] * graph.num_states + graph.target[edge]
+        is_nearer = hops[next_flow_id] == hops[key[flow_index]] - 1
+        flow_index, edge, next_flow_id = (
+            flow_index[is_nearer],
+            edge[is_nearer],
+            next_flow_id[is_nearer],
+        )
+        forwarded = amount[flow_index] * num_paths[next_flow_id] / num_paths[key[flow_index]]
         loads += segment_sum(graph.link[edge], forwarded, len(loads))
-        in_transit = hops[next_key] > 0
-        key, amount = next_key[in_transit], forwarded[in_transit]
+        in_transit = hops[next_flow_id] > 0
+        key, amount = next_flow_id[in_transit], forwarded[in_transit]
     return loads

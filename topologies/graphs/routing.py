@@ -5,9 +5,8 @@
 lowest latency and then the lowest link index, `split` divides traffic evenly like ideal multipath,
 and `hashed` picks each next hop by a hash of the pair, like ECMP.
 
-Regular topologies compute their routes in closed form (`layouts.py`). A pair that loses some paths
-to failed links keeps the others. Other graphs, and pairs that lose all their paths, use a
-breadth-first search.
+Regular topologies compute their routes in closed form. A pair that loses some paths to failed links
+keeps the others. Other networks, and pairs that lose all their paths, use a breadth-first search.
 
 Dimension-order routes finish one dimension before the next, which is deadlock-free on meshes. Along
 a dimension that wraps around, they take the shorter direction, and ascend on a tie.
@@ -23,20 +22,24 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.layouts import MultipathPolicy, RouteBlock, RouteRequest
+from rehearsal.topologies.graphs.closed_form_routing import (
+    MultipathPolicy,
+    RouteBlock,
+    RouteRequest,
+)
 from rehearsal.topologies.graphs.network import GraphError, Network, PartitionError
+from rehearsal.topologies.graphs.path_tracing import (
+    PathSelection,
+    RouteStep,
+    route_short_pairs,
+    walk_routes,
+)
 from rehearsal.topologies.graphs.ragged_arrays import (
     BoolArray,
     FloatArray,
     IntArray,
     expand_groups,
     segment_sum,
-)
-from rehearsal.topologies.graphs.route_walk import (
-    PathSelection,
-    RouteStep,
-    route_short_pairs,
-    walk_routes,
 )
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
@@ -87,13 +90,13 @@ class Routes:
 
 
 def concat_routes(tables: Sequence[Routes]) -> Routes:
-    """Concatenate several route tables."""
-    counts = np.concatenate([np.diff(table.offsets) for table in tables])
+    """Concatenate several `Routes` into one, keeping the order of their pairs."""
+    links_per_route = np.concatenate([np.diff(routes.offsets) for routes in tables])
     return Routes(
-        np.append(0, np.cumsum(counts)),
-        np.concatenate([table.link for table in tables]),
-        np.concatenate([table.fraction for table in tables]),
-        np.concatenate([table.latency for table in tables]),
+        np.append(0, np.cumsum(links_per_route)),
+        np.concatenate([routes.link for routes in tables]),
+        np.concatenate([routes.fraction for routes in tables]),
+        np.concatenate([routes.latency for routes in tables]),
     )
 
 
@@ -135,30 +138,30 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
     is_bundled = bundled and spread == "split"
     faulty = bundles.faulty if is_bundled else None
     request = RouteRequest(endpoints[:, 0], endpoints[:, 1], spread, seed, faulty)
-    layout_routes = _routes_from_layout(network, request, bundles)
+    closed_form_routes = _compute_closed_form_routes(network, request, bundles)
     if not failed_links:
-        return layout_routes
-    return _reroute_around_failures(network, request, layout_routes, failed_links, paths)
+        return closed_form_routes
+    return _reroute_around_failures(network, request, closed_form_routes, failed_links, paths)
 
 
 def _reroute_around_failures(
     network: Network,
     request: RouteRequest,
-    layout_routes: Routes,
+    closed_form_routes: Routes,
     failed_links: tuple[int, ...],
     paths: PathPolicy,
 ) -> Routes:
     """Replace the closed-form routes of the pairs whose paths cross failed links."""
     bundles, is_bundled = _find_bundles(network, failed_links), request.faulty is not None
     endpoints, (spread, seed) = np.stack(request[:2], 1), request[2:4]
-    split_routes = layout_routes
+    split_routes = closed_form_routes
     if not is_bundled:
         split_request = request._replace(spread="split", faulty=bundles.faulty)
-        split_routes = _routes_from_layout(network, split_request, bundles)
+        split_routes = _compute_closed_form_routes(network, split_request, bundles)
     pair_index = np.repeat(np.arange(len(endpoints)), np.diff(split_routes.offsets))
     needs_reroute = np.zeros(len(endpoints), bool)
     needs_reroute[pair_index[np.isin(split_routes.link, failed_links)]] = True
-    tables, rerouted = [layout_routes], []
+    route_sets, rerouted = [closed_form_routes], []
     affected = np.flatnonzero(needs_reroute & (network.num_switches > 0))
     for batch_start in range(0, len(affected), _MAX_PAIRS_PER_BATCH):
         batch = affected[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
@@ -166,7 +169,7 @@ def _reroute_around_failures(
         has_path, new_routes = _route_on_surviving_paths(
             network, batch_request, bundles, failed_links
         )
-        tables.append(new_routes)
+        route_sets.append(new_routes)
         rerouted.append(batch[has_path])
         needs_reroute[batch[has_path]] = False
     new_routes = _routes_from_search(
@@ -180,15 +183,15 @@ def _reroute_around_failures(
         )
     changed = np.concatenate([*rerouted, np.flatnonzero(needs_reroute)])
     # The new routes follow the original ones in the concatenated table.
-    row = np.arange(len(endpoints))
-    row[changed] = len(endpoints) + np.arange(len(changed))
-    return concat_routes([*tables, new_routes]).select(row)
+    route_index = np.arange(len(endpoints))
+    route_index[changed] = len(endpoints) + np.arange(len(changed))
+    return concat_routes([*route_sets, new_routes]).select(route_index)
 
 
 def bundle_representatives(
     network: Network, spread: MultipathPolicy, failed: Iterable[int]
 ) -> IntArray:
-    """Return, for each link, the representative of its bundle, or the link itself.
+    """Return, for each link, the link that stands for its bundle of parallel links.
 
     The links of a bundle have equal bandwidths, and equal loads under any traffic.
     """
@@ -198,7 +201,7 @@ def bundle_representatives(
 
 
 class _LinkBundles(NamedTuple):
-    """The link bundles of a regular topology.
+    """The groups of parallel links that always carry equal loads in a regular topology.
 
     Fields:
         faulty: Failed and degraded links.
@@ -227,7 +230,9 @@ def _find_bundles(network: Network, failed: tuple[int, ...]) -> _LinkBundles:
     return _LinkBundles(faulty, representative, size, latency)
 
 
-def _routes_from_layout(network: Network, request: RouteRequest, bundles: _LinkBundles) -> Routes:
+def _compute_closed_form_routes(
+    network: Network, request: RouteRequest, bundles: _LinkBundles
+) -> Routes:
     """Compute the closed-form routes of a regular topology, ignoring failures."""
     assert network.layout is not None
     blocks: list[RouteBlock] = list(network.layout.iter_route_blocks(request))
@@ -236,54 +241,58 @@ def _routes_from_layout(network: Network, request: RouteRequest, bundles: _LinkB
     for block in blocks:
         offsets[block.pair + 1] = len(block.fraction)
     np.cumsum(offsets, out=offsets)
-    link, fraction = np.empty(offsets[-1], np.int64), np.empty(offsets[-1])
+    link, traffic_fraction = np.empty(offsets[-1], np.int64), np.empty(offsets[-1])
     latency = np.zeros(len(request.sender))
     for block in blocks:
         position = offsets[block.pair, None] + np.arange(len(block.fraction))
-        link[position], fraction[position] = block.link, block.fraction
+        link[position], traffic_fraction[position] = block.link, block.fraction
         hop_latency = link_latency[block.link]
         if (hop_latency == hop_latency[0]).all():
             hop_latency = hop_latency[:1]
         # Sorted, so that rounding does not depend on the direction of the route.
         latency[block.pair] = np.sort(hop_latency * block.fraction).sum(axis=1)
-    return Routes(offsets, link, fraction, latency)
+    return Routes(offsets, link, traffic_fraction, latency)
 
 
 def _route_on_surviving_paths(
     network: Network, request: RouteRequest, bundles: _LinkBundles, failed_links: tuple[int, ...]
 ) -> tuple[BoolArray, Routes]:
-    """Return which pairs still have one of their original paths, and their routes.
+    """Return a mask of the host pairs that keep a path despite failures, and their routes.
 
     Each pair's original paths get separate states that all end in state 0, so one search serves all
     pairs. A bundle's representative is weighted by the bundle's fraction of the traffic that leaves
     its node in the healthy network.
     """
     sender, receiver = request.sender, request.receiver
-    healthy_routes = _routes_from_layout(network, request._replace(spread="split"), bundles)
+    healthy_routes = _compute_closed_form_routes(network, request._replace(spread="split"), bundles)
     pair = np.repeat(np.arange(len(sender)), np.diff(healthy_routes.offsets))
     link = healthy_routes.link
-    key_offset = (pair + 1) * network.num_nodes
+    state_id_offset = (pair + 1) * network.num_nodes
     is_last = network.target[link] == receiver[pair]
-    keys, source = np.unique(np.append(0, key_offset + network.source[link]), return_inverse=True)
+    state_ids, source = np.unique(
+        np.append(0, state_id_offset + network.source[link]), return_inverse=True
+    )
     source = source[1:]
-    target = np.searchsorted(keys, np.where(is_last, 0, key_offset + network.target[link]))
+    target = np.searchsorted(
+        state_ids, np.where(is_last, 0, state_id_offset + network.target[link])
+    )
     is_healthy = ~np.isin(link, failed_links)
     edges = source[is_healthy], target[is_healthy], link[is_healthy]
-    graph = state_graph_from_edges(network, keys % network.num_nodes, *edges)
+    graph = state_graph_from_edges(network, state_ids % network.num_nodes, *edges)
     if request.faulty is not None:
         edge_weight = healthy_routes.fraction * bundles.size[link]
-        edge_weight /= segment_sum(source, edge_weight, len(keys))[source]
+        edge_weight /= segment_sum(source, edge_weight, len(state_ids))[source]
         graph = replace(graph, weight=edge_weight[is_healthy])
     distances = compute_distances(graph, np.zeros(1, np.int64))
-    start = np.searchsorted(keys, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
+    start = np.searchsorted(state_ids, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
     has_path = distances.hops[0, start] != UNREACHED
     start = start[has_path]
     selection = PathSelection(request.spread, request.seed, sender[has_path], receiver[has_path])
     steps = walk_routes(graph, distances, np.zeros_like(start), start, selection)
     new_routes = _steps_to_routes(network, len(start), steps)
     if request.faulty is not None:
-        fraction = new_routes.fraction / bundles.size[new_routes.link]
-        new_routes = replace(new_routes, fraction=fraction)
+        fraction_per_link = new_routes.fraction / bundles.size[new_routes.link]
+        new_routes = replace(new_routes, fraction=fraction_per_link)
     return has_path, new_routes
 
 
@@ -310,8 +319,8 @@ def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
         # The hash depends on the hosts, so no two pairs can share a route.
         unique_index = inverse = np.arange(len(remote))
     else:  # pairs between the same two switches take the same paths
-        key = start * graph.num_states + end
-        _, unique_index, inverse = np.unique(key, return_index=True, return_inverse=True)
+        state_pair_id = start * graph.num_states + end
+        _, unique_index, inverse = np.unique(state_pair_id, return_index=True, return_inverse=True)
     selection = PathSelection(spread, seed, sender[unique_index], receiver[unique_index])
     try:
         steps = _find_route_steps(graph, start[unique_index], end[unique_index], selection)
@@ -335,7 +344,7 @@ class _UnreachableError(Exception):
 def _find_route_steps(
     graph: StateGraph, start: IntArray, end: IntArray, selection: PathSelection
 ) -> list[RouteStep]:
-    """Return the route steps from each `start` state to its (maybe equal) `end`."""
+    """Return the hops of the shortest paths from each `start` state to its `end` state."""
     remote = np.flatnonzero(start != end)
     is_short, short_steps = route_short_pairs(
         graph, start[remote], end[remote], selection.for_pairs(remote)
@@ -346,32 +355,43 @@ def _find_route_steps(
     batch_size = search_batch_size(graph)
     for batch_start in range(0, len(destinations), batch_size):
         in_batch = destination_index // batch_size == batch_start // batch_size
-        batch_pairs, row = long_pairs[in_batch], destination_index[in_batch] - batch_start
+        batch_pairs, destination_offset = (
+            long_pairs[in_batch],
+            destination_index[in_batch] - batch_start,
+        )
         batch_destinations = destinations[batch_start : batch_start + batch_size]
-        distances = compute_distances(graph, batch_destinations, (row, start[batch_pairs]))
-        unreachable = batch_pairs[distances.hops[row, start[batch_pairs]] == UNREACHED]
+        distances = compute_distances(
+            graph, batch_destinations, (destination_offset, start[batch_pairs])
+        )
+        unreachable = batch_pairs[
+            distances.hops[destination_offset, start[batch_pairs]] == UNREACHED
+        ]
         if len(unreachable):
             raise _UnreachableError(int(selection.receiver[unreachable[0]]))
         batch_steps = walk_routes(
-            graph, distances, row, start[batch_pairs], selection.for_pairs(batch_pairs)
+            graph,
+            distances,
+            destination_offset,
+            start[batch_pairs],
+            selection.for_pairs(batch_pairs),
         )
         steps += [(batch_pairs[pair], link, fraction) for pair, link, fraction in batch_steps]
     return steps
 
 
 def _steps_to_routes(network: Network, num_pairs: int, steps: list[RouteStep]) -> Routes:
-    """Merge route steps, in any order, into a route table."""
+    """Merge unordered `(pair, link, traffic fraction)` hops into `Routes`."""
     empty = np.zeros(0, np.int64)
     pair = np.concatenate([empty, *(step[0] for step in steps)])
     link = np.concatenate([empty, *(step[1] for step in steps)])
     step_fraction = np.concatenate([np.zeros(0), *(step[2] for step in steps)])
-    key, inverse = np.unique(pair * network.num_links + link, return_inverse=True)
-    fraction = segment_sum(inverse, step_fraction, len(key))
-    pair, link = np.divmod(key, max(network.num_links, 1))
+    pair_link_id, inverse = np.unique(pair * network.num_links + link, return_inverse=True)
+    traffic_fraction = segment_sum(inverse, step_fraction, len(pair_link_id))
+    pair, link = np.divmod(pair_link_id, max(network.num_links, 1))
     offsets = np.zeros(num_pairs + 1, np.int64)
     np.cumsum(np.bincount(pair, minlength=num_pairs), out=offsets[1:])
-    weighted_latency = fraction * network.latency[link]
-    return Routes(offsets, link, fraction, segment_sum(pair, weighted_latency, num_pairs))
+    weighted_latency = traffic_fraction * network.latency[link]
+    return Routes(offsets, link, traffic_fraction, segment_sum(pair, weighted_latency, num_pairs))
 
 
 def _routes_in_dimension_order(
@@ -413,7 +433,7 @@ def _check_routing_arguments(
 def _build_partition_error(
     network: Network, failed: tuple[int, ...], target: int, *, up_down: bool
 ) -> PartitionError:
-    """Build an error that names the smaller side of the partition around `target`."""
+    """Build a `PartitionError` that names the hosts which failed links have cut off."""
     graph = build_state_graph(network, up_down=up_down, failed=failed)
     hosts = np.arange(network.num_hosts)
     end = np.array([target + (network.num_nodes if up_down else 0)])
@@ -425,8 +445,8 @@ def _build_partition_error(
     other_side = network.labels[target] if is_smaller else "the other hosts"
     routing_note = " over up-down paths" if up_down else ""
     cause = f"{network.name} is partitioned by {format_failed_links(failed)}"
-    effect = f"{names} cannot reach {other_side}{routing_note}"
-    return PartitionError(f"{cause}: {effect}", isolated_hosts)
+    consequence = f"{names} cannot reach {other_side}{routing_note}"
+    return PartitionError(f"{cause}: {consequence}", isolated_hosts)
 
 
 def format_failed_links(failed: Iterable[int]) -> str:

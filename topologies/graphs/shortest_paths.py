@@ -28,7 +28,7 @@ _MAX_BATCH_ELEMENTS = 1 << 22  # (states or edges) × destinations, to bound mem
 
 @dataclass(frozen=True, eq=False)
 class StateGraph:
-    """A directed graph of routing states, in which each edge crosses one link.
+    """The directed graph that routing searches, whose vertices ("states") are network nodes.
 
     Fields:
         source, target: The end states of each edge.
@@ -56,24 +56,24 @@ class StateGraph:
     def edges_between(self, source: IntArray, target: IntArray) -> tuple[IntArray, IntArray]:
         """Return `(query index, edge)` for all edges from each source to its target."""
         order, sorted_keys = self._edge_index
-        key = source * self.num_states + target
-        first_match = np.searchsorted(sorted_keys, key)
-        counts = np.searchsorted(sorted_keys, key, side="right") - first_match
-        query_index = np.repeat(np.arange(len(key)), counts)
-        offsets = np.cumsum(counts) - counts
+        state_pair_id = source * self.num_states + target
+        first_match = np.searchsorted(sorted_keys, state_pair_id)
+        num_matches = np.searchsorted(sorted_keys, state_pair_id, side="right") - first_match
+        query_index = np.repeat(np.arange(len(state_pair_id)), num_matches)
+        offsets = np.cumsum(num_matches) - num_matches
         position = np.arange(len(query_index)) - offsets[query_index] + first_match[query_index]
         return query_index, order[position]
 
     @cached_property
     def _edge_index(self) -> tuple[IntArray, IntArray]:
         """The edges sorted by source and target state, and their sort keys."""
-        key = self.source * self.num_states + self.target
-        order = np.argsort(key, kind="stable")
-        return order, key[order]
+        state_pair_id = self.source * self.num_states + self.target
+        order = np.argsort(state_pair_id, kind="stable")
+        return order, state_pair_id[order]
 
 
 class ReducedGraph(NamedTuple):
-    """A state graph without the hosts whose only cable leads to a switch.
+    """The routing search graph without the hosts whose only cable leads to a switch.
 
     Every path of such a host starts or ends with that cable, so all hosts of a switch share one
     search on a much smaller graph.
@@ -107,7 +107,7 @@ class PathDistances:
 def build_state_graph(
     network: Network, *, up_down: bool = False, failed: tuple[int, ...] = ()
 ) -> StateGraph:
-    """Build the state graph of a network without its `failed` links.
+    """Build the graph that routing searches, leaving out the network's `failed` links.
 
     With `up_down`, a path never ascends after its first descent. State n is node n while ascending,
     and state n + num_nodes is the same node while descending.
@@ -133,7 +133,7 @@ def build_state_graph(
 def build_reduced_graph(
     network: Network, *, up_down: bool, failed: tuple[int, ...]
 ) -> ReducedGraph:
-    """Build the `ReducedGraph` of a network. See `build_state_graph` for arguments.
+    """Build the routing search graph, merging each single-cable host into its switch.
 
     Up/down routing keeps all hosts, because paths reach a switch in either of two states.
     """
@@ -163,11 +163,11 @@ def host_hop_matrix(network: Network, hosts: IntArray, failed: tuple[int, ...]) 
     graph, state, uplink, _ = build_reduced_graph(network, up_down=False, failed=failed)
     unique_states, state_index = np.unique(state[hosts], return_inverse=True)
     batch_size = search_batch_size(graph)
-    rows = [
+    batch_hops = [
         compute_distances(graph, unique_states[start : start + batch_size]).hops[:, unique_states]
         for start in range(0, len(unique_states), batch_size)
     ]
-    hops = np.concatenate(rows).T[np.ix_(state_index, state_index)]
+    hops = np.concatenate(batch_hops).T[np.ix_(state_index, state_index)]
     access_hops = (uplink[hosts] >= 0).astype(np.int64)
     hops = np.where(hops == UNREACHED, UNREACHED, hops + access_hops + access_hops[:, None])
     np.fill_diagonal(hops, 0)
@@ -177,7 +177,7 @@ def host_hop_matrix(network: Network, hosts: IntArray, failed: tuple[int, ...]) 
 def state_graph_from_edges(
     network: Network, node: IntArray, source: IntArray, target: IntArray, link: IntArray
 ) -> StateGraph:
-    """Build a `StateGraph` from edge arrays. `node` maps each state to its node."""
+    """Build a routing search graph from edge arrays; `node` gives each vertex's network node."""
     num_states, num_hosts = len(node), network.num_hosts
     out_edges, out_offsets = group_by_key(source, num_states)
     in_edges, in_offsets = group_by_key(target, num_states)
@@ -208,7 +208,7 @@ def search_batch_size(graph: StateGraph) -> int:
 def compute_distances(
     graph: StateGraph, destinations: IntArray, origins: tuple[IntArray, IntArray] | None = None
 ) -> PathDistances:
-    """Search the shortest paths from every state to each destination.
+    """Compute the hops, latency and number of shortest paths to each destination.
 
     Args:
         destinations: Target states, one per row of the result.
@@ -218,44 +218,51 @@ def compute_distances(
     shape = (len(destinations), graph.num_states)
     hops = np.full(shape, UNREACHED, np.int64)
     latency, num_paths = np.full(shape, np.inf), np.zeros(shape)
-    row, state = np.arange(len(destinations)), destinations
-    hops[row, state], latency[row, state], num_paths[row, state] = 0, 0.0, 1.0
+    destination_index, state = np.arange(len(destinations)), destinations
+    (
+        hops[destination_index, state],
+        latency[destination_index, state],
+        num_paths[destination_index, state],
+    ) = 0, 0.0, 1.0
     is_needed = np.ones(shape, bool)
     if origins is not None:
         is_needed[:] = ~_find_dead_ends(graph)
         is_needed[origins] = True
     depth, num_unreached = 0, np.full(len(destinations), graph.num_states - 1)
-    while len(row):
+    while len(destination_index):
         depth += 1
         frontier_index, position = expand_groups(graph.in_offsets, state)
         edge = graph.in_edges[position]
         origin = graph.source[edge]
-        cell = row[frontier_index], origin
-        is_new = (hops[cell] == UNREACHED) & is_needed[cell]
+        matrix_index = destination_index[frontier_index], origin
+        is_new = (hops[matrix_index] == UNREACHED) & is_needed[matrix_index]
         frontier_index, edge, origin = frontier_index[is_new], edge[is_new], origin[is_new]
-        key = row[frontier_index] * graph.num_states + origin
-        successor = row[frontier_index], state[frontier_index]
+        flat_index = destination_index[frontier_index] * graph.num_states + origin
+        successor = destination_index[frontier_index], state[frontier_index]
         path_latency = graph.latency[edge] + latency[successor]
-        np.minimum.at(latency.reshape(-1), key, path_latency)
-        np.add.at(num_paths.reshape(-1), key, num_paths[successor] * graph.weight[edge])
+        np.minimum.at(latency.reshape(-1), flat_index, path_latency)
+        np.add.at(num_paths.reshape(-1), flat_index, num_paths[successor] * graph.weight[edge])
         # Deduplicate without sorting: write positions and keep the one that survives.
-        position = np.arange(len(key))
-        hops.reshape(-1)[key] = position
-        reached = key[hops.reshape(-1)[key] == position]
+        position = np.arange(len(flat_index))
+        hops.reshape(-1)[flat_index] = position
+        reached = flat_index[hops.reshape(-1)[flat_index] == position]
         hops.reshape(-1)[reached] = depth
-        row, state = np.divmod(reached, graph.num_states)
+        destination_index, state = np.divmod(reached, graph.num_states)
         if origins is not None:
             is_active = np.zeros(len(destinations), bool)
             is_active[origins[0][hops[origins] == UNREACHED]] = True
         else:  # in a dense graph the last frontier is the costliest
-            num_unreached -= np.bincount(row, minlength=len(num_unreached))
+            num_unreached -= np.bincount(destination_index, minlength=len(num_unreached))
             is_active = num_unreached > 0
-        row, state = row[is_active[row]], state[is_active[row]]
+        destination_index, state = (
+            destination_index[is_active[destination_index]],
+            state[is_active[destination_index]],
+        )
     return PathDistances(hops, latency, num_paths)
 
 
 def _find_dead_ends(graph: StateGraph) -> BoolArray:
-    """Return a mask of the states that no path passes through, such as most hosts."""
+    """Return a mask of the vertices that no path passes through, such as most hosts."""
     in_degree, out_degree = np.diff(graph.in_offsets), np.diff(graph.out_offsets)
     is_dead_end: BoolArray = in_degree == 0
     single_link_states = np.flatnonzero((in_degree == 1) & (out_degree == 1))

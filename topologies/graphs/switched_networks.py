@@ -12,7 +12,7 @@ from itertools import combinations, product
 
 import numpy as np
 
-from rehearsal.topologies.graphs.layouts import ClosLayout, RailLayout
+from rehearsal.topologies.graphs.closed_form_routing import ClosRouting, RailRouting
 from rehearsal.topologies.graphs.network import (
     Cable,
     CableArray,
@@ -33,8 +33,15 @@ def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     cables = [CableArray(np.arange(hosts), hosts, bandwidth, latency)]
     levels = [0] * hosts + [1]
     name = f"star of {hosts}"
-    half, layout = range(hosts // 2), ClosLayout(hosts_per_leaf=hosts)
-    return build_network(name, hosts, cables, levels=levels, bisection_half=half, layout=layout)
+    bisection_half, closed_form_routing = range(hosts // 2), ClosRouting(hosts_per_leaf=hosts)
+    return build_network(
+        name,
+        hosts,
+        cables,
+        levels=levels,
+        bisection_half=bisection_half,
+        layout=closed_form_routing,
+    )
 
 
 def leaf_spine(  # noqa: PLR0913 - the arguments are plan keys
@@ -57,10 +64,17 @@ def leaf_spine(  # noqa: PLR0913 - the arguments are plan keys
         CableArray(leaf, num_hosts + leaves + np.arange(spines), uplink_bandwidth, latency),
     ]
     levels = [0] * num_hosts + [1] * leaves + [2] * spines
-    half = range(num_hosts // 2) if leaves % 2 == 0 else ()
+    bisection_half = range(num_hosts // 2) if leaves % 2 == 0 else ()
     name = f"leaf-spine, {leaves} leaves of {hosts_per_leaf}, {spines} spines"
-    layout = ClosLayout(hosts_per_leaf=hosts_per_leaf, leaves=leaves, spines=spines)
-    return build_network(name, num_hosts, cables, levels=levels, bisection_half=half, layout=layout)
+    closed_form_routing = ClosRouting(hosts_per_leaf=hosts_per_leaf, leaves=leaves, spines=spines)
+    return build_network(
+        name,
+        num_hosts,
+        cables,
+        levels=levels,
+        bisection_half=bisection_half,
+        layout=closed_form_routing,
+    )
 
 
 def clos(  # noqa: PLR0913 - the arguments are plan keys
@@ -92,23 +106,30 @@ def clos(  # noqa: PLR0913 - the arguments are plan keys
     host = np.arange(num_hosts)
     cables = [CableArray(host, num_hosts + host // hosts_per_leaf, bandwidth, latency)]
     core = first_core + np.arange(num_cores).reshape(spines_per_pod, cores_per_spine)
-    # `ClosLayout` computes link indices from this order of cables.
+    # `ClosRouting` computes link indices from this order of cables.
     for pod in range(pods):
         leaf = num_hosts + pod * leaves_per_pod + np.arange(leaves_per_pod)
         spine = first_spine + pod * spines_per_pod + np.arange(spines_per_pod)
         cables.append(CableArray(leaf[:, None], spine, uplink_bandwidth, latency))
         cables.append(CableArray(spine[:, None], core, core_bandwidth, latency))
     levels = [0] * num_hosts + [1] * num_leaves + [2] * num_spines + [3] * num_cores
-    half = range(num_hosts // 2) if pods % 2 == 0 else ()
+    bisection_half = range(num_hosts // 2) if pods % 2 == 0 else ()
     name = f"clos, {pods} pods of {leaves_per_pod} leaves of {hosts_per_leaf}"
-    layout = ClosLayout(
+    closed_form_routing = ClosRouting(
         hosts_per_leaf=hosts_per_leaf,
         leaves=leaves_per_pod,
         spines=spines_per_pod,
         cores=cores_per_spine,
         pods=pods,
     )
-    return build_network(name, num_hosts, cables, levels=levels, bisection_half=half, layout=layout)
+    return build_network(
+        name,
+        num_hosts,
+        cables,
+        levels=levels,
+        bisection_half=bisection_half,
+        layout=closed_form_routing,
+    )
 
 
 def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
@@ -184,7 +205,7 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     )
     leaf = np.arange(first_leaf, first_spine)[:, None]
     bandwidths, latencies = (fabric_bandwidth, bandwidth), (fabric_latency, latency)
-    # `RailLayout` and `NvlinkDomainGraph` compute link indices from this order of cables.
+    # `RailRouting` and `NvlinkDomainGraph` compute link indices from this order of cables.
     cables = [
         CableArray(host[:, None], host_switches, bandwidths, latencies),
         CableArray(leaf, first_spine + np.arange(spines), uplink_bandwidth, latency),
@@ -197,7 +218,7 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     ]
     name = f"rails, {servers} servers of {rails}, {spines} spines"
     num_switches = servers + groups * rails + spines
-    layout = RailLayout(
+    closed_form_routing = RailRouting(
         rails=rails,
         servers_per_group=servers_per_group,
         groups=groups,
@@ -205,7 +226,12 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
         is_fabric_faster=fabric_latency <= latency,
     )
     return build_network(
-        name, num_hosts, cables, num_switches=num_switches, labels=labels, layout=layout
+        name,
+        num_hosts,
+        cables,
+        num_switches=num_switches,
+        labels=labels,
+        layout=closed_form_routing,
     )
 
 

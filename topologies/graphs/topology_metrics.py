@@ -52,7 +52,7 @@ class TopologyMetrics:
 
 
 def compute_metrics(network: Network, failed: Iterable[int] = ()) -> TopologyMetrics:
-    """Compute the metrics of a network without its `failed` links.
+    """Compute a network's diameter, bisection and other metrics without its `failed` links.
 
     Raises:
         PartitionError: Some hosts cannot reach each other.
@@ -88,7 +88,7 @@ def compute_oversubscription(network: Network) -> Ratio | None:
     down_bandwidth = np.bincount(
         network.source[~is_uplink], network.bandwidth[~is_uplink], minlength=num_nodes
     )
-    ratio, is_dead_end = 1.0, np.zeros(num_nodes, bool)
+    oversubscription, is_dead_end = 1.0, np.zeros(num_nodes, bool)
     for level in reversed(range(1, int(levels.max()))):
         is_useful_uplink = is_uplink & ~is_dead_end[network.target]
         source, bandwidth = network.source[is_useful_uplink], network.bandwidth[is_useful_uplink]
@@ -96,12 +96,12 @@ def compute_oversubscription(network: Network) -> Ratio | None:
         is_dead_end |= (levels == level) & (up_bandwidth == 0)
         in_tier = (levels == level) & (up_bandwidth > 0)
         if in_tier.any():
-            ratio *= float((down_bandwidth[in_tier] / up_bandwidth[in_tier]).max())
-    return ratio
+            oversubscription *= float((down_bandwidth[in_tier] / up_bandwidth[in_tier]).max())
+    return oversubscription
 
 
 def _remove_links(network: Network, failed: Iterable[int]) -> Network:
-    """Return the network without `failed`, dropping its known bisection and layout."""
+    """Return the network without `failed` links, its known bisection or closed-form routing."""
     failed_links = np.array(sorted(set(failed)), np.int64)
     if not len(failed_links):
         return network
@@ -134,7 +134,7 @@ def _path_lengths(network: Network) -> tuple[int, float]:
 
 
 class Bisection(NamedTuple):
-    """The smallest balanced cut that was found.
+    """The lowest-bandwidth cut found that splits a network's hosts into equal halves.
 
     Fields:
         bandwidth: Capacity of the cut in one direction.
@@ -218,8 +218,8 @@ def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
     capacity = np.concatenate([link_capacity, unlimited_capacity])
     # `csr_array` sums the capacities of parallel links.
     shape = (network.num_nodes + 2,) * 2
-    matrix = csr_array((capacity.astype(np.int32), (source, target)), shape=shape)
-    residual = matrix - maximum_flow(matrix, super_source, super_sink).flow
+    capacity_matrix = csr_array((capacity.astype(np.int32), (source, target)), shape=shape)
+    residual = capacity_matrix - maximum_flow(capacity_matrix, super_source, super_sink).flow
     # SciPy would treat the stored zeros of saturated links as edges.
     residual.eliminate_zeros()
     on_source_side = np.zeros(network.num_nodes + 2, bool)
@@ -264,14 +264,14 @@ def _fiedler_vector(network: Network) -> FloatArray:
     np.add.at(weights, (network.source, network.target), network.bandwidth)
     weights = (weights + weights.T) / (2 * network.bandwidth.max())
     laplacian = np.diag(weights.sum(0)) - weights
-    vector: FloatArray = np.linalg.eigh(laplacian)[1][:, 1]
+    eigenvector: FloatArray = np.linalg.eigh(laplacian)[1][:, 1]
     # The sign is arbitrary, so fix it. Rounding lets the host index break ties.
-    vector = np.round(vector / np.abs(vector).max(), 9)
-    return vector if vector[np.flatnonzero(vector)[0]] > 0 else -vector
+    eigenvector = np.round(eigenvector / np.abs(eigenvector).max(), 9)
+    return eigenvector if eigenvector[np.flatnonzero(eigenvector)[0]] > 0 else -eigenvector
 
 
 def _refine_by_swaps(network: Network, half: IntArray) -> tuple[int, ...]:
-    """Swap pairs of hosts greedily until no swap reduces the cut."""
+    """Swap hosts between two halves greedily until no swap lowers the cut bandwidth."""
     weights = np.zeros((network.num_hosts,) * 2)
     np.add.at(weights, (network.source, network.target), network.bandwidth)
     weights += weights.T
@@ -283,10 +283,10 @@ def _refine_by_swaps(network: Network, half: IntArray) -> tuple[int, ...]:
         left_hosts, right_hosts = np.flatnonzero(side > 0), np.flatnonzero(side < 0)
         pair_weights = weights[np.ix_(left_hosts, right_hosts)]
         gain = -move_cost[left_hosts][:, None] - move_cost[right_hosts][None, :] - 2 * pair_weights
-        best = int(np.argmax(gain))
-        if gain.flat[best] < min_gain:
+        best_swap = int(np.argmax(gain))
+        if gain.flat[best_swap] < min_gain:
             break
-        a, b = left_hosts[best // len(right_hosts)], right_hosts[best % len(right_hosts)]
+        a, b = left_hosts[best_swap // len(right_hosts)], right_hosts[best_swap % len(right_hosts)]
         side[a], side[b] = -1.0, 1.0
     return tuple(np.flatnonzero(side > 0).tolist())
 

@@ -1,4 +1,4 @@
-"""The hardware layer of a profile: kernel and NVLink rates from microbenchmarks.
+"""Kernel and NVLink rates from microbenchmarks, as fields of a calibration profile.
 
 Each TOML file in this directory holds the coefficients of one measured device, in SI units. The
 microbenchmark fit in `calibration` writes them. A section covers one kind of kernel, and its keys
@@ -46,19 +46,23 @@ _MAX_SIMILAR_PEAK_RATIO: Ratio = 1.5
 
 @cache
 def load_kernel_rates() -> KernelRates:
-    """Load the coefficients of all measured devices."""
+    """Load the kernel and link coefficients of all microbenchmarked devices."""
     files = {
         path.stem: tomllib.loads(path.read_text("utf-8"))
         for path in sorted(KERNEL_RATES_DIR.glob("*.toml"))
     }
     return {
-        name: {key: table for key, table in file.items() if key != "format"}
+        name: {
+            section_name: coefficients
+            for section_name, coefficients in file.items()
+            if section_name != "format"
+        }
         for name, file in files.items()
     }
 
 
 def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
-    """Replace fields of a profile. A link's new fits replace all its old protocols."""
+    """Return a calibration profile with new `fields`, replacing each link's fits as a whole."""
     links = dict(fields.get("links", {}))
     unchanged_links = {
         name: fit for name, fit in profile.links.items() if name.split(".")[0] not in links
@@ -66,7 +70,7 @@ def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profi
     return replace(profile, **{**fields, "links": links | unchanged_links})
 
 
-def hardware_fields(
+def microbenchmark_profile_fields(
     device: Device, precision: str = "bf16", attention: str = "", rates: KernelRates | None = None
 ) -> dict[str, Any]:
     """Return the `Profile` fields that microbenchmarks determine for a device.
@@ -108,7 +112,7 @@ def hardware_fields(
 
 
 def attention_kernels(device: Device) -> tuple[str, ...]:
-    """Return the attention kernels with coefficients for a device, fastest first."""
+    """Return the attention kernels benchmarked for a device's architecture, fastest first."""
     return _ATTENTION_KERNELS.get(device.architecture, ())
 
 
@@ -120,7 +124,7 @@ def gemm_reference_device(device: Device) -> str:
 
 
 def _reference_devices(device: Device, rates: KernelRates) -> list[Device]:
-    """Return the measured devices, most similar first."""
+    """Return the microbenchmarked devices, sorted by similarity to `device`."""
     if device.architecture not in _ATTENTION_KERNELS or not _peak_16_bit(device):
         return []
 
@@ -147,12 +151,17 @@ def _nearest_with_section(
 def _merge_section(
     name: str, references: list[Device], rates: KernelRates, *, nearest_only: bool = False
 ) -> dict[str, Any]:
-    """Take each key from the nearest device that has it, or all keys from one."""
-    tables = [
+    """Return one section's coefficients, each from the most similar device that has it."""
+    device_sections = [
         rates[candidate.name][name] for candidate in references if name in rates[candidate.name]
     ]
-    nearest_last = tables[:1] if nearest_only else reversed(tables)
-    return {key: value for table in nearest_last for key, value in table.items() if key != "source"}
+    nearest_last = device_sections[:1] if nearest_only else reversed(device_sections)
+    return {
+        key: value
+        for coefficients in nearest_last
+        for key, value in coefficients.items()
+        if key != "source"
+    }
 
 
 def _peak_16_bit(device: Device) -> FlopPerSecond:

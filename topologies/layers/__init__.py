@@ -1,4 +1,4 @@
-"""The software and site layers of a profile: fitted parameters and their priors.
+"""Fitted slowdowns due to the training software and the site (cluster), with priors.
 
 `software.toml` holds the overheads that a training library adds to the hardware's kernels.
 `site.toml` holds what a real cluster loses. Every parameter is a slowdown or a time, so the step
@@ -25,7 +25,7 @@ AttentionKernel = Literal["flash-1", "flash-2", "flash-3", "cudnn", "sdpa", "ck"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LayerParameter:
-    """One parameter of the software or site layer.
+    """One fitted slowdown or overhead of the training software or the site (cluster).
 
     Fields:
         meaning: Description of what the parameter multiplies or adds.
@@ -50,7 +50,7 @@ class LayerParameter:
 
 
 class SoftwareVersion(NamedTuple):
-    """The software version that a library or a profile implies.
+    """The attention kernel and cuBLAS age that a library or calibration profile implies.
 
     Fields:
         attention_kernel: The attention kernel it calls. None if unspecified.
@@ -62,31 +62,33 @@ class SoftwareVersion(NamedTuple):
 
 
 def layer_parameters() -> Mapping[str, LayerParameter]:
-    """Return all parameters by dotted name."""
+    """Return all software and site slowdown parameters by dotted name, like `site.network`."""
     return _load_layers()[0]
 
 
 def default_parameter_values() -> dict[str, float]:
-    """Return the parameter values of the default software and site."""
+    """Return the default value of every software and site slowdown parameter."""
     return {name: parameter.value for name, parameter in layer_parameters().items()}
 
 
 def default_attention_kernel(library: str | None, kernels: str | None) -> AttentionKernel:
     """Return the attention kernel of `training.library`, or else of `model.kernels`."""
-    _, table = _load_layers()
-    kernel: AttentionKernel = table["library"].get(library) or table["kernels"].get(kernels, "sdpa")
+    _, attention_section = _load_layers()
+    kernel: AttentionKernel = attention_section["library"].get(library) or attention_section[
+        "kernels"
+    ].get(kernels, "sdpa")
     return kernel
 
 
 @cache
 def _load_layers() -> tuple[Mapping[str, LayerParameter], Mapping[str, Any]]:
-    """Return the parameters of all layers, and the software layer's `[attention]` table."""
+    """Load the software and site parameters, and the `[attention]` section of software.toml."""
     files = {
         layer: tomllib.loads((LAYERS_DIR / f"{layer}.toml").read_text("utf-8")) for layer in LAYERS
     }
     parameters = {
-        f"{layer}.{name}": LayerParameter(**table)
+        f"{layer}.{name}": LayerParameter(**parameter_fields)
         for layer, file in files.items()
-        for name, table in file["parameters"].items()
+        for name, parameter_fields in file["parameters"].items()
     }
     return parameters, files["software"]["attention"]

@@ -81,7 +81,7 @@ def _build_endpoint(element: Element, parents: dict[Element, Element]) -> _XmlEn
 
 
 def _host_hash(endpoint: _XmlEndpoint) -> str:
-    """Return a device's host, for files that cover a multi-node NVLink domain."""
+    """Return the hash of a GPU's host, which tells nodes apart in a multi-node file."""
     cpus = (ancestor for ancestor in endpoint.ancestors if ancestor.tag == "cpu")
     return next((cpu.get("host_hash", "") for cpu in cpus), "")
 

@@ -47,18 +47,29 @@ class NodeTopology(NamedTuple):
 
     def count_nearest_nics(self) -> int:
         """Count the NICs that are the nearest NIC of at least one device."""
-        rows = [row[self.num_devices :] for row in self.distance[: self.num_devices]]
+        nic_distances_by_device = [
+            nic_distances[self.num_devices :] for nic_distances in self.distance[: self.num_devices]
+        ]
         nearest_nics = {
-            nic for row in rows for nic, distance in enumerate(row) if distance == min(row)
+            nic
+            for nic_distances in nic_distances_by_device
+            for nic, distance in enumerate(nic_distances)
+            if distance == min(nic_distances)
         }
         return len(nearest_nics)
 
     def keep_nearest_nics(self, num_nics: int) -> NodeTopology:
         """Keep the `num_nics` nearest NICs, spread over different devices."""
-        rows = [row[: self.num_devices] for row in self.distance[self.num_devices :]]
+        device_distances_by_nic = [
+            row[: self.num_devices] for row in self.distance[self.num_devices :]
+        ]
         # Among equally near NICs, those in a position that an earlier NIC has come last.
         order = sorted(
-            range(len(rows)), key=lambda nic: (min(rows[nic]), rows[:nic].count(rows[nic]))
+            range(len(device_distances_by_nic)),
+            key=lambda nic: (
+                min(device_distances_by_nic[nic]),
+                device_distances_by_nic[:nic].count(device_distances_by_nic[nic]),
+            ),
         )
         selected = sorted(self.num_devices + nic for nic in order[:num_nics])
         endpoints = [*range(self.num_devices), *selected]
@@ -67,7 +78,7 @@ class NodeTopology(NamedTuple):
 
 
 class NvlinkGroup(NamedTuple):
-    """Devices connected by NVLink, and each one's links to their switch (0 without one)."""
+    """A group of NVLink-connected devices, and the NVLinks from each to an NVSwitch, or 0."""
 
     devices: tuple[int, ...]
     switch_links: int
@@ -84,22 +95,26 @@ def find_nvlink_groups(topology: NodeTopology, max_nvlinks: int) -> list[NvlinkG
     """
     groups = []
     for members in connected_components(topology.num_devices, topology.nvlinks):
-        counts = {topology.nvlinks[a][b] for a in members for b in members if a != b}
+        nvlink_counts = {topology.nvlinks[a][b] for a in members for b in members if a != b}
         direct_links_needed = max(sum(topology.nvlinks[device]) for device in members)
         if len(members) == 1:
             continue
-        if direct_links_needed > max_nvlinks and (len(counts) > 1 or max(counts) > max_nvlinks):
-            num_nvlinks = max(counts) if len(counts) == 1 else direct_links_needed
+        if direct_links_needed > max_nvlinks and (
+            len(nvlink_counts) > 1 or max(nvlink_counts) > max_nvlinks
+        ):
+            num_nvlinks = max(nvlink_counts) if len(nvlink_counts) == 1 else direct_links_needed
             raise NodeFileError(
                 f"has {num_nvlinks} NVLinks per GPU, but the plan's GPU has {max_nvlinks}; set"
                 " cluster.device to that node's GPU"
             )
-        groups.append(NvlinkGroup(members, max(counts) if direct_links_needed > max_nvlinks else 0))
+        groups.append(
+            NvlinkGroup(members, max(nvlink_counts) if direct_links_needed > max_nvlinks else 0)
+        )
     return groups
 
 
 def connected_components(size: int, adjacency: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-    """Return the connected components of the first `size` nodes.
+    """Return the connected components among the first `size` vertices of a graph.
 
     >>> connected_components(3, [[0, 0, 1], [0, 0, 0], [1, 0, 0]])
     [(0, 2), (1,)]

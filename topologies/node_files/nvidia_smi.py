@@ -30,7 +30,7 @@ _EXPECTED_CELLS = "expected NV#, PIX, PXB, PHB, NODE or SYS"
 
 
 class _TopoMatrix(NamedTuple):
-    """One matrix: its column names, its rows by name, and each row's CPU affinity."""
+    """A matrix printed by `nvidia-smi topo`: column names, rows and CPU affinities."""
 
     columns: tuple[str, ...]
     rows: dict[str, tuple[str, ...]]
@@ -43,39 +43,39 @@ def parse_nvidia_smi_topo(text: str) -> NodeTopology:
     Raises:
         NodeFileError: The matrix is missing or invalid.
     """
-    tables = _find_matrices(_ANSI_ESCAPE.sub("", text))
-    if not tables:
+    matrices = _find_matrices(_ANSI_ESCAPE.sub("", text))
+    if not matrices:
         raise NodeFileError(
             "has no GPU matrix; save the output of `nvidia-smi topo -m`, or the"
             " file that NCCL writes to NCCL_TOPO_DUMP_FILE"
         )
-    topology_tables = [table for table in tables if not _is_p2p_status(table)]
-    topologies = {_matrix_to_topology(table) for table in topology_tables or tables}
+    topology_matrices = [matrix for matrix in matrices if not _is_p2p_status(matrix)]
+    topologies = {_matrix_to_topology(matrix) for matrix in topology_matrices or matrices}
     if len(topologies) > 1:
         raise NodeFileError("has different matrices for several nodes; keep only one node's matrix")
     return topologies.pop()
 
 
 def _find_matrices(text: str) -> list[_TopoMatrix]:
-    tables: list[_TopoMatrix] = []
+    matrices: list[_TopoMatrix] = []
     for line in text.splitlines():
         words = line.strip("#>|/* \t").split()
         if not words:
             continue
         if _GPU_NAME.fullmatch(words[0]) and "X" not in words:
-            columns = [*words, "CPU"]
-            tables.append(_TopoMatrix(tuple(columns[: columns.index("CPU")]), {}, {}))
-        elif tables and words[0] in tables[-1].columns:
-            table = tables[-1]
-            end = len(table.columns) + 1
-            table.rows.setdefault(words[0], tuple(words[1:end]))
-            table.affinity.setdefault(words[0], "".join(words[end : end + 1]))
-    return tables
+            column_names = [*words, "CPU"]
+            matrices.append(_TopoMatrix(tuple(column_names[: column_names.index("CPU")]), {}, {}))
+        elif matrices and words[0] in matrices[-1].columns:
+            matrix = matrices[-1]
+            end = len(matrix.columns) + 1
+            matrix.rows.setdefault(words[0], tuple(words[1:end]))
+            matrix.affinity.setdefault(words[0], "".join(words[end : end + 1]))
+    return matrices
 
 
-def _is_p2p_status(table: _TopoMatrix) -> bool:
+def _is_p2p_status(matrix: _TopoMatrix) -> bool:
     """Return whether a matrix is the output of `nvidia-smi topo -p2p` instead."""
-    return {cell for row in table.rows.values() for cell in row} <= _P2P_STATUSES
+    return {cell for row in matrix.rows.values() for cell in row} <= _P2P_STATUSES
 
 
 def _is_connection_type(word: str) -> bool:
@@ -83,15 +83,15 @@ def _is_connection_type(word: str) -> bool:
     return is_pcie or _NVLINK_CELL.fullmatch(word) is not None
 
 
-def _matrix_to_topology(table: _TopoMatrix) -> NodeTopology:
-    devices = [name for name in table.columns if _GPU_NAME.fullmatch(name)]
-    names = [*devices, *(name for name in table.columns if name not in devices)]
+def _matrix_to_topology(matrix: _TopoMatrix) -> NodeTopology:
+    devices = [name for name in matrix.columns if _GPU_NAME.fullmatch(name)]
+    names = [*devices, *(name for name in matrix.columns if name not in devices)]
     if len(set(names)) < len(names) or len(names) > MAX_ENDPOINTS:
         raise NodeFileError(
             f"has an invalid header of {len(names)} columns; each column name must be unique"
         )
     for name in devices:
-        row = table.rows.get(name, ())
+        row = matrix.rows.get(name, ())
         if len(row) < len(names):
             problem = f"{len(row)} of {len(names)} columns" if row else "no row"
             raise NodeFileError(
@@ -99,14 +99,14 @@ def _matrix_to_topology(table: _TopoMatrix) -> NodeTopology:
                 " output of `nvidia-smi topo -m`"
             )
     cells_by_name = {
-        name: dict(zip(table.columns, row, strict=False)) for name, row in table.rows.items()
+        name: dict(zip(matrix.columns, row, strict=False)) for name, row in matrix.rows.items()
     }
     cells = [[_connection_type(cells_by_name, a, b) for b in names] for a in names]
     nvlinks = [
         [_nvlink_count(cells[a][b]) for b in range(len(devices))] for a in range(len(devices))
     ]
     listed_distances = [[_pcie_distance(cell) for cell in row] for row in cells]
-    affinities = [table.affinity.get(name, "") for name in names]
+    affinities = [matrix.affinity.get(name, "") for name in names]
     distances = [list(row) for row in listed_distances]
     for a, b in product(range(len(names)), repeat=2):
         if listed_distances[a][b] < 0:
@@ -116,7 +116,7 @@ def _matrix_to_topology(table: _TopoMatrix) -> NodeTopology:
 
 
 def _connection_type(cells_by_name: Mapping[str, Mapping[str, str]], a: str, b: str) -> str:
-    """Return the cell for two endpoints, or an empty string if neither row has it."""
+    """Return the connection type of two endpoints, such as `PIX`, or "" if it is not listed."""
     if a == b:
         return "X"
     forward = cells_by_name.get(a, {}).get(b, "")

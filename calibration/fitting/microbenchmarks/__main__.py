@@ -10,13 +10,13 @@ from pathlib import Path
 
 import click
 
+from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting.microbenchmarks.fit_rates import (
-    REQUIRED_TABLES,
+    REQUIRED_CSV_FILES,
     BenchmarkScore,
     fit_kernel_rates,
     format_rates_file,
 )
-from rehearsal.calibration.program import run_program
 from rehearsal.topologies.kernel_rates import KERNEL_RATES_DIR
 
 _COLUMN_TITLES = ("held out", "bias", "no burst", "inherited", "unfitted")
@@ -24,8 +24,8 @@ _COLUMN_TITLES = ("held out", "bias", "no burst", "inherited", "unfitted")
 
 def _format_score(score: BenchmarkScore) -> str:
     errors = ("" if math.isnan(error) else f"{error:.1%}" for error in score[3:])
-    cells = "".join(f"{cell:>10}" for cell in errors)
-    return f"{score.label:36}{score.device:16}{score.num_rows:5}{cells}".rstrip()
+    error_columns = "".join(f"{cell:>10}" for cell in errors)
+    return f"{score.label:36}{score.device:16}{score.num_rows:5}{error_columns}".rstrip()
 
 
 @click.command("fitting.microbenchmarks")
@@ -33,7 +33,7 @@ def _format_score(score: BenchmarkScore) -> str:
 @click.option("--write", is_flag=True, help="Replace the files in topologies/kernel_rates.")
 def _fit_command(folder: Path, *, write: bool) -> None:
     """Fit kernel and NVLink rates on the tables in FOLDER, and print median errors."""
-    if missing := [name for name in REQUIRED_TABLES if not (folder / name).is_file()]:
+    if missing := [name for name in REQUIRED_CSV_FILES if not (folder / name).is_file()]:
         raise click.UsageError(f"{folder} lacks {', '.join(missing)}")
     rates, scores = fit_kernel_rates(folder, partial(click.echo, err=True))
     click.echo(f"{'':52}{'rows':>5}" + "".join(f"{title:>10}" for title in _COLUMN_TITLES))

@@ -94,44 +94,55 @@ def _predict_times(
     return times
 
 
-def _link_tables(fabric: str, values: ParamValues) -> dict[str, dict[str, Any]]:
+def _group_link_constants(fabric: str, values: ParamValues) -> dict[str, dict[str, Any]]:
     """Group fitted values into the `LinkFit` fields of each protocol."""
-    tables = {}
+    constants_by_link = {}
     for protocol in _PROTOCOL_PRIORS:
         prefix = f"{protocol}."
-        table: dict[str, Any] = {
+        link_constants: dict[str, Any] = {
             key.removeprefix(prefix): value
             for key, value in values.items()
             if key.startswith(prefix)
         }
-        if not table:
+        if not link_constants:
             continue
         if protocol != "nvls":
-            table.setdefault("own_part", values["own_part"])
+            link_constants.setdefault("own_part", values["own_part"])
         if protocol in _ALGORITHM_BY_PROTOCOL:
-            table |= {"algorithms": (_ALGORITHM_BY_PROTOCOL[protocol],), "protocol": protocol}
+            link_constants |= {
+                "algorithms": (_ALGORITHM_BY_PROTOCOL[protocol],),
+                "protocol": protocol,
+            }
         # A send is an all-to-all of two ranks.
-        table["transfer"] = float(f"{values['all-to-all.start'] + values['all-to-all.hop']:.4g}")
-        tables[fabric if protocol == "simple" else f"{fabric}.{protocol}"] = table
-    return tables
+        link_constants["transfer"] = float(
+            f"{values['all-to-all.start'] + values['all-to-all.hop']:.4g}"
+        )
+        constants_by_link[fabric if protocol == "simple" else f"{fabric}.{protocol}"] = (
+            link_constants
+        )
+    return constants_by_link
 
 
 def _read_nvlink_rows(folder: Path) -> dict[str, list[CsvRow]]:
     rows_by_device = group_rows(read_csv_rows(folder / "nccl-one-node.csv"), "device")
     return {
-        device_name: rows
-        for (device_name,), rows in rows_by_device.items()
+        device_name: benchmark_rows
+        for (device_name,), benchmark_rows in rows_by_device.items()
         if get_link(get_device(device_name).fabric).kind == "nvlink"
     }
 
 
 def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield each device's `links` section. Devices with equal NVLink share a fit."""
+    """Fit NVLink latency and efficiency per NCCL protocol; yield the values per device."""
     rows_by_device = _read_nvlink_rows(folder)
     for fabric in sorted({get_device(device_name).fabric for device_name in rows_by_device}):
         device_names = [name for name in rows_by_device if get_device(name).fabric == fabric]
-        rows = [row for device_name in device_names for row in rows_by_device[device_name]]
-        rows = list(compress(rows, ~held_out_mask(rows, *_SHAPE_COLUMNS)))
+        benchmark_rows = [
+            row for device_name in device_names for row in rows_by_device[device_name]
+        ]
+        benchmark_rows = list(
+            compress(benchmark_rows, ~held_out_mask(benchmark_rows, *_SHAPE_COLUMNS))
+        )
         base_profile = load_profile(get_device(device_names[0]).profile)
         ranges = {"own_part": _LOCAL_COPY_RANGE, "all-to-all.own_part": _LOCAL_COPY_RANGE}
         for protocol, (start, hop, efficiency) in _PROTOCOL_PRIORS.items():
@@ -143,16 +154,24 @@ def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
                     ),
                     f"{protocol}.efficiency": ParamRange(efficiency, 0.05, 0.95),
                 }
-        values = fit_parameters(ranges, partial(_time_ratios, device_names[0], rows, base_profile))
+        values = fit_parameters(
+            ranges, partial(_time_ratios, device_names[0], benchmark_rows, base_profile)
+        )
         for device_name in device_names:
-            yield device_name, {"source": AICONFIGURATOR_SOURCE, **_link_tables(fabric, values)}
+            yield (
+                device_name,
+                {"source": AICONFIGURATOR_SOURCE, **_group_link_constants(fabric, values)},
+            )
 
 
 def _time_ratios(
     device_name: str, rows: Sequence[CsvRow], base_profile: Profile, values: ParamValues
 ) -> FloatArray:
-    tables = _link_tables(get_device(device_name).fabric, values)
-    links = {key: LinkFit(**table) for key, table in tables.items()}
+    constants_by_link = _group_link_constants(get_device(device_name).fabric, values)
+    links = {
+        link_name: LinkFit(**link_constants)
+        for link_name, link_constants in constants_by_link.items()
+    }
     times = _predict_times(
         device_name, rows, "auto", replace_profile_fields(base_profile, {"links": links}), {}
     )
@@ -171,17 +190,17 @@ def _build_scoring_problem(
     )
 
 
-def collective_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield the collectives of at least 1 MiB, for scoring only.
+def iter_collective_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield NCCL benchmarks of at least 1 MiB, used only to report prediction errors.
 
-    Network efficiency is site-specific, so Echo's is fitted but not saved.
+    Network efficiency differs by cluster, so that of the Echo dataset is fitted but not saved.
     """
-    for device_name, rows in _read_nvlink_rows(folder).items():
-        yield _build_scoring_problem(device_name, "NVLink collectives", rows, "auto")
+    for device_name, benchmark_rows in _read_nvlink_rows(folder).items():
+        yield _build_scoring_problem(device_name, "NVLink collectives", benchmark_rows, "auto")
     echo_rows = read_csv_rows(folder / "nccl-a100-nodes.csv")
-    for (device_name,), rows in group_rows(echo_rows, "device").items():
-        intra_node = [row for row in rows if int(row["ranks"]) <= _GPUS_PER_NODE]
-        inter_node = [row for row in rows if int(row["ranks"]) > _GPUS_PER_NODE]
+    for (device_name,), benchmark_rows in group_rows(echo_rows, "device").items():
+        intra_node = [row for row in benchmark_rows if int(row["ranks"]) <= _GPUS_PER_NODE]
+        inter_node = [row for row in benchmark_rows if int(row["ranks"]) > _GPUS_PER_NODE]
         for problem in (
             _build_scoring_problem(device_name, "Echo all-reduce, one node", intra_node, "auto"),
             _build_scoring_problem(device_name, "Echo all-reduce, 2-16 nodes", inter_node, "auto"),

@@ -1,4 +1,4 @@
-"""Fit and score every section of the kernel rate files, and format the files."""
+"""Fit each GPU's kernel rates to microbenchmarks, report errors and format them as TOML."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
     read_csv_rows,
 )
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.pricing.kernels import analytical_kernel_time
+from rehearsal.simulator.pricing.analytical_kernel_times import analytical_kernel_time
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates import (
@@ -42,13 +42,13 @@ from rehearsal.topologies.kernel_rates import (
     KernelRates,
     RateSections,
     attention_kernels,
-    hardware_fields,
+    microbenchmark_profile_fields,
     replace_profile_fields,
 )
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 
-REQUIRED_TABLES = (
+REQUIRED_CSV_FILES = (
     "products.csv",
     "attention-forward.csv",
     "experts-forward.csv",
@@ -67,7 +67,7 @@ _NO_OVERLAP_CONSTANTS = {
 }
 
 PUBLISHED_PREFIX = "calibration/published"
-_TABLES = {  # default device and attention kernel
+_DEFAULTS_BY_CSV_FILE = {  # default device and attention kernel
     "kernels-a100-pcie.csv": ("a100-pcie-80gb", ""),
     "kernels-b200.csv": ("b200-sxm-180gb", "cudnn"),
     "flash-attention.csv": ("", "flash-2"),
@@ -79,8 +79,12 @@ _FORWARD_BACKWARD_RANGES = {
     key: ATTENTION_RANGES[key] for key in ("attention_efficiency", "attention_ramp")
 }
 _DEVICES_WITHOUT_MOE_DATA = {"a100-pcie-80gb"}  # no Ampere GPU was timed with balanced experts
-_MIN_TIME = 1e-4  # Python call overhead dominates shorter kernels
-_MEASURED_FORWARD = {("ampere", "flash-2"), ("hopper", "cudnn"), ("blackwell", "cudnn")}
+_MIN_KERNEL_TIME = 1e-4  # Python call overhead dominates shorter kernels
+_KERNELS_WITH_MEASURED_FORWARD = {
+    ("ampere", "flash-2"),
+    ("hopper", "cudnn"),
+    ("blackwell", "cudnn"),
+}
 
 
 def _predict_times(
@@ -98,27 +102,27 @@ def _predict_times(
     )
 
 
-def _parse_row(row: CsvRow) -> tuple[Sequence[KernelWork], float]:
+def _parse_benchmark_row(row: CsvRow) -> tuple[Sequence[KernelWork], float]:
     is_attention = row["kind"] == "attention"
     kernels, flop = parse_attention_row(row) if is_attention else parse_gemm_row(row, 2.0)
     return kernels, measured_time(row, flop)
 
 
-def training_kernel_problems() -> Iterator[BenchmarkProblem]:
-    """Yield a problem per table, device and kind. Without ranges it is only scored."""
-    for table, (default_device, kernel_name) in _TABLES.items():
+def iter_training_kernel_problems() -> Iterator[BenchmarkProblem]:
+    """Yield a fit problem per published kernel benchmark, device and kind of kernel."""
+    for csv_name, (default_device, kernel_name) in _DEFAULTS_BY_CSV_FILE.items():
         all_rows = (
-            {"device": default_device, **row} for row in read_csv_rows(PUBLISHED_DIR / table)
+            {"device": default_device, **row} for row in read_csv_rows(PUBLISHED_DIR / csv_name)
         )
-        long_rows = (row for row in all_rows if _parse_row(row)[1] >= _MIN_TIME)
+        long_rows = (row for row in all_rows if _parse_benchmark_row(row)[1] >= _MIN_KERNEL_TIME)
         for (device_name, kind), rows in group_rows(long_rows, "device", "kind").items():
             if not attention_kernels(get_device(device_name)):
                 continue
-            kernels_by_row, times = zip(*map(_parse_row, rows), strict=True)
+            kernels_by_row, times = zip(*map(_parse_benchmark_row, rows), strict=True)
             section, ranges, is_held_out = "", {}, np.ones(len(rows), bool)
             if kind == "attention" and kernel_name:
                 section, architecture = kernel_name, get_device(device_name).architecture
-                has_forward = (architecture, kernel_name) in _MEASURED_FORWARD
+                has_forward = (architecture, kernel_name) in _KERNELS_WITH_MEASURED_FORWARD
                 ranges = _BACKWARD_RANGES if has_forward else _FORWARD_BACKWARD_RANGES
                 is_held_out = held_out_mask(rows, "tokens", "heads", "key_width")
             elif kind == "grouped" and device_name in _DEVICES_WITHOUT_MOE_DATA:
@@ -127,8 +131,8 @@ def training_kernel_problems() -> Iterator[BenchmarkProblem]:
             yield BenchmarkProblem(
                 device=device_name,
                 section=section,
-                label=f"{table} {kind}",
-                source=f"{PUBLISHED_PREFIX}/{table}",
+                label=f"{csv_name} {kind}",
+                source=f"{PUBLISHED_PREFIX}/{csv_name}",
                 ranges=ranges,
                 setup={},
                 predict_times=partial(_predict_times, device_name, kernels_by_row),
@@ -138,7 +142,7 @@ def training_kernel_problems() -> Iterator[BenchmarkProblem]:
 
 
 class BenchmarkScore(NamedTuple):
-    """Median absolute errors on the held-out rows of one problem.
+    """Median absolute kernel-time errors on the held-out shapes of one benchmark.
 
     Fields:
         label: The kind of kernel.
@@ -160,12 +164,14 @@ class BenchmarkScore(NamedTuple):
 
 
 def _build_profile(problem: BenchmarkProblem, rates: KernelRates) -> Profile:
-    """Build a problem's profile. Its section names the dtype or attention kernel."""
+    """Build the calibration profile for a benchmark's device, dtype and attention kernel."""
     datasheet, section = get_device(problem.device), problem.section
     if "attention_backward" in problem.ranges and section not in rates.get(datasheet.name, {}):
         section = ""  # inherit the forward pass from the measured kernel
     is_dtype_section = "narrow_efficiency" in problem.ranges
-    fields = hardware_fields(datasheet, section if is_dtype_section else "bf16", section, rates)
+    fields = microbenchmark_profile_fields(
+        datasheet, section if is_dtype_section else "bf16", section, rates
+    )
     return replace_profile_fields(load_profile(datasheet.profile), fields)
 
 
@@ -174,8 +180,8 @@ def _time_ratios(problem: BenchmarkProblem, profile: Profile, setup: ParamValues
     return ratios
 
 
-def _solve(problem: BenchmarkProblem, rates: _FittedRates) -> ParamValues:
-    """Fit a problem, store the result in `rates` and return its nuisance values."""
+def _fit_benchmark(problem: BenchmarkProblem, rates: _FittedRates) -> ParamValues:
+    """Fit a benchmark's constants into `rates`; return the benchmark-only parameters."""
     if not problem.ranges and not problem.setup:
         return {}
     base_profile, fixed = _build_profile(problem, rates), {}
@@ -200,7 +206,7 @@ def _solve(problem: BenchmarkProblem, rates: _FittedRates) -> ParamValues:
 def fit_kernel_rates(
     folder: Path, progress: Callable[[str], None]
 ) -> tuple[KernelRates, list[BenchmarkScore]]:
-    """Fit the kernel rates to the tables in `folder`, and score them."""
+    """Fit kernel rates to the benchmark CSVs in `folder`; return them and their errors."""
     rates: _FittedRates = {}
     progress("NVLink")
     for device_name, links in collectives.fit_nvlink(folder):
@@ -212,13 +218,13 @@ def fit_kernel_rates(
             initial_ratios = _time_ratios(problem, _build_profile(problem, rates), {})
         else:
             initial_ratios = np.full(1, np.nan)
-        solved.append((problem, _solve(problem, rates), _median_error(initial_ratios)))
+        solved.append((problem, _fit_benchmark(problem, rates), _median_error(initial_ratios)))
     _copy_cudnn_backward(rates)
     return rates, [_score_problem(*solution, rates) for solution in solved]
 
 
 def _copy_cudnn_backward(rates: _FittedRates) -> None:
-    """Use cuDNN's backward efficiency for FlashAttention-3, which no table has."""
+    """Use cuDNN's backward efficiency for FlashAttention-3, which no benchmark measured."""
     for sections in rates.values():
         if "flash-3" in sections and "cudnn" in sections:
             flash, cudnn = sections["flash-3"], sections["cudnn"]
@@ -228,14 +234,16 @@ def _copy_cudnn_backward(rates: _FittedRates) -> None:
 
 
 def _iter_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield all problems, each after those whose coefficients it needs."""
-    yield from kernels.elementwise_problems(folder)
+    """Yield all kernel and collective fit problems, each after those it depends on."""
+    yield from kernels.iter_elementwise_problems(folder)
     # BF16 first, because the low-precision fits build on its coefficients.
-    yield from sorted(kernels.gemm_problems(folder), key=lambda problem: problem.section != "gemm")
-    yield from kernels.attention_problems(folder)
-    yield from kernels.expert_problems(folder)
-    yield from collectives.collective_problems(folder)
-    yield from training_kernel_problems()
+    yield from sorted(
+        kernels.iter_gemm_problems(folder), key=lambda problem: problem.section != "gemm"
+    )
+    yield from kernels.iter_attention_problems(folder)
+    yield from kernels.iter_expert_problems(folder)
+    yield from collectives.iter_collective_problems(folder)
+    yield from iter_training_kernel_problems()
 
 
 def _median_error(ratios: FloatArray) -> float:
@@ -270,6 +278,6 @@ def _score_problem(
 
 def format_rates_file(sections: RateSections) -> str:
     """Format a device's kernel rates as TOML."""
-    tables: Mapping[str, Any] = {"format": FORMAT_VERSION, **sections}
+    document: Mapping[str, Any] = {"format": FORMAT_VERSION, **sections}
     command = "python -m rehearsal.calibration.fitting.microbenchmarks FOLDER --write"
-    return f"# Written by `{command}`.\n{tomlkit.dumps(tables)}"
+    return f"# Written by `{command}`.\n{tomlkit.dumps(document)}"

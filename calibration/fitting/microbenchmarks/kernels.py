@@ -36,7 +36,7 @@ from rehearsal.models.kernel_work import (
     gemm_kernel,
     memory_kernel,
 )
-from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates, analytical_kernel_time
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.kernel_rates import attention_kernels
 from rehearsal.topologies.profile import Profile
@@ -93,7 +93,7 @@ def device_rates(
 
 
 def burst_kernel_time(kernel: KernelWork, rates: DeviceRates, burst: float) -> Any:
-    """Return a kernel's time on a cool GPU, which throttles `burst` seconds less."""
+    """Return a kernel's time on a cool GPU, which loses `burst` seconds less to throttling."""
     unthrottled_profile = replace(rates.profile, sustained_efficiency=1.0, attention_sustained=0.0)
     unthrottled_time = analytical_kernel_time(kernel, replace(rates, profile=unthrottled_profile))
     return np.maximum(unthrottled_time, analytical_kernel_time(kernel, rates) - burst)
@@ -120,17 +120,17 @@ def _memory_bound_times(device_name: str, num_bytes: Any, profile: Profile, _: P
     return analytical_kernel_time(memory_kernel("", num_bytes), device_rates(device_name, profile))
 
 
-def elementwise_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield problems for streaming kernels on tensors far larger than the L2 cache.
+def iter_elementwise_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield fit problems for element-wise kernels on tensors far larger than the L2 cache.
 
     The kernels of a transformer block are only scored: its adds hit the cache, and its norms and
     activations are specific to one serving library.
     """
     block_rows = read_csv_rows(folder / "block-forward.csv")
-    for (device_name,), rows in group_rows(block_rows, "device").items():
-        hidden_size = column(rows, "hidden")
-        ffn_size = column(rows, "feed_forward") / column(rows, "tensor")
-        is_held_out = held_out_mask(rows, "hidden", "tokens")
+    for (device_name,), device_rows in group_rows(block_rows, "device").items():
+        hidden_size = column(device_rows, "hidden")
+        ffn_size = column(device_rows, "feed_forward") / column(device_rows, "tensor")
+        is_held_out = held_out_mask(device_rows, "hidden", "tokens")
         for kernel_name, elements_accessed in (
             ("add", 3 * hidden_size),
             ("activation", 3 * ffn_size),
@@ -139,9 +139,9 @@ def elementwise_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             predict = partial(
                 _memory_bound_times,
                 device_name,
-                _BF16_BYTES * elements_accessed * column(rows, "tokens"),
+                _BF16_BYTES * elements_accessed * column(device_rows, "tokens"),
             )
-            times = column(rows, f"{kernel_name}_us") * MICROSECOND
+            times = column(device_rows, f"{kernel_name}_us") * MICROSECOND
             label = f"element-wise {kernel_name}"
             yield BenchmarkProblem(
                 device_name,
@@ -156,13 +156,15 @@ def elementwise_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             )
     operator_rows = read_csv_rows(folder / "elementwise-fp32.csv")
     streaming_rows = (row for row in operator_rows if row["function"] in _MEMORY_PASSES)
-    for (device_name,), rows in group_rows(streaming_rows, "device").items():
+    for (device_name,), device_rows in group_rows(streaming_rows, "device").items():
         if attention_kernels(get_device(device_name)):
-            passes = np.array([_MEMORY_PASSES[row["function"]] for row in rows])
-            num_bytes = _FP32_BYTES * passes * column(rows, "rows") * column(rows, "columns")
-            times = column(rows, "time_us") * MICROSECOND
+            passes = np.array([_MEMORY_PASSES[row["function"]] for row in device_rows])
+            num_bytes = (
+                _FP32_BYTES * passes * column(device_rows, "rows") * column(device_rows, "columns")
+            )
+            times = column(device_rows, "time_us") * MICROSECOND
             predict = partial(_memory_bound_times, device_name, num_bytes)
-            is_held_out = held_out_mask(rows, "rows", "columns")
+            is_held_out = held_out_mask(device_rows, "rows", "columns")
             yield BenchmarkProblem(
                 device_name,
                 "elementwise",
@@ -190,12 +192,14 @@ def _low_precision_gemm_times(
     return burst_kernel_time(kernel, rates, setup["burst"]) + cast_time
 
 
-def gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield dense GEMM problems. Rows are held out by weight shape."""
-    tables = group_rows(read_csv_rows(folder / "products.csv"), "format", "device")
-    for (dtype, device_name), rows in tables.items():
-        shape = [column(rows, key) for key in ("rows", "columns", "inner")]
-        times_and_split = median_times(rows), held_out_mask(rows, "columns", "inner")
+def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield a dense GEMM fit problem per dtype and device, holding out some weight shapes."""
+    rows_by_dtype_and_device = group_rows(
+        read_csv_rows(folder / "products.csv"), "format", "device"
+    )
+    for (dtype, device_name), device_rows in rows_by_dtype_and_device.items():
+        shape = [column(device_rows, key) for key in ("rows", "columns", "inner")]
+        times_and_split = median_times(device_rows), held_out_mask(device_rows, "columns", "inner")
         if dtype == "bf16":
             predict = partial(_bf16_gemm_times, device_name, _gemm_work(*shape))
             yield BenchmarkProblem(
@@ -224,13 +228,13 @@ def gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             *times_and_split,
         )
     block_rows = read_csv_rows(folder / "block-forward.csv")
-    for (device_name,), rows in group_rows(block_rows, "device").items():
-        if ("bf16", device_name) not in tables:
-            yield _mlp_gemm_problem(device_name, rows)
+    for (device_name,), device_rows in group_rows(block_rows, "device").items():
+        if ("bf16", device_name) not in rows_by_dtype_and_device:
+            yield _mlp_gemm_problem(device_name, device_rows)
 
 
 def _mlp_gemm_problem(device_name: str, rows: Sequence[CsvRow]) -> BenchmarkProblem:
-    """Return the problem of a gated MLP's two GEMMs on one TP rank."""
+    """Return the fit problem for a gated MLP's two GEMMs on one tensor-parallel rank."""
     hidden_size = column(rows, "hidden")
     ffn_size = column(rows, "feed_forward") / column(rows, "tensor")
     kernel = _gemm_work(
@@ -255,7 +259,7 @@ def _mlp_gemm_problem(device_name: str, rows: Sequence[CsvRow]) -> BenchmarkProb
 
 
 def _attention_work(rows: Sequence[CsvRow]) -> KernelWork:
-    """Stack the forward kernels of all rows into one kernel of arrays."""
+    """Combine all benchmarked attention forward kernels into one with array-valued fields."""
     kernels: list[KernelWork] = []
     for row in rows:
         num_heads, seq_len, head_dim = (int(row[key]) for key in ("heads", "tokens", "width"))
@@ -283,14 +287,20 @@ def _attention_times(
     return attention_time + _harness_time(kv_cache_bytes, rates, setup)
 
 
-def attention_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield forward attention problems. Rows are held out across batch sizes."""
-    table = read_csv_rows(folder / "attention-forward.csv")
-    for (device_name,), rows in group_rows(table, "device").items():
-        keys = ("batch", "tokens", "kv_heads", "width")
-        kv_cache_bytes = 4 * _BF16_BYTES * np.prod([column(rows, key) for key in keys], axis=0)
-        predict = partial(_attention_times, device_name, _attention_work(rows), kv_cache_bytes)
-        is_held_out = held_out_mask(rows, "tokens", "heads", "width", "window")
+def iter_attention_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield an attention-forward fit problem per device, holding out some shapes."""
+    all_rows = read_csv_rows(folder / "attention-forward.csv")
+    for (device_name,), device_rows in group_rows(all_rows, "device").items():
+        kv_shape_columns = ("batch", "tokens", "kv_heads", "width")
+        kv_cache_bytes = (
+            4
+            * _BF16_BYTES
+            * np.prod([column(device_rows, key) for key in kv_shape_columns], axis=0)
+        )
+        predict = partial(
+            _attention_times, device_name, _attention_work(device_rows), kv_cache_bytes
+        )
+        is_held_out = held_out_mask(device_rows, "tokens", "heads", "width", "window")
         kernel_name = attention_kernels(get_device(device_name))[0]
         yield BenchmarkProblem(
             device_name,
@@ -300,7 +310,7 @@ def attention_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             ATTENTION_RANGES,
             _BURST_RANGES | _HARNESS_RANGES,
             predict,
-            median_times(rows),
+            median_times(device_rows),
             is_held_out,
         )
 
@@ -317,15 +327,17 @@ def _expert_times(
     return gemm_time + _harness_time(bytes_accessed, rates, setup)
 
 
-def expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
-    """Yield MoE problems with balanced routing. Rows are held out by weight shape."""
-    table = read_csv_rows(folder / "experts-forward.csv")
-    balanced_rows = (row for row in table if row["routing"] == "balanced")
-    for (device_name,), rows in group_rows(balanced_rows, "device").items():
-        hidden_size, ffn_size = column(rows, "hidden"), column(rows, "expert_width")
-        num_experts = column(rows, "experts")
-        tokens_per_expert = column(rows, "tokens") * column(rows, "top_k") / num_experts
-        num_local_experts = num_experts / column(rows, "expert_ranks")
+def iter_expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield a grouped-GEMM fit problem per device, from MoE runs with balanced routing."""
+    all_rows = read_csv_rows(folder / "experts-forward.csv")
+    balanced_rows = (row for row in all_rows if row["routing"] == "balanced")
+    for (device_name,), device_rows in group_rows(balanced_rows, "device").items():
+        hidden_size, ffn_size = column(device_rows, "hidden"), column(device_rows, "expert_width")
+        num_experts = column(device_rows, "experts")
+        tokens_per_expert = (
+            column(device_rows, "tokens") * column(device_rows, "top_k") / num_experts
+        )
+        num_local_experts = num_experts / column(device_rows, "expert_ranks")
         kernels = [
             replace(
                 gemm_kernel(
@@ -345,7 +357,7 @@ def expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             _BF16_BYTES * num_local_experts * tokens_per_expert * (3 * hidden_size + 3 * ffn_size)
         )
         predict = partial(_expert_times, device_name, kernels, bytes_accessed)
-        is_held_out = held_out_mask(rows, "hidden", "expert_width", "expert_ranks")
+        is_held_out = held_out_mask(device_rows, "hidden", "expert_width", "expert_ranks")
         yield BenchmarkProblem(
             device_name,
             "grouped",
@@ -354,6 +366,6 @@ def expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             GROUPED_GEMM_RANGES,
             _BURST_RANGES | _HARNESS_RANGES,
             predict,
-            median_times(rows),
+            median_times(device_rows),
             is_held_out,
         )

@@ -1,4 +1,4 @@
-"""Benchmark tables, their train/test split by shape, and a robust fit."""
+"""Read microbenchmark CSVs, split them by shape and fit parameters by least squares."""
 
 from __future__ import annotations
 
@@ -69,27 +69,30 @@ def read_csv_rows(path: Path) -> list[CsvRow]:
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
-def group_rows(rows: Iterable[CsvRow], *keys: str) -> dict[tuple[str, ...], list[CsvRow]]:
+def group_rows(rows: Iterable[CsvRow], *column_names: str) -> dict[tuple[str, ...], list[CsvRow]]:
     """Group rows by their values in the given columns."""
     groups: dict[tuple[str, ...], list[CsvRow]] = {}
     for row in rows:
-        groups.setdefault(tuple(row[key] for key in keys), []).append(row)
+        groups.setdefault(tuple(row[column_name] for column_name in column_names), []).append(row)
     return dict(sorted(groups.items()))
 
 
 def column(rows: Sequence[CsvRow], key: str) -> Any:
-    """Return a column as an array, which the kernel formulas accept as a number."""
+    """Return one CSV column as a float array."""
     return np.array([float(row[key]) for row in rows])
 
 
 def median_times(rows: Sequence[CsvRow]) -> FloatArray:
     """Return each row's median time over the libraries that measured it [s]."""
-    times = ([float(row[key]) for key in _LIBRARY_COLUMNS if row.get(key)] for row in rows)
+    times = (
+        [float(row[column_name]) for column_name in _LIBRARY_COLUMNS if row.get(column_name)]
+        for row in rows
+    )
     return np.array([statistics.median(library_times) for library_times in times]) * MICROSECOND
 
 
 def held_out_mask(rows: Sequence[CsvRow], *shape_columns: str) -> NDArray[np.bool_]:
-    """Hold out a third of the shapes, by a hash that is the same for all devices."""
+    """Return a mask of the held-out rows: a third of the shapes, the same on all devices."""
     # CRC32, because `hash` of a string differs between processes.
     shape_keys = (" ".join(row[key] for key in shape_columns) for row in rows)
     return np.array(
@@ -100,7 +103,7 @@ def held_out_mask(rows: Sequence[CsvRow], *shape_columns: str) -> NDArray[np.boo
 def fit_parameters(
     ranges: Mapping[str, ParamRange], ratios: Callable[[ParamValues], FloatArray]
 ) -> dict[str, float]:
-    """Return the values that bring `ratios` closest to one, to four digits."""
+    """Fit parameters so that the predicted / measured `ratios` are closest to one."""
     initial, low, high = np.log(np.array(list(ranges.values()))).T
 
     def residuals(log_values: FloatArray) -> FloatArray:

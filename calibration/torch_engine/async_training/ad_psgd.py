@@ -26,15 +26,15 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
-from rehearsal.calibration.torch_engine.recorder import Recorder
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph
 
 
 class AdPsgdExchange:
-    """One worker's background exchanges; a `ParameterExchange`.
+    """Averages one worker's weights with random neighbors in background threads (AD-PSGD).
 
     Fields:
         recorder: Set only during the recorded step.
@@ -47,7 +47,7 @@ class AdPsgdExchange:
         groups: ProcessGroups,
         seed: int,
     ) -> None:
-        """Start the threads; `seed` fixes a random graph and the peer order."""
+        """Start the averaging threads; `seed` fixes the neighbor graph and the peer order."""
         self.recorder: Recorder | None = None
         self._parameters = parameters
         self._step_start_weights = flatten_parameters(parameters).cpu()
@@ -68,7 +68,7 @@ class AdPsgdExchange:
             ]
 
     def __call__(self, steps: int) -> None:
-        """Publish the last step's update, and load the averaged weights."""
+        """Add the last step's update to the averaged weights, and load them into the model."""
         del steps
         delta = flatten_parameters(self._parameters).cpu() - self._step_start_weights
         self._add_to_weights(delta)
@@ -88,30 +88,30 @@ class AdPsgdExchange:
             self._weights = self._weights + delta
 
     def _initiate_loop(self, connections: Sequence[PeerConnection], rng: Random) -> None:
-        """Exchange with random neighbours until `close` is called."""
-        alive = list(connections)
-        while alive and not self._stop_event.is_set():
-            connection = rng.choice(alive)
-            with self._exchange_lock, _drop_if_disconnected(connection, alive):
+        """Average weights with randomly chosen neighbors until `close` is called."""
+        live_connections = list(connections)
+        while live_connections and not self._stop_event.is_set():
+            connection = rng.choice(live_connections)
+            with self._exchange_lock, _drop_if_disconnected(connection, live_connections):
                 connection.send_control(1)
                 self._average_with(connection)
         for connection in connections:
-            with _drop_if_disconnected(connection, alive):
+            with _drop_if_disconnected(connection, live_connections):
                 # 0 ends the responder loop of the neighbour.
                 connection.send_control(0)
 
     def _respond_loop(self, connection: PeerConnection) -> None:
-        """Exchange with one neighbour whenever it requests."""
-        alive = [connection]
-        while alive:
-            with _drop_if_disconnected(connection, alive):
+        """Average weights with one neighbor each time that it asks, until it stops."""
+        live_connections = [connection]
+        while live_connections:
+            with _drop_if_disconnected(connection, live_connections):
                 if not connection.recv_request(1)[0]:
                     return
                 with self._exchange_lock:
                     self._average_with(connection, is_responder=True)
 
     def _average_with(self, connection: PeerConnection, *, is_responder: bool = False) -> None:
-        """Average with a neighbour, preserving the local steps taken meanwhile."""
+        """Average weights with a neighbor, keeping the local updates made in the meantime."""
         local_weights = self._weights
         peer_weights = torch.empty_like(local_weights)
         if not is_responder:
@@ -130,25 +130,25 @@ class AdPsgdExchange:
 
 @contextmanager
 def _drop_if_disconnected(
-    connection: PeerConnection, alive: list[PeerConnection]
+    connection: PeerConnection, live_connections: list[PeerConnection]
 ) -> Iterator[None]:
-    """Remove `connection` from `alive` if its peer dies inside the block."""
+    """Remove `connection` from `live_connections` if its peer dies inside the block."""
     try:
         yield
     except RuntimeError as error:
         if not is_peer_disconnect(error):
             raise
-        if connection in alive:
-            alive.remove(connection)
+        if connection in live_connections:
+            live_connections.remove(connection)
 
 
 def _connect_neighbors(
     sync: SynchronizationSection, groups: ProcessGroups, num_workers: int, seed: int
 ) -> Iterator[PeerConnection]:
-    """Yield this worker's connections; all workers create all of them together."""
-    graph = build_neighbor_graph(sync.neighbors, num_workers, seed)
+    """Yield this worker's connections to its neighbors; all workers must call this."""
+    neighbor_graph = build_neighbor_graph(sync.neighbors, num_workers, seed)
     for initiator, responder in product(range(1, num_workers, 2), range(0, num_workers, 2)):
-        if responder in graph[initiator]:
+        if responder in neighbor_graph[initiator]:
             connection = create_connection((initiator, responder), groups)
             if connection is not None:
                 yield connection

@@ -98,7 +98,9 @@ def _pop_optimizer_states(
 ) -> dict[str, dict[str, np.ndarray[Any, Any]]]:
     """Remove the optimizer state from `arrays` and return it."""
     states: dict[str, dict[str, np.ndarray[Any, Any]]] = {}
-    for key in [key for key in arrays if key.startswith(f"{_STATES_PREFIX}/")]:
-        _, optimizer, name = key.split("/")
-        states.setdefault(optimizer, {})[name] = arrays.pop(key)
+    for array_name in [
+        array_name for array_name in arrays if array_name.startswith(f"{_STATES_PREFIX}/")
+    ]:
+        _, optimizer, state_name = array_name.split("/")
+        states.setdefault(optimizer, {})[state_name] = arrays.pop(array_name)
     return states

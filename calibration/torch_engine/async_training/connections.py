@@ -21,7 +21,7 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import devic
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.processes.rank import new_group
+from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 # The requests of a worker; `ParameterServerClient` has a method for each.
@@ -57,7 +57,7 @@ class PeerConnection(NamedTuple):
         return cast("dist.Work", dist.irecv(buffer, self.peer, group=self.data_group))
 
     def send_control(self, *values: int) -> None:
-        """Send integers on the control group."""
+        """Send integers, such as a request code and its arguments, on the control group."""
         self.isend_control(*values).wait()
 
     def isend_control(self, *values: int) -> dist.Work:
@@ -113,7 +113,7 @@ class ServerConnections(NamedTuple):
 
 
 def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> PeerConnection | None:
-    """Connect two ranks; all processes call this, and the others get None."""
+    """Connect a pair of ranks; all ranks must call this, and those outside it get None."""
     # `new_group` is collective, so ranks outside the pair must call it before they return.
     control_group, data_group = (new_group(rank_pair, backend="gloo") for _ in range(2))
     if groups.rank not in rank_pair:

@@ -24,13 +24,13 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
-from rehearsal.simulator.planning.tables.schemes import ELASTICITY
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.tables.synchronization_schemes import EASGD_MOVING_RATE
 from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph, to_undirected
 
 
 class DecentralizedElasticAveraging:
-    """One worker's pulls from its neighbours; a `ParameterExchange`."""
+    """Moves one worker's weights toward those of its neighbors (EASGD without servers)."""
 
     def __init__(
         self,
@@ -44,18 +44,20 @@ class DecentralizedElasticAveraging:
         # Rebound after each step and never mutated, so the responder threads need no lock.
         self._snapshot = flatten_parameters(parameters).cpu()
         num_workers = groups.group_size("data")
-        graph = to_undirected(build_neighbor_graph(sync.neighbors, num_workers, seed))
+        neighbor_graph = to_undirected(build_neighbor_graph(sync.neighbors, num_workers, seed))
         self._outgoing: list[PeerConnection] = []
-        incoming: list[PeerConnection] = []
+        incoming_connections: list[PeerConnection] = []
         for requester, responder in permutations(range(num_workers), 2):
-            if responder not in graph[requester]:
+            if responder not in neighbor_graph[requester]:
                 continue
             connection = create_connection((requester, responder), groups)
             if connection is not None:
-                (self._outgoing if groups.rank == requester else incoming).append(connection)
-        self._pool = ThreadPoolExecutor(max(len(incoming), 1))
+                (self._outgoing if groups.rank == requester else incoming_connections).append(
+                    connection
+                )
+        self._pool = ThreadPoolExecutor(max(len(incoming_connections), 1))
         self._responder_futures = [
-            self._pool.submit(self._respond_loop, connection) for connection in incoming
+            self._pool.submit(self._respond_loop, connection) for connection in incoming_connections
         ]
         self._pull_buffers: list[torch.Tensor] = []
         self._pending_works: list[dist.Work] = []
@@ -64,7 +66,7 @@ class DecentralizedElasticAveraging:
             self._start_pulls()
 
     def __call__(self, steps: int) -> None:
-        """Move towards the neighbours or prefetch their weights, if it is due."""
+        """After a step, move toward the neighbors' weights or prefetch them, if either is due."""
         if steps % self._period == 0:
             if not self._prefetch:
                 self._start_pulls()
@@ -74,7 +76,7 @@ class DecentralizedElasticAveraging:
             self._start_pulls()
 
     def wait_pending(self) -> None:
-        """Wait for the pulls in flight."""
+        """Wait until the requested neighbor weights have arrived."""
         for work in self._pending_works:
             work.wait()
         self._pending_works = []
@@ -101,13 +103,13 @@ class DecentralizedElasticAveraging:
         differences = [local_weights - weights.to(local_weights) for weights in self._pull_buffers]
         self._pull_buffers = []
         if differences:
-            moving_rate = ELASTICITY / (len(differences) + 1)
+            moving_rate = EASGD_MOVING_RATE / (len(differences) + 1)
             load_flat_parameters(
                 self._parameters, local_weights - moving_rate * torch.stack(differences).sum(0)
             )
 
     def _respond_loop(self, connection: PeerConnection) -> None:
-        """Send the snapshot whenever a neighbour requests it, until it disconnects."""
+        """Send this worker's latest weights whenever a neighbor asks, until it disconnects."""
         try:
             while connection.recv_request(1)[0]:
                 dist.send(self._snapshot, connection.peer, group=connection.data_group)

@@ -37,11 +37,11 @@ def flatten_parameters(parameters: Sequence[nn.Parameter]) -> torch.Tensor:
 
 
 @torch.no_grad()
-def load_flat_parameters(parameters: Sequence[nn.Parameter], flat: torch.Tensor) -> None:
-    """Overwrite the parameters, and their copies on the worker's other devices."""
+def load_flat_parameters(parameters: Sequence[nn.Parameter], flat_weights: torch.Tensor) -> None:
+    """Copy a flat tensor into the parameters and their replicas on the worker's devices."""
     shards = [unpadded_shard(parameter) for parameter in parameters]
-    segments = flat.split([shard.numel() for shard in shards])
-    for shard, segment in zip(shards, segments, strict=True):
-        shard.copy_(segment.view_as(shard))
+    chunks = flat_weights.split([shard.numel() for shard in shards])
+    for shard, chunk in zip(shards, chunks, strict=True):
+        shard.copy_(chunk.view_as(shard))
     if isinstance(parameters, OwnedParameters):
         parameters.sync_copies()

@@ -16,7 +16,7 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.prediction.runs.gossip_graphs import (
     build_neighbor_graph,
     gossip_rounds,
@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import (
 
 
 class GossipExchange:
-    """One worker's gossip rounds; a `ParameterExchange`."""
+    """Averages one worker's parameters with those of its neighbors after every step."""
 
     def __init__(
         self,
@@ -35,10 +35,10 @@ class GossipExchange:
         group: dist.ProcessGroup,
         seed: int,
     ) -> None:
-        """Compute the gossip rounds; `seed` fixes a random graph."""
+        """Compute each round's gossip peers; `seed` fixes a random neighbor graph."""
         self._parameters, self._group = parameters, group
-        graph = build_neighbor_graph(sync.neighbors, group.size(), seed)
-        self._rounds = gossip_rounds(sync.exchange, graph)
+        neighbor_graph = build_neighbor_graph(sync.neighbors, group.size(), seed)
+        self._rounds = gossip_rounds(sync.exchange, neighbor_graph)
 
     def __call__(self, steps: int) -> None:
         """Average the parameters with this round's neighbours."""
@@ -57,7 +57,9 @@ class GossipExchange:
         # One batch: under NCCL, ranks that all receive first would wait for each other.
         for work in dist.batch_isend_irecv(p2p_ops) if p2p_ops else ():
             work.wait()
-        mean = local_weights.clone()
+        averaged_weights = local_weights.clone()
         for peer, peer_weights in weights_by_peer.items():
-            mean += metropolis_weight(senders, rank, peer) * (peer_weights - local_weights)
-        load_flat_parameters(self._parameters, mean)
+            averaged_weights += metropolis_weight(senders, rank, peer) * (
+                peer_weights - local_weights
+            )
+        load_flat_parameters(self._parameters, averaged_weights)

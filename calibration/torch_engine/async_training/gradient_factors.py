@@ -1,7 +1,7 @@
-"""Rebuild weight gradients from their factors, as Project Adam's servers do.
+"""Compute weight gradients on servers from layer inputs and output gradients.
 
-Workers push a linear layer's inputs and output gradients instead of their product. Each operator is
-stored on a single server, so that no factor is sent twice.
+As in Project Adam, workers push these two factors instead of their product. Each operator is stored
+on a single server, so that no factor is sent twice.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class OperatorSlice(NamedTuple):
 def assign_operators_to_servers(
     model: Model, num_servers: int, *, is_greedy: bool = False
 ) -> list[list[OperatorSlice]]:
-    """Return the operator slices that each server stores, in model order.
+    """Return the parameter ranges of the operators that each server stores, in model order.
 
     Args:
         is_greedy: Give each operator to the least loaded server. Otherwise each server gets
@@ -54,7 +54,7 @@ def assign_operators_to_servers(
 def gradient_from_factors(
     payload: torch.Tensor, slices: Sequence[OperatorSlice], num_samples: int
 ) -> torch.Tensor:
-    """Compute the gradient of a server's shard from one push.
+    """Compute a server's weight gradients from the pushed inputs and output gradients.
 
     Args:
         payload: Inputs and output gradients of linear layers, and the plain gradients of other

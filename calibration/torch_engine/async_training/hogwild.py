@@ -54,9 +54,9 @@ class SharedWeights:
         # All threads write the same values; the barrier keeps a late one from undoing a step.
         weights.copy_(initial_weights)
         dist.barrier(thread_group)
-        segments = weights.split([parameter.numel() for parameter in parameters])
-        for parameter, segment in zip(parameters, segments, strict=True):
-            parameter.data = segment.view_as(parameter)
+        chunks = weights.split([parameter.numel() for parameter in parameters])
+        for parameter, chunk in zip(parameters, chunks, strict=True):
+            parameter.data = chunk.view_as(parameter)
         self._is_locked = write_mode == "locked"
         if write_mode == "in-turn":
             optimizer.register_step_pre_hook(self._wait_for_turn)
@@ -64,7 +64,7 @@ class SharedWeights:
 
     @contextmanager
     def step_context(self) -> Iterator[None]:
-        """Hold the lock during a step, if writes are locked."""
+        """Hold the shared weights' lock during a training step, if the write mode is `locked`."""
         if not self._is_locked:
             yield
             return

@@ -15,12 +15,14 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.torch_engine.async_training.local_sgd import PeriodicAverager
-from rehearsal.calibration.torch_engine.async_training.optimizer_state import OptimizerEntries
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
+    OptimizersWithParameters,
+)
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 
 
 class LayerwiseAverager:
-    """Averages each layer across workers separately; a `ParameterExchange`."""
+    """Averages each layer's parameters across workers as soon as that layer is updated."""
 
     def __init__(
         self,
@@ -39,14 +41,16 @@ class LayerwiseAverager:
         self._averagers: list[PeriodicAverager] = []
         self._sync_steps: list[int] = []
         # A tied parameter belongs to the first layer that uses it.
-        seen: set[nn.Parameter] = set()
+        assigned_parameters: set[nn.Parameter] = set()
         for layer in layers:
             layer_parameters = [
-                parameter for parameter in layer.parameters() if parameter not in seen
+                parameter
+                for parameter in layer.parameters()
+                if parameter not in assigned_parameters
             ]
             if not layer_parameters:
                 continue
-            seen.update(layer_parameters)
+            assigned_parameters.update(layer_parameters)
             layer_index = len(self._averagers)
             fragment = layer_index % sync.fragments
             self._sync_steps.append(max(sync.period * (fragment + 1) // sync.fragments, 1))
@@ -61,7 +65,7 @@ class LayerwiseAverager:
         self._step_in_period = 1  # 1-based
 
     def __call__(self, steps: int) -> None:
-        """Start averaging layers without gradients, and reset for the next step."""
+        """Start averaging the layers that got no gradients, and reset for the next step."""
         for layer_index, num_missing in enumerate(self._missing_grads):
             if num_missing and self._sync_steps[layer_index] == self._step_in_period:
                 self._averagers[layer_index].start_all()
@@ -70,8 +74,8 @@ class LayerwiseAverager:
         self._step_in_period = steps % self._period + 1
 
     @property
-    def outer_optimizers(self) -> OptimizerEntries:
-        """The outer optimizers, each with its parameters."""
+    def outer_optimizers(self) -> OptimizersWithParameters:
+        """Each layer's outer (DiLoCo-style) optimizer, with the global weights it updates."""
         return [entry for averager in self._averagers for entry in averager.outer_optimizers]
 
     def wait_pending(self) -> None:
@@ -80,7 +84,7 @@ class LayerwiseAverager:
             averager.wait_pending()
 
     def close(self) -> None:
-        """Apply the pending averages, as the next forward pass would."""
+        """Apply the averaged weights still in flight, as the next forward pass would."""
         for averager in self._averagers:
             averager.apply_pending()
 
@@ -91,7 +95,7 @@ class LayerwiseAverager:
         self._averagers[layer_index].apply_pending()
 
     def _on_grad_ready(self, layer_index: int, _: torch.Tensor) -> None:
-        """Count a gradient; step and average a due layer after its last one."""
+        """After a layer's last gradient, update the layer and start averaging it, if it is due."""
         self._missing_grads[layer_index] -= 1
         is_due = self._sync_steps[layer_index] == self._step_in_period
         if self._missing_grads[layer_index] or not is_due:

@@ -23,12 +23,14 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
-from rehearsal.calibration.torch_engine.async_training.optimizer_state import OptimizerEntries
+from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
+    OptimizersWithParameters,
+)
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
-from rehearsal.calibration.torch_engine.compression.payloads import start_payload_all_reduce
+from rehearsal.calibration.torch_engine.compression.delta_all_reduce import start_payload_all_reduce
 from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
-from rehearsal.simulator.planning.tables.schemes import (
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.tables.synchronization_schemes import (
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,
     synchronous_period_fraction,
@@ -78,7 +80,7 @@ class PostLocalSgd:
         self._every_step_averager, self._periodic_averager = every_step_averager, periodic_averager
 
     def __call__(self, steps: int) -> None:
-        """Run the averager of the current phase."""
+        """Average after each step in the synchronous phase, and periodically afterwards."""
         is_synchronous_phase = (steps - 1) % self._cycle_steps < self._num_synchronous_steps
         (self._every_step_averager if is_synchronous_phase else self._periodic_averager)(steps)
 
@@ -99,7 +101,7 @@ class HierarchicalAverager:
         self._subgroup_averager = PeriodicAverager(sync, parameters, subgroup)
 
     def __call__(self, steps: int) -> None:
-        """Run the average that is due; a global one resets the subgroup's weights."""
+        """Average parameters within the subgroup, or across all workers when that is due."""
         if steps % (self._sync.period * self._sync.global_period):
             self._subgroup_averager(steps)
             return
@@ -108,7 +110,7 @@ class HierarchicalAverager:
 
 
 class PeriodicAverager:
-    """Averages one worker's parameters with the others; a `ParameterExchange`."""
+    """Averages one worker's parameters with all others every few steps (local SGD, DiLoCo)."""
 
     def __init__(
         self,
@@ -135,12 +137,12 @@ class PeriodicAverager:
         self._pending_deltas: dict[int, tuple[torch.Tensor, PendingReduction]] = {}
 
     def __call__(self, steps: int) -> None:
-        """Start and apply the averages that are due after this step."""
+        """Start or apply the parameter all-reduces that are due after this step."""
         step_in_period = (steps - 1) % self._period + 1
         if all(step_in_period not in fragment[:2] for fragment in self._fragments):
             return
-        flat = flatten_parameters(self._parameters)
-        fragment_weights = flat.split(self._fragment_sizes)
+        flat_weights = flatten_parameters(self._parameters)
+        fragment_weights = flat_weights.split(self._fragment_sizes)
         for index, fragment in enumerate(self._fragments):
             local_weights = fragment_weights[index]
             # In the first period, an apply step can come before any average has started.
@@ -152,25 +154,25 @@ class PeriodicAverager:
                 self._pending_deltas[index] = self._start_average(fragment, local_weights)
                 if not is_overlapped:
                     self._apply_average(index, local_weights)
-        load_flat_parameters(self._parameters, flat)
+        load_flat_parameters(self._parameters, flat_weights)
 
     def start_all(self) -> None:
-        """Start averaging every fragment, regardless of the schedule."""
+        """Start the all-reduce of every parameter fragment, whether or not it is due."""
         fragment_weights = flatten_parameters(self._parameters).split(self._fragment_sizes)
         for index, local_weights in enumerate(fragment_weights):
             self._pending_deltas[index] = self._start_average(self._fragments[index], local_weights)
 
     def apply_pending(self) -> None:
-        """Apply the averages in flight, if there are any."""
+        """Wait for the parameter all-reduces in flight, and load the averaged weights."""
         if self._pending_deltas:
-            flat = flatten_parameters(self._parameters)
-            for index, local_weights in enumerate(flat.split(self._fragment_sizes)):
+            flat_weights = flatten_parameters(self._parameters)
+            for index, local_weights in enumerate(flat_weights.split(self._fragment_sizes)):
                 self._apply_average(index, local_weights)
-            load_flat_parameters(self._parameters, flat)
+            load_flat_parameters(self._parameters, flat_weights)
 
     @property
-    def outer_optimizers(self) -> OptimizerEntries:
-        """The outer optimizers, each with its parameters."""
+    def outer_optimizers(self) -> OptimizersWithParameters:
+        """Each fragment's outer (DiLoCo-style) optimizer, with the global weights it updates."""
         return [
             (fragment.outer_optimizer, [fragment.global_weights]) for fragment in self._fragments
         ]
@@ -187,13 +189,16 @@ class PeriodicAverager:
     def _start_average(
         self, fragment: Fragment, local_weights: torch.Tensor
     ) -> tuple[torch.Tensor, PendingReduction]:
-        """Start the all-reduce that yields the mean delta of all workers."""
+        """Start the all-reduce that averages the workers' weight changes since the last one."""
         delta = fragment.global_weights.detach() - local_weights
         return self._start_all_reduce(delta / self._group.size())
 
-    def _apply_average(self, index: int, local_weights: torch.Tensor) -> None:
-        """Take the outer step, and move `local_weights` to the new global weights."""
-        (mean_delta, pending), fragment = self._pending_deltas.pop(index), self._fragments[index]
+    def _apply_average(self, fragment_index: int, local_weights: torch.Tensor) -> None:
+        """Step the outer optimizer, and move `local_weights` to the new global weights."""
+        (mean_delta, pending), fragment = (
+            self._pending_deltas.pop(fragment_index),
+            self._fragments[fragment_index],
+        )
         pending.wait()
         fragment.global_weights.grad = mean_delta.to(local_weights.dtype)
         fragment.outer_optimizer.step()

@@ -21,18 +21,20 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
 from rehearsal.calibration.torch_engine.async_training.connections import (
     PULL,
     PUSH,
     ServerConnections,
+)
+from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
+    ParameterServerClient,
 )
 from rehearsal.calibration.torch_engine.async_training.server_sharding import IndexRange
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.torch_engine.comm_accounting import record_message
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.processes.rank import new_group
+from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Pattern
 
@@ -40,7 +42,7 @@ from rehearsal.simulator.primitives.workload import Pattern
 def create_intra_worker_group(
     global_plan: ResolvedPlan, groups: ProcessGroups, backend: str | None = "gloo"
 ) -> dist.ProcessGroup | None:
-    """Create the group of a worker's devices, whose traffic is not counted.
+    """Create the process group of one worker's devices, whose traffic is not recorded.
 
     All processes must call this together; servers get None. `backend=None` selects the run's
     backend.
@@ -57,7 +59,7 @@ def create_intra_worker_group(
 
 
 class MultiDeviceClient(ParameterServerClient):
-    """A client on each device of a worker, of which only the first is connected."""
+    """A parameter-server client on each device of a worker; the first talks to the servers."""
 
     def __init__(
         self,
@@ -65,7 +67,7 @@ class MultiDeviceClient(ParameterServerClient):
         data_group: dist.ProcessGroup,
         control_group: dist.ProcessGroup,
     ) -> None:
-        """Store the connections, which are empty except on the first device.
+        """Store the server connections, which are empty except on the worker's first device.
 
         Args:
             data_group: The worker's devices, for parameters.
@@ -110,7 +112,7 @@ class MultiDeviceClient(ParameterServerClient):
 
     @override
     def _query_coordinator(self, request: int, batch: int, work_item: int) -> int:
-        """Return the coordinator's reply on all devices."""
+        """Query the work-assigning server from the first device, and broadcast its reply."""
         reply = (
             super()._query_coordinator(request, batch, work_item) if self._is_first_device else 0
         )
@@ -130,25 +132,25 @@ class MultiDeviceClient(ParameterServerClient):
 
 
 class PartitionLink(NamedTuple):
-    """A connection between one partition and one server; `peer` is the other end."""
+    """A connection between one device of a model-parallel worker and one parameter server."""
 
     peer: int
     group: dist.ProcessGroup
 
     def isend(self, values: Tensor) -> dist.Work | None:
-        """Start a send, unless it is empty."""
+        """Start sending `values` to the peer; return None if the tensor is empty."""
         return dist.isend(values, self.peer, self.group) if len(values) else None
 
     def irecv(self, values: Tensor) -> dist.Work | None:
-        """Start a receive, unless it is empty."""
+        """Start receiving into `values` from the peer; return None if the tensor is empty."""
         return dist.irecv(values, self.peer, self.group) if len(values) else None
 
 
 def connect_partitions(global_plan: ResolvedPlan, groups: ProcessGroups) -> list[PartitionLink]:
-    """Link every device to every server; all processes must call this together."""
-    devices = range(global_plan.world_size)
+    """Connect each worker device to each parameter server; all processes must call this."""
+    device_ranks = range(global_plan.world_size)
     links = []
-    for rank_pair in product(devices, range(len(devices), num_processes(global_plan))):
+    for rank_pair in product(device_ranks, range(len(device_ranks), num_processes(global_plan))):
         group = new_group(rank_pair, backend="gloo")
         if groups.rank in rank_pair:
             groups.transport_group_names.add(group.group_name)
@@ -157,7 +159,7 @@ def connect_partitions(global_plan: ResolvedPlan, groups: ProcessGroups) -> list
 
 
 class ModelParallelClient(MultiDeviceClient):
-    """The client of one partition, whose flat tensors hold its owned elements."""
+    """The parameter-server client of one device that owns a part of a worker's model."""
 
     def __init__(
         self,
@@ -165,13 +167,13 @@ class ModelParallelClient(MultiDeviceClient):
         control: dist.ProcessGroup,
         links: Sequence[PartitionLink],
     ) -> None:
-        """Store the connections; `control` is the group of the replica's devices."""
+        """Store the connections; `control` is the process group of the worker's devices."""
         super().__init__(connections, control, control)
         self._links, self._num_devices = links, control.size()
         self._indices_by_server: list[Tensor] = []
 
     def announce_indices(self, indices: Tensor) -> None:
-        """Tell each server which of its elements this device owns.
+        """Tell each server which elements of its parameter shard this device owns.
 
         Args:
             indices: Positions of the owned elements in the flattened full model.
@@ -179,13 +181,13 @@ class ModelParallelClient(MultiDeviceClient):
         for link, ranges in zip(
             self._links, self._connections.sharding.ranges_by_server, strict=True
         ):
-            selected, shard_indices = _select_server_indices(indices, ranges)
-            self._indices_by_server.append(selected)
-            _wait_all([link.isend(torch.tensor([len(selected)])), link.isend(shard_indices)])
+            local_positions, shard_indices = _select_server_indices(indices, ranges)
+            self._indices_by_server.append(local_positions)
+            _wait_all([link.isend(torch.tensor([len(local_positions)])), link.isend(shard_indices)])
 
     @override
     def push(self, values: Tensor, count: int = 1) -> None:
-        """Start sending each server the elements that it stores."""
+        """Start sending each server this device's gradients for the parameters that it stores."""
         self.wait_pending()
         values = values.to("cpu", self._connections.push_dtype)
         for connection in self._connections.peers:
@@ -193,13 +195,13 @@ class ModelParallelClient(MultiDeviceClient):
                 connection.isend_control(PUSH, count, 0),
                 connection.irecv_control(1)[1],
             ]
-        for link, selected in zip(self._links, self._indices_by_server, strict=True):
-            shard = values[selected]
+        for link, local_positions in zip(self._links, self._indices_by_server, strict=True):
+            shard = values[local_positions]
             self._record_and_track("push", shard, link.isend(shard))
 
     @override
     def start_pull(self, template: Tensor, min_updates: int = 0) -> None:
-        """Start receiving this device's elements from each server."""
+        """Start receiving the parameters that this device owns from each server."""
         self._pull_buffer = torch.empty(template.shape, dtype=self._connections.pull_dtype)
         self._pending_works += [
             connection.isend_control(PULL, min_updates, 0) for connection in self._connections.peers
@@ -210,11 +212,11 @@ class ModelParallelClient(MultiDeviceClient):
 
     @override
     def finish_pull(self) -> Tensor:
-        """Wait for the requested elements, and return them in this device's order."""
+        """Wait for the pulled parameters, and return them in this device's flat order."""
         self.wait_pending()
-        ordered = torch.empty_like(self._pull_buffer)
-        ordered[torch.cat(self._indices_by_server)] = self._pull_buffer
-        return ordered
+        ordered_weights = torch.empty_like(self._pull_buffer)
+        ordered_weights[torch.cat(self._indices_by_server)] = self._pull_buffer
+        return ordered_weights
 
     def _record_and_track(self, pattern: Pattern, shard: Tensor, work: dist.Work | None) -> None:
         # Each device records its share; the table divides by the group size again.
@@ -224,10 +226,10 @@ class ModelParallelClient(MultiDeviceClient):
 
 
 class PartitionChannel:
-    """A server's end of the links to one replica; a `WorkerChannel`."""
+    """A server's connection to all devices of one model-parallel worker."""
 
     def __init__(self, links: Sequence[PartitionLink], dtype: torch.dtype) -> None:
-        """Receive each partition's announced indices; pushes arrive in `dtype`."""
+        """Receive the parameter indices that each device owns; pushes will arrive in `dtype`."""
         self._links, self._dtype = links, dtype
         self._indices = []
         for link in links:
@@ -237,26 +239,26 @@ class PartitionChannel:
             _wait_all([link.irecv(self._indices[-1])])
 
     def recv(self) -> Tensor:
-        """Receive one push, assembled from all partitions."""
+        """Receive one gradient push from each of the worker's devices, and merge them."""
         shards = [torch.empty(len(indices), dtype=self._dtype) for indices in self._indices]
         _wait_all(list(map(PartitionLink.irecv, self._links, shards)))
         received = torch.cat(shards)
         return torch.empty_like(received).index_copy_(0, torch.cat(self._indices), received)
 
     def send(self, values: Tensor) -> None:
-        """Send every partition its elements of the server's shard."""
+        """Send each of the worker's devices the parameters that it owns in the server's shard."""
         shards = [values[indices] for indices in self._indices]
         _wait_all(list(map(PartitionLink.isend, self._links, shards)))
 
 
 def _select_server_indices(indices: Tensor, ranges: Sequence[IndexRange]) -> tuple[Tensor, Tensor]:
     """Return which `indices` lie in a server's ranges, and where in its shard."""
-    selected, shard_indices, offset = [indices[:0]], [indices[:0]], 0
+    local_positions, shard_indices, offset = [indices[:0]], [indices[:0]], 0
     for start, end in ranges:
-        selected.append(((indices >= start) & (indices < end)).nonzero().flatten())
-        shard_indices.append(indices[selected[-1]] - start + offset)
+        local_positions.append(((indices >= start) & (indices < end)).nonzero().flatten())
+        shard_indices.append(indices[local_positions[-1]] - start + offset)
         offset += end - start
-    return torch.cat(selected), torch.cat(shard_indices)
+    return torch.cat(local_positions), torch.cat(shard_indices)
 
 
 def _wait_all(works: Sequence[dist.Work | None]) -> None:

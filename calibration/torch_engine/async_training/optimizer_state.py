@@ -19,70 +19,72 @@ from rehearsal.calibration.torch_engine.mixed_precision import get_master_weight
 FlatOptimizerState = dict[str, np.ndarray[Any, Any]]
 """Flat arrays by torch's state name, such as `exp_avg`."""
 
-OptimizerEntries = Sequence[tuple[torch.optim.Optimizer, Sequence[nn.Parameter]]]
+OptimizersWithParameters = Sequence[tuple[torch.optim.Optimizer, Sequence[nn.Parameter]]]
 """Optimizers with the parameters that they update, in model order."""
 
 _STEP_KEY = "step"  # a scalar, equal for all parameters
 
 
-def flatten_optimizer_state(optimizers: OptimizerEntries) -> FlatOptimizerState:
-    """Return the state as flat arrays, with zeros where it does not exist yet."""
+def flatten_optimizer_state(optimizers: OptimizersWithParameters) -> FlatOptimizerState:
+    """Return the optimizers' state as flat arrays, with zeros where it does not exist yet."""
     parameter_states = [
         (parameter, optimizer.state.get(parameter, {}))
         for optimizer, parameters in optimizers
         for parameter in parameters
         if not isinstance(unwrap_optimizer(optimizer), torch.optim.LBFGS)
     ]
-    names = {
-        name
+    state_names = {
+        state_name
         for _, states in parameter_states
-        for name, state in states.items()
+        for state_name, state in states.items()
         if isinstance(state, torch.Tensor)
     }
     flat_state = {}
-    for name in sorted(names):
-        segments = [
-            states.get(name, torch.zeros_like(parameter)).detach().float().flatten()
+    for state_name in sorted(state_names):
+        flat_tensors = [
+            states.get(state_name, torch.zeros_like(parameter)).detach().float().flatten()
             for parameter, states in parameter_states
         ]
-        array = torch.cat(segments).cpu().numpy()
+        array = torch.cat(flat_tensors).cpu().numpy()
         # Parameters without state contributed zeros, so the maximum is the real step count.
-        flat_state[name] = array.max() if name == _STEP_KEY else array
+        flat_state[state_name] = array.max() if state_name == _STEP_KEY else array
     return flat_state
 
 
 @torch.no_grad()
 def load_optimizer_state(
-    optimizers: OptimizerEntries, flat_state: Mapping[str, np.ndarray[Any, Any]]
+    optimizers: OptimizersWithParameters, flat_state: Mapping[str, np.ndarray[Any, Any]]
 ) -> None:
     """Load flat arrays into the state of `optimizers`."""
-    targets = [
+    optimizer_parameter_pairs = [
         (optimizer, parameter) for optimizer, parameters in optimizers for parameter in parameters
     ]
-    for name, array in flat_state.items():
-        flat = torch.tensor(array)
-        if name == _STEP_KEY:
-            for optimizer, parameter in targets:
-                optimizer.state[parameter][name] = flat.clone()
+    for state_name, array in flat_state.items():
+        flat_tensor = torch.tensor(array)
+        if state_name == _STEP_KEY:
+            for optimizer, parameter in optimizer_parameter_pairs:
+                optimizer.state[parameter][state_name] = flat_tensor.clone()
             continue
-        segments = flat.split([parameter.numel() for _, parameter in targets])
-        for (optimizer, parameter), segment in zip(targets, segments, strict=True):
-            state = segment.to(get_master_weight(optimizer, parameter)).view_as(parameter)
-            optimizer.state[parameter][name] = state.clone()
+        chunks = flat_tensor.split(
+            [parameter.numel() for _, parameter in optimizer_parameter_pairs]
+        )
+        for (optimizer, parameter), chunk in zip(optimizer_parameter_pairs, chunks, strict=True):
+            state = chunk.to(get_master_weight(optimizer, parameter)).view_as(parameter)
+            optimizer.state[parameter][state_name] = state.clone()
 
 
 def merge_state_shards(
     shards: Sequence[FlatOptimizerState], sharding: ServerSharding
 ) -> FlatOptimizerState:
-    """Merge the servers' state shards, omitting entries that some server lacks."""
-    names = set.intersection(*(set(shard) for shard in shards))
+    """Merge the servers' optimizer state shards, omitting state that any server lacks."""
+    state_names = set.intersection(*(set(shard) for shard in shards))
     return {
-        name: np.max([shard[name] for shard in shards])
-        if name == _STEP_KEY
+        state_name: np.max([shard[state_name] for shard in shards])
+        if state_name == _STEP_KEY
         else sharding.to_model_order(
-            torch.cat([torch.from_numpy(shard[name]) for shard in shards])
+            torch.cat([torch.from_numpy(shard[state_name]) for shard in shards])
         ).numpy()
-        for name in sorted(names)
+        for state_name in sorted(state_names)
     }
 
 

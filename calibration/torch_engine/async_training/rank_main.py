@@ -6,7 +6,6 @@ from functools import partial
 
 import torch.distributed as dist
 
-from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
 from rehearsal.calibration.torch_engine.async_training.connections import (
     connect_workers_and_servers,
 )
@@ -16,8 +15,11 @@ from rehearsal.calibration.torch_engine.async_training.multi_device_client impor
     connect_partitions,
     create_intra_worker_group,
 )
+from rehearsal.calibration.torch_engine.async_training.parameter_server import AsyncParameterServer
+from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
+    ParameterServerClient,
+)
 from rehearsal.calibration.torch_engine.async_training.sandblaster import SandblasterReplica
-from rehearsal.calibration.torch_engine.async_training.server import AsyncParameterServer
 from rehearsal.calibration.torch_engine.async_training.server_replication import (
     connect_server_replicas,
 )
@@ -29,9 +31,9 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import (
 )
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
-from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
-from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
+from rehearsal.calibration.torch_engine.training_task import RankReport, TrainingTask
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 
@@ -39,11 +41,11 @@ from rehearsal.simulator.primitives.mesh import ParallelDims
 def train_async(
     task: TrainingTask, global_plan: ResolvedPlan, rank_context: RankContext
 ) -> RankReport:
-    """Train as a worker for a few periods, or serve workers; return the report."""
-    participant = build_worker_or_server(task, global_plan, rank_context)
-    if isinstance(participant, AsyncParameterServer):
-        return participant.serve()
-    return measure_steps(participant, task, rank_context)
+    """Run this process as an asynchronous worker or parameter server; return its report."""
+    worker_or_server = build_worker_or_server(task, global_plan, rank_context)
+    if isinstance(worker_or_server, AsyncParameterServer):
+        return worker_or_server.serve()
+    return measure_steps(worker_or_server, task, rank_context)
 
 
 def build_worker_or_server(
@@ -91,21 +93,23 @@ def build_worker_or_server(
 
 
 def _create_worker_groups(global_plan: ResolvedPlan, groups: ProcessGroups) -> WorkerGroups | None:
-    """Create the groups of a model-parallel worker's device; None on a server."""
-    control = create_intra_worker_group(global_plan, groups)
-    intra_worker = create_intra_worker_group(global_plan, groups, None)
+    """Create the process groups of one device of a model-parallel worker; None on a server."""
+    control_group = create_intra_worker_group(global_plan, groups)
+    intra_worker_group = create_intra_worker_group(global_plan, groups, None)
     num_devices = devices_per_worker(global_plan)
-    inter_worker = [
+    inter_worker_groups = [
         new_group(range(device, global_plan.world_size, num_devices))
         for device in range(num_devices)
     ]
-    if control is None or intra_worker is None:
+    if control_group is None or intra_worker_group is None:
         return None
-    return WorkerGroups(control, intra_worker, inter_worker[groups.rank % num_devices])
+    return WorkerGroups(
+        control_group, intra_worker_group, inter_worker_groups[groups.rank % num_devices]
+    )
 
 
 def _create_server_group(global_plan: ResolvedPlan) -> dist.ProcessGroup | None:
-    """Create the servers' group if they shard L-BFGS; all processes call this."""
+    """Create the group of servers that shard L-BFGS, if any; all processes must call this."""
     server_ranks = range(global_plan.world_size, num_processes(global_plan))
     if global_plan.training.optimizer != "lbfgs" or len(server_ranks) == 1:
         return None
@@ -116,7 +120,7 @@ def _create_server_group(global_plan: ResolvedPlan) -> dist.ProcessGroup | None:
 def _create_local_groups(
     task: TrainingTask, global_plan: ResolvedPlan, groups: ProcessGroups
 ) -> ProcessGroups:
-    """Create the groups within each worker; all workers and servers call this.
+    """Create the TP, PP and DP groups within each worker; all processes must call this.
 
     Threads do not communicate, so each is a mesh of one.
     """

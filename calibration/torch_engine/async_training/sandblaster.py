@@ -1,4 +1,4 @@
-"""The model replicas of Sandblaster, which compute a batch in work items.
+"""Workers of Sandblaster L-BFGS (DistBelief), which split each batch into work items.
 
 The first server also coordinates the work items. A replica learns that an item was a duplicate only
 after computing it.
@@ -17,15 +17,15 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
-from rehearsal.calibration.torch_engine.async_training.server_schemes import flatten_gradients
 from rehearsal.calibration.torch_engine.async_training.worker import AsyncWorker
+from rehearsal.calibration.torch_engine.async_training.worker_exchanges import flatten_gradients
 from rehearsal.calibration.torch_engine.batches import cast_inputs, get_global_batch, split_batch
 from rehearsal.calibration.torch_engine.comm_accounting import make_rollback
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 
 
 class SandblasterReplica(AsyncWorker):
-    """A worker that takes work items of a batch until none is left.
+    """A worker that computes pieces of a batch, assigned by a server, until none is left.
 
     A whole batch is run, recorded and timed as one step.
     """
@@ -50,33 +50,36 @@ class SandblasterReplica(AsyncWorker):
         return partial(self._run_batch, work_items)
 
     def _run_batch(self, work_items: list[tuple[Any, Any]]) -> None:
-        """Push the gradients of work items, then wait for the updated parameters."""
+        """Compute and push this worker's pieces of a batch, then pull the updated parameters."""
         client, push_interval = self.client, self.global_task.plan.synchronization.n_push
         assert client is not None, "replicas have servers"
         local_parameters, parameters = list(self.parameters.values()), self.exchanged_parameters
         saved_weights = flatten_parameters(local_parameters)
         initial_weights = flatten_parameters(parameters)
-        grad_sum, count = torch.zeros_like(initial_weights), 0
-        batch = self.steps_done - self.start_step
+        grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+        batch_index = self.steps_done - self.start_step
         while True:
-            work_item = client.take_work_item(batch)
+            work_item = client.take_work_item(batch_index)
             if work_item is None:
                 # Push before waiting: the batch cannot complete without these gradients.
-                if count:
-                    client.push(grad_sum, count)
-                    grad_sum, count = torch.zeros_like(initial_weights), 0
-                work_item = client.take_work_item(batch, is_last=True)
+                if num_accumulated:
+                    client.push(grad_sum, num_accumulated)
+                    grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+                work_item = client.take_work_item(batch_index, is_last=True)
             if work_item is None:
                 break
             roll_back = make_rollback()
             self.step(*work_items[work_item])
             load_flat_parameters(local_parameters, saved_weights)  # undo the local optimizer step
-            if not client.claim_result(batch, work_item):
+            if not client.claim_result(batch_index, work_item):
                 roll_back()  # the number of duplicates depends on timing
                 continue
-            grad_sum, count = grad_sum + flatten_gradients(parameters), count + 1
-            if count == push_interval:
-                client.push(grad_sum, count)
-                grad_sum, count = torch.zeros_like(initial_weights), 0
-        load_flat_parameters(parameters, client.pull(initial_weights, batch + 1))
+            grad_sum, num_accumulated = (
+                grad_sum + flatten_gradients(parameters),
+                num_accumulated + 1,
+            )
+            if num_accumulated == push_interval:
+                client.push(grad_sum, num_accumulated)
+                grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+        load_flat_parameters(parameters, client.pull(initial_weights, batch_index + 1))
         self.steps_done += 1

@@ -58,14 +58,14 @@ def connect_server_replicas(
 
 
 class ShardReplicator:
-    """Sends this server's shard to its secondaries, and receives other shards.
+    """Backs up this server's parameter shard on other servers, and holds theirs in turn.
 
     Fields:
         replicas: Copies of other servers' shards, by server index.
     """
 
     def __init__(self, connections: ReplicationConnections, shard_sizes: Sequence[int]) -> None:
-        """Start the threads; `shard_sizes` has the element count of every server."""
+        """Start the send and receive threads; `shard_sizes` is each server's parameter count."""
         self.replicas = {
             primary: torch.zeros(shard_sizes[primary]) for primary in connections.primaries
         }
@@ -86,7 +86,7 @@ class ShardReplicator:
                 self._condition.notify()
 
     def close(self) -> None:
-        """Wait until all replicas equal their primaries."""
+        """Finish the transfers, so that every backup equals the shard that it copies."""
         with self._condition:
             self._is_closed = True
             self._condition.notify()

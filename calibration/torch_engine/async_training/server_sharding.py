@@ -32,20 +32,22 @@ class ServerSharding(NamedTuple):
         """Number of parameters on each server."""
         return tuple(sum(end - start for start, end in ranges) for ranges in self.ranges_by_server)
 
-    def split_by_server(self, flat: torch.Tensor) -> list[torch.Tensor]:
+    def split_by_server(self, flat_tensor: torch.Tensor) -> list[torch.Tensor]:
         """Split a flat tensor into one shard per server."""
-        return [_gather_ranges(flat, server_ranges) for server_ranges in self.ranges_by_server]
+        return [
+            _gather_ranges(flat_tensor, server_ranges) for server_ranges in self.ranges_by_server
+        ]
 
     def to_model_order(self, concatenated: torch.Tensor) -> torch.Tensor:
         """Reorder the concatenated shards of all servers into parameter order."""
         ranges = list(chain(*self.ranges_by_server))
         if ranges == sorted(ranges):
             return concatenated
-        flat = torch.empty_like(concatenated)
+        flat_tensor = torch.empty_like(concatenated)
         sizes = [end - start for start, end in ranges]
-        for (start, end), segment in zip(ranges, concatenated.split(sizes), strict=True):
-            flat[start:end] = segment
-        return flat
+        for (start, end), range_values in zip(ranges, concatenated.split(sizes), strict=True):
+            flat_tensor[start:end] = range_values
+        return flat_tensor
 
 
 def build_server_sharding(global_plan: ResolvedPlan, num_servers: int) -> ServerSharding:
@@ -74,9 +76,9 @@ def _merge_adjacent(ranges: Iterable[IndexRange]) -> tuple[IndexRange, ...]:
     return tuple(merged)
 
 
-def _gather_ranges(flat: torch.Tensor, ranges: tuple[IndexRange, ...]) -> torch.Tensor:
+def _gather_ranges(flat_tensor: torch.Tensor, ranges: tuple[IndexRange, ...]) -> torch.Tensor:
     """Concatenate ranges of a flat tensor; a single range is returned as a view."""
     if len(ranges) == 1:
         ((start, end),) = ranges
-        return flat[start:end]
-    return torch.cat([flat[:0], *(flat[start:end] for start, end in ranges)])
+        return flat_tensor[start:end]
+    return torch.cat([flat_tensor[:0], *(flat_tensor[start:end] for start, end in ranges)])

@@ -38,18 +38,18 @@ class WorkerGroups(NamedTuple):
 
 def unpadded_shard(parameter: Tensor, grad: Tensor | None = None) -> Tensor:
     """Return this rank's shard of `parameter`, or of its `grad`, without padding."""
-    local = to_local_tensor((parameter if grad is None else grad).detach())
-    rows = get_local_shard(parameter)[1].rows
-    return local if rows is None else local[: len(rows)]
+    local_shard = to_local_tensor((parameter if grad is None else grad).detach())
+    row_indices = get_local_shard(parameter)[1].rows
+    return local_shard if row_indices is None else local_shard[: len(row_indices)]
 
 
 class OwnedParameters(list[nn.Parameter]):
-    """The parameters that this device owns within its worker."""
+    """The parameter shards that this device sends and receives on behalf of its worker."""
 
     def __init__(
         self, parameters: Mapping[str, nn.Parameter], model: Model, groups: WorkerGroups
     ) -> None:
-        """Agree on the owners with the worker's other devices."""
+        """Choose one owning device per parameter shard, together with the worker's other ones."""
         self._group, self.num_devices = groups.intra_worker, groups.intra_worker.size()
         self.inter_worker_group = groups.inter_worker
         offsets, rank = _parameter_offsets(model), groups.intra_worker.rank()
@@ -59,13 +59,13 @@ class OwnedParameters(list[nn.Parameter]):
             parameter_by_shard[offsets[name], get_local_shard(parameter)[1], shape] = parameter
         self._send_lists: list[list[nn.Parameter]] = [[] for _ in range(self.num_devices)]
         self._recv_lists: list[list[nn.Parameter]] = [[] for _ in range(self.num_devices)]
-        holders = _gather_shard_holders(parameter_by_shard, groups.control)
-        self._has_copies = any(len(holder_ranks) > 1 for holder_ranks in holders.values())
+        devices_by_shard = _gather_shard_holders(parameter_by_shard, groups.control)
+        self._has_copies = any(len(holder_ranks) > 1 for holder_ranks in devices_by_shard.values())
         # A device may own nothing, but still takes part in every exchange.
         self._empty = unpadded_shard(next(iter(parameter_by_shard.values()))).new_empty(0)
         super().__init__([nn.Parameter(self._empty)])
         self._offsets = [0]
-        for shard_index, (shard_key, holder_devices) in enumerate(holders.items()):
+        for shard_index, (shard_key, holder_devices) in enumerate(devices_by_shard.items()):
             # Rotate the owner, to spread the traffic across the devices with a copy.
             owner = holder_devices[shard_index % len(holder_devices)]
             if rank == owner:
@@ -78,38 +78,42 @@ class OwnedParameters(list[nn.Parameter]):
 
     def global_indices(self) -> Tensor:
         """Return the positions of the owned elements in the flattened full model."""
-        pairs = zip(self._offsets, self, strict=True)
-        return torch.cat([offset + flat_indices(parameter) for offset, parameter in pairs])
+        offset_parameter_pairs = zip(self._offsets, self, strict=True)
+        return torch.cat(
+            [offset + flat_indices(parameter) for offset, parameter in offset_parameter_pairs]
+        )
 
     @torch.no_grad()
     def sync_copies(self) -> None:
-        """Overwrite all copies with their owners' values; all devices call this."""
+        """Copy each shard from its owner to the other devices holding it; all must call this."""
         if not self._has_copies:
             return
-        sources = [
+        send_tensors = [
             [unpadded_shard(tensor).flatten() for tensor in per_device]
             for per_device in self._send_lists
         ]
-        targets = [
+        recv_tensors = [
             [unpadded_shard(tensor) for tensor in per_device] for per_device in self._recv_lists
         ]
         recv_sizes, send_sizes = (
             [sum(tensor.numel() for tensor in per_device) for per_device in tensor_lists]
-            for tensor_lists in (targets, sources)
+            for tensor_lists in (recv_tensors, send_tensors)
         )
-        send_buffer = torch.cat([self._empty, *chain(*sources)])
+        send_buffer = torch.cat([self._empty, *chain(*send_tensors)])
         recv_buffer = self._empty.new_empty(sum(recv_sizes))
         dist.all_to_all_single(recv_buffer, send_buffer, recv_sizes, send_sizes, self._group)
-        flat_targets = list(chain(*targets))
-        segments = (
-            recv_buffer.split([tensor.numel() for tensor in flat_targets]) if flat_targets else ()
+        flat_recv_tensors = list(chain(*recv_tensors))
+        chunks = (
+            recv_buffer.split([tensor.numel() for tensor in flat_recv_tensors])
+            if flat_recv_tensors
+            else ()
         )
-        for target, segment in zip(flat_targets, segments, strict=True):
-            target.copy_(segment.view_as(target))
+        for recv_tensor, chunk in zip(flat_recv_tensors, chunks, strict=True):
+            recv_tensor.copy_(chunk.view_as(recv_tensor))
 
 
 def _parameter_offsets(model: Model) -> dict[str, int]:
-    """Return each tensor's offset in the flattened model; tied ones share theirs."""
+    """Return each parameter's offset in the flattened model; tied parameters share one."""
     named_parameters = build_module(model, device="meta").named_parameters(remove_duplicate=False)
     offsets: dict[str, int] = {}
     offset_by_id: dict[int, int] = {}
@@ -125,10 +129,10 @@ def _gather_shard_holders(
     shard_keys: Iterable[Hashable], control: dist.ProcessGroup
 ) -> dict[Any, list[int]]:
     """Return the devices that hold each shard, in the same order on every device."""
-    gathered: list[Any] = [None] * control.size()
-    dist.all_gather_object(gathered, list(shard_keys), group=control)
-    holders = defaultdict(list)
-    for device, device_keys in enumerate(gathered):
-        for key in device_keys:
-            holders[key].append(device)
-    return holders
+    keys_by_device: list[Any] = [None] * control.size()
+    dist.all_gather_object(keys_by_device, list(shard_keys), group=control)
+    devices_by_shard = defaultdict(list)
+    for device, device_keys in enumerate(keys_by_device):
+        for shard_key in device_keys:
+            devices_by_shard[shard_key].append(device)
+    return devices_by_shard

@@ -9,11 +9,11 @@ import time
 from dataclasses import replace
 from itertools import islice
 
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
-from rehearsal.simulator.prediction.runs.step_times import non_communication_time
+from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
 from rehearsal.topologies.units import Count, Seconds
 
 _SEED_OFFSET = 1  # so that a run and its prediction draw different noise
@@ -42,7 +42,7 @@ def sample_step_times(
 
 
 def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
-    """Return each worker's steps between exchanges; empty if they are all equal."""
+    """Return each worker's local steps between exchanges; empty without `dynamic_steps`."""
     if not plan.synchronization.dynamic_steps:
         return ()
     return local_steps_per_worker(build_run_context(plan, engine="event", seed=seed))

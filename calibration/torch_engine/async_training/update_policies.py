@@ -1,4 +1,4 @@
-"""Server policies: which pushes count, when to update, and who has to wait.
+"""When an asynchronous parameter server accepts pushes, updates and answers pulls.
 
 A server never waits for a worker that has finished or is at the barrier.
 """
@@ -9,12 +9,12 @@ import time
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.topologies.units import Seconds
 
 
 class UpdatePolicy:
-    """The fully asynchronous policy: every push counts, and no worker waits.
+    """The fully asynchronous server policy: every push is accepted, and no worker waits.
 
     Fields:
         active_workers: Workers that may still push.
@@ -26,7 +26,7 @@ class UpdatePolicy:
         self._num_updates = 0
 
     def accept_push(self, worker: int) -> bool:
-        """Register a worker's push, and return whether it counts."""
+        """Register a worker's gradient push; return whether it is used rather than dropped."""
         del worker
         return True
 
@@ -44,7 +44,7 @@ class UpdatePolicy:
         return self._num_updates
 
     def version_at_push(self, worker: int) -> int:
-        """Return the version to which a worker's next push is applied."""
+        """Return the parameter version to which a worker's next pushed gradient is applied."""
         return self.version_at_pull(worker)
 
     def allow_pull(self, worker: int, min_updates: int) -> bool:
@@ -57,7 +57,7 @@ class UpdatePolicy:
         return None
 
     def min_worker_step(self) -> int:
-        """Return the number of steps of every worker that the parameters include."""
+        """Return the slowest worker's number of pushed steps; 0 if steps are not tracked."""
         return 0
 
 
@@ -70,7 +70,7 @@ class StaleSynchronousPolicy(UpdatePolicy):
 
     @override
     def accept_push(self, worker: int) -> bool:
-        """Count one step of the worker."""
+        """Accept the push, and add one to the worker's step count."""
         self._steps_by_worker[worker] += 1
         return True
 
@@ -91,7 +91,7 @@ class StaleSynchronousPolicy(UpdatePolicy):
 
 
 class QuorumPolicy(UpdatePolicy):
-    """An update waits for a quorum of workers, which then wait for the update.
+    """A server policy that updates once enough workers have pushed; they wait until then.
 
     Inactive workers count towards the quorum. Otherwise two servers that saw different last workers
     could deadlock at the end of a run.
@@ -105,7 +105,7 @@ class QuorumPolicy(UpdatePolicy):
         grace_period: Seconds = 0.0,
         drops_stale: bool = False,
     ) -> None:
-        """Start with no participants.
+        """Set the number of pushes that an update needs, and how late pushes are treated.
 
         Args:
             grace_period: Time after the quorum in which others can still join [s].
@@ -135,7 +135,7 @@ class QuorumPolicy(UpdatePolicy):
 
     @override
     def on_update(self) -> None:
-        """Release the participants."""
+        """Let the workers that contributed to this update pull again."""
         super().on_update()
         self._participants.clear()
         self._quorum_time = None
@@ -151,7 +151,7 @@ class QuorumPolicy(UpdatePolicy):
 
     @override
     def time_until_update(self) -> Seconds | None:
-        """Return the rest of the grace period, or None without a quorum."""
+        """Return the seconds left for late workers to push; None until enough have pushed."""
         num_inactive = self._num_workers - len(self.active_workers)
         if len(self._participants) + num_inactive < self._pushes_per_update:
             return None
@@ -161,11 +161,11 @@ class QuorumPolicy(UpdatePolicy):
 
 
 class FullBatchPolicy(UpdatePolicy):
-    """An update waits for all work items of a batch, and every worker waits for it."""
+    """A server policy that updates once a whole batch is pushed; all workers wait for it."""
 
     @override
     def allow_pull(self, worker: int, min_updates: int) -> bool:
-        """Return whether the requested batch is complete."""
+        """Return whether the server has applied at least `min_updates` updates."""
         del worker
         return self._num_updates >= min_updates
 
@@ -193,5 +193,5 @@ def build_quorum_policy(sync: SynchronizationSection, num_workers: int) -> Updat
 
 
 def build_full_batch_policy(sync: SynchronizationSection, num_workers: int) -> UpdatePolicy:
-    """Build the policy that updates with all work items of a batch."""
+    """Build the policy that updates once the gradients of a whole batch have arrived."""
     return FullBatchPolicy(num_workers, sync.spec.pushes_per_update(sync, num_workers))

@@ -1,4 +1,4 @@
-"""A worker of an asynchronous scheme: local training steps plus exchanges."""
+"""A worker of an asynchronous scheme, which trains locally and exchanges parameters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from rehearsal.calibration.torch_engine.async_training.checkpoint import (
     TrainingCheckpoint,
     save_checkpoint,
 )
-from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
 from rehearsal.calibration.torch_engine.async_training.decentralized_easgd import (
     DecentralizedElasticAveraging,
 )
@@ -36,15 +35,18 @@ from rehearsal.calibration.torch_engine.async_training.multi_device_client impor
     ModelParallelClient,
 )
 from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
-    OptimizerEntries,
+    OptimizersWithParameters,
     flatten_optimizer_state,
     load_optimizer_state,
 )
-from rehearsal.calibration.torch_engine.async_training.scheme_table import (
+from rehearsal.calibration.torch_engine.async_training.parameter_server import server_optimizer_name
+from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
+    ParameterServerClient,
+)
+from rehearsal.calibration.torch_engine.async_training.scheme_registry import (
     SERVER_SCHEMES,
     build_peer_exchange,
 )
-from rehearsal.calibration.torch_engine.async_training.server import server_optimizer_name
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
     OwnedParameters,
     WorkerGroups,
@@ -55,14 +57,14 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import (
     with_fixed_period,
 )
 from rehearsal.calibration.torch_engine.batches import get_local_batch
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder, RecordingSender
 from rehearsal.calibration.torch_engine.local_model import gather_full_parameters, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import MixedPrecisionOptimizer
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.recorder import Recorder, RecordingSender
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
-from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.trainer import Trainer
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Seconds
 
@@ -92,7 +94,7 @@ class AsyncWorker(Trainer):
         progress: Callable[[str], None] = lambda _: None,
         worker_groups: WorkerGroups | None = None,
     ) -> None:
-        """Build a worker.
+        """Build the worker's model and optimizer, and connect it to its servers or peers.
 
         Args:
             task: The task with this worker's local plan.
@@ -151,8 +153,10 @@ class AsyncWorker(Trainer):
         else:
             self._exchange = build_peer_exchange(sync, parameters, global_groups, task.seed)
         if task.resume_checkpoint is not None:
-            for name, entries in self._optimizers_by_name().items():
-                load_optimizer_state(entries, task.resume_checkpoint.optimizer_states.get(name, {}))
+            for optimizer_name, optimizers in self._optimizers_by_name().items():
+                load_optimizer_state(
+                    optimizers, task.resume_checkpoint.optimizer_states.get(optimizer_name, {})
+                )
         self._has_started = False
         self._target_step_times = cycle(
             task.target_step_times[self._worker_index] if task.target_step_times else (0.0,)
@@ -170,7 +174,7 @@ class AsyncWorker(Trainer):
 
     @override
     def barrier(self) -> None:
-        """Wait for the other workers, but only before the first timed period."""
+        """Wait for the other workers on the first call only; later they run independently."""
         if not self._has_started and self.client is not None:
             self.client.barrier()
         elif not self._has_started and self._global_groups.has_group("data"):
@@ -181,28 +185,28 @@ class AsyncWorker(Trainer):
 
     @override
     def step(self, inputs: Any, targets: Any) -> None:
-        """Run one step, padded to its target time under `--compute timed`."""
+        """Run one training step; under `--compute timed`, sleep out its predicted duration."""
         self._step_deadline = time.monotonic() + next(self._target_step_times)
         super().step(inputs, targets)
 
     @override
     def _uses_loss_scaling(self) -> bool:
-        """Return False, because servers and peers would read scaled gradients."""
+        """Disable loss scaling, because servers and peers would read scaled gradients."""
         return False
 
     def _sleep_until_deadline(self, *_: Any) -> None:
-        """Delay the optimizer step until the gradient would have been ready."""
+        """Delay the optimizer step until the step's predicted compute time has passed."""
         sleep_until(self._step_deadline)
 
     @override
     def recording_senders(self) -> list[RecordingSender]:
-        """Return the senders that record their own messages, including AD-PSGD's."""
+        """Return the objects that report their own sends to a `Recorder`, including AD-PSGD."""
         background_senders = [self._exchange] if isinstance(self._exchange, AdPsgdExchange) else []
         return [*super().recording_senders(), *background_senders]
 
     @override
     def profile_step(self, step_index: int) -> ProfiledSpans:
-        """Run one period under the profiler and return its spans.
+        """Profile the steps and the parameter exchange of one period, and return the spans.
 
         All sends must complete within the profile: torch's profiler crashes if it stops while a
         send that it traced is in flight.
@@ -232,7 +236,7 @@ class AsyncWorker(Trainer):
 
     @override
     def prepare_step(self, step_index: int) -> Callable[[], None]:
-        """Load a period's batches, after saving a checkpoint if one is due."""
+        """Checkpoint if due, and return a function that runs the next period of local steps."""
         self.maybe_save_checkpoint(step_index)
         steps = range(self.steps_done, self.steps_done + self._period)
         batch_by_step = {
@@ -249,7 +253,7 @@ class AsyncWorker(Trainer):
             self._exchange(self.steps_done - self.start_step)
 
     def maybe_save_checkpoint(self, period_index: int) -> None:
-        """Save a checkpoint before a period; the workers take turns."""
+        """Save a checkpoint before a period of local steps, if it is this worker's turn."""
         num_workers = self._global_groups.group_size("data") // self._num_devices
         if period_index and period_index % num_workers == self._worker_index:
             self._save_checkpoint()
@@ -262,25 +266,29 @@ class AsyncWorker(Trainer):
             # Apply the averages in flight, so that the checkpoint includes them.
             self._exchange.close()
         weights = gather_full_parameters(self.local_model, self.groups)
-        states = {}
+        optimizer_states = {}
         if self.client is not None:
-            name = server_optimizer_name(self.global_task.plan)
-            states[name] = self.client.fetch_optimizer_state()
-        for name, entries in self._optimizers_by_name().items():
+            optimizer_name = server_optimizer_name(self.global_task.plan)
+            optimizer_states[optimizer_name] = self.client.fetch_optimizer_state()
+        for optimizer_name, optimizers in self._optimizers_by_name().items():
             # The servers may have saved state under the same name; keep it if there is no local
             # one.
-            states[name] = flatten_optimizer_state(entries) or states.get(name, {})
-        checkpoint = TrainingCheckpoint(self.steps_done, weights, states)
+            optimizer_states[optimizer_name] = flatten_optimizer_state(
+                optimizers
+            ) or optimizer_states.get(optimizer_name, {})
+        checkpoint = TrainingCheckpoint(self.steps_done, weights, optimizer_states)
         save_checkpoint(self.task.checkpoint_path, checkpoint)
 
-    def _optimizers_by_name(self) -> dict[str, OptimizerEntries]:
+    def _optimizers_by_name(self) -> dict[str, OptimizersWithParameters]:
         """Return this worker's optimizers and parameters, by name in checkpoints."""
         assert isinstance(self.optimizer, torch.optim.Optimizer), "workers do not use ZeRO-1 or 2"
-        local_entries = [(self.optimizer, list(self.parameters.values()))]
-        entries_by_name: dict[str, OptimizerEntries] = {self.plan.training.optimizer: local_entries}
+        local_optimizers = [(self.optimizer, list(self.parameters.values()))]
+        optimizers_by_name: dict[str, OptimizersWithParameters] = {
+            self.plan.training.optimizer: local_optimizers
+        }
         if isinstance(self._exchange, PeriodicAverager | LayerwiseAverager):
-            entries_by_name["outer"] = self._exchange.outer_optimizers
-        return entries_by_name
+            optimizers_by_name["outer"] = self._exchange.outer_optimizers
+        return optimizers_by_name
 
     @override
     def build_report(

@@ -6,18 +6,18 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE
+from rehearsal.calibration.torch_engine.plan_key_support import UNSUPPORTED_MESSAGE
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.workers import (
+from rehearsal.simulator.planning.worker_layout import (
     even_worker_layout,
     is_model_parallel,
     thread_worker_layout,
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
+from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 
 _UNBALANCED_GRAPHS = ("wheel", "random")  # some workers send more often than others
@@ -42,15 +42,15 @@ def _derive_local_plan(global_plan: Plan) -> Plan:
 
 
 def with_fixed_period(global_plan: ResolvedPlan, period: int) -> ResolvedPlan:
-    """Return the plan with one worker's own period, and the same automatic choices."""
-    source = global_plan.source
+    """Return the plan with `synchronization.period` fixed, keeping its resolved `auto` keys."""
+    unresolved_plan = global_plan.source
     changes = {"synchronization.period": period, "synchronization.dynamic_steps": False}
-    sync = source.replace(changes).synchronization
-    return replace(global_plan, source=source.model_copy(update={"synchronization": sync}))
+    sync = unresolved_plan.replace(changes).synchronization
+    return replace(global_plan, source=unresolved_plan.model_copy(update={"synchronization": sync}))
 
 
 def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
-    """Rewrite a plan so that each thread, if it has any, is a single-core device."""
+    """Rewrite a HOGWILD-style plan so that each thread becomes a single-core device."""
     sync, cluster = global_plan.synchronization, global_plan.built_cluster
     if not sync.has_threads:
         return global_plan
@@ -132,10 +132,10 @@ def _multi_device_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
         "synchronization.groups": is_sharded and sync.global_period > 1,
         "synchronization.compression": is_sharded and sync.compression is not None,
     }
-    for name in (name for name, is_used in conflicts.items() if is_used):
+    for plan_key in (plan_key for plan_key, is_used in conflicts.items() if is_used):
         problem = f"this setting in a worker of {num_devices} devices {UNSUPPORTED_MESSAGE}"
-        hint = "use 0 or 3" if name == "parallelism.zero" else "remove it"
-        yield PlanIssue(name, problem, f"{hint}, or use one device per worker")
+        hint = "use 0 or 3" if plan_key == "parallelism.zero" else "remove it"
+        yield PlanIssue(plan_key, problem, f"{hint}, or use one device per worker")
 
 
 def _layerwise_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
@@ -147,8 +147,10 @@ def _layerwise_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
         "overlap_steps": sync.overlap_steps > 0,
         "L-BFGS": global_plan.training.optimizer == "lbfgs",
     }
-    for name in (name for name, is_used in conflicts.items() if is_used):
-        problem = f"layer-wise parameter averaging combined with {name} {UNSUPPORTED_MESSAGE}"
+    for feature_name in (feature_name for feature_name, is_used in conflicts.items() if is_used):
+        problem = (
+            f"layer-wise parameter averaging combined with {feature_name} {UNSUPPORTED_MESSAGE}"
+        )
         yield PlanIssue(key, problem, "remove the key")
 
 

@@ -16,17 +16,20 @@ from rehearsal.calibration.torch_engine.collective_benchmark.task import (
     CollectiveTask,
     OperationTiming,
 )
-from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
-from rehearsal.calibration.torch_engine.processes.rank import RankContext
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.calibration.torch_engine.p2p_collectives import (
+    P2PCommunicator,
+    run_collective_algorithm,
+)
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 
-_DATA_PERIOD = 251  # a prime, and small enough for exact sums in fp32
+_TEST_DATA_PERIOD = 251  # a prime, and small enough for exact sums in fp32
 _GATHER_PATTERNS = {"all-gather", "gather"}
 _ROOT_ONLY_PATTERNS = {"reduce", "gather"}
 
 
 def benchmark_rank(task: CollectiveTask, rank_context: RankContext) -> CollectiveRankReport:
-    """Measure all operations on this rank."""
+    """Verify and time each collective of the benchmark on this rank."""
     device = get_device(task.device)
     device.set_device(rank_context.device_index)
     # NCCL needs all ranks in a group's first call, which an algorithm may not involve.
@@ -42,17 +45,22 @@ def _measure_operation(
     task: CollectiveTask, operation: CollectiveOperation, rank_context: RankContext
 ) -> OperationTiming:
     device, world_size = get_device(task.device), rank_context.world_size
-    count = task.num_elements // (world_size if operation.pattern in _GATHER_PATTERNS else 1)
-    make_data = partial(_make_test_data, count, task.device)
+    num_elements = task.num_elements // (world_size if operation.pattern in _GATHER_PATTERNS else 1)
+    make_data = partial(_make_test_data, num_elements, task.device)
     buffer = make_data(rank_context.rank)
     peers = P2PCommunicator(group_ranks=range(world_size), rank=rank_context.rank, timeout=None)
-    call: Callable[[], Tensor]
+    run_collective: Callable[[], Tensor]
     if operation.algorithm is None:
-        call = _make_native_call(operation.pattern, buffer, rank_context)
+        run_collective = _make_native_call(operation.pattern, buffer, rank_context)
     else:
         algorithm = COLLECTIVE_ALGORITHMS[operation.pattern, operation.algorithm]
-        call = partial(run_collective_algorithm, algorithm, buffer, peers, world_size, task.options)
-    result, expected = call(), _expected_result(operation.pattern, make_data, rank_context)
+        run_collective = partial(
+            run_collective_algorithm, algorithm, buffer, peers, world_size, task.options
+        )
+    result, expected = (
+        run_collective(),
+        _expected_result(operation.pattern, make_data, rank_context),
+    )
     num_wrong = None if expected is None else int((result != expected).sum())
     # Read the counter now, while it covers exactly one call.
     wire_bytes = task.num_calls * peers.wire_bytes
@@ -61,20 +69,20 @@ def _measure_operation(
 
     def run_iteration() -> None:
         for _ in range(task.num_calls):
-            call()
+            run_collective()
 
-    times = []
+    iteration_times = []
     for iteration_index in range(task.warm_up + task.iterations):
         rank_context.report_progress(f"{operation.pattern}, iteration {iteration_index}")
         device.synchronize()
         dist.barrier()
-        times.append(device.measure_time(run_iteration))
-    return OperationTiming(tuple(times[task.warm_up :]), num_wrong, wire_bytes)
+        iteration_times.append(device.measure_time(run_iteration))
+    return OperationTiming(tuple(iteration_times[task.warm_up :]), num_wrong, wire_bytes)
 
 
 def _make_test_data(count: int, device: str, rank: int) -> Tensor:
-    one_period = torch.arange(_DATA_PERIOD, device=device, dtype=torch.float32) + rank
-    return one_period.repeat(-(-count // _DATA_PERIOD))[:count]
+    one_period = torch.arange(_TEST_DATA_PERIOD, device=device, dtype=torch.float32) + rank
+    return one_period.repeat(-(-count // _TEST_DATA_PERIOD))[:count]
 
 
 def _make_native_call(
@@ -106,17 +114,17 @@ def _make_native_call(
             blocks = list(result.tensor_split(world_size)) if is_root else None
             call = partial(dist.gather, buffer, blocks, 0)
 
-    def run() -> Tensor:
+    def run_collective() -> Tensor:
         call()
         return result
 
-    return run
+    return run_collective
 
 
 def _expected_result(
     pattern: str, make_data: Callable[[int], Tensor], rank_context: RankContext
 ) -> Tensor | None:
-    """Compute this rank's result without communication; None if it is undefined."""
+    """Compute locally what a collective must return on this rank; None if undefined."""
     if pattern in _ROOT_ONLY_PATTERNS and rank_context.rank:
         return None
     ranks = range(rank_context.world_size)

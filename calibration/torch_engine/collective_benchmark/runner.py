@@ -10,7 +10,7 @@ from typing import Any
 
 from rehearsal.calibration.torch_engine.collective_benchmark.task import (
     DTYPE_BYTES,
-    NATIVE_PATTERNS,
+    TORCH_NATIVE_COLLECTIVES,
     CollectiveOperation,
     CollectiveRankReport,
     CollectiveTask,
@@ -23,26 +23,26 @@ from rehearsal.calibration.torch_engine.processes.gpus import (
     select_gpu_backend,
 )
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.memory_check import free_memory
-from rehearsal.calibration.torch_engine.processes.rank import call_on_rank
-from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.rank_loop import call_on_rank
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.runner import RunOptions, check_process_count
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
-from rehearsal.simulator.prediction.collective_benchmark.checks import (
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     collective_options,
     parse_patterns,
 )
-from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     CollectiveResult,
     bus_factor,
     predict_collective,
 )
-from rehearsal.simulator.pricing.closed_form import AUTO
+from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM
 from rehearsal.topologies.units import Bytes, Seconds, convert_to_unit, format_quantity
 
 _DEFAULT_OPTIONS = RunOptions()
@@ -60,7 +60,7 @@ _PER_RANK_COUNT_PATTERNS = {"all-gather", "reduce-scatter", "all-to-all", "gathe
 
 @dataclass(frozen=True, slots=True)
 class MeasuredOperation:
-    """The measurement of one operation; the field names are JSON keys.
+    """The time, errors and bytes measured for one collective; field names are JSON keys.
 
     Fields:
         algorithm: None for the backend's own collective.
@@ -79,7 +79,7 @@ class MeasuredOperation:
     def from_ranks(
         cls, operation: CollectiveOperation, timings: Sequence[OperationTiming]
     ) -> MeasuredOperation:
-        """Combine the measurements of all ranks."""
+        """Combine all ranks' timings of one collective, taking the slowest rank per iteration."""
         max_times = map(max, zip(*(timing.times for timing in timings), strict=True))
         wrong_counts = [timing.num_wrong for timing in timings if timing.num_wrong is not None]
         wire_bytes = sum(timing.wire_bytes for timing in timings) if operation.algorithm else None
@@ -90,7 +90,7 @@ class MeasuredOperation:
 
 @dataclass(frozen=True, slots=True)
 class MeasuredCollective:
-    """The measurement of a collective plan.
+    """The measured collectives of a `[collective]` plan, with their prediction.
 
     Fields:
         predicted: Prediction for the size that ran, in whole elements per rank.
@@ -103,16 +103,16 @@ class MeasuredCollective:
 
     @property
     def time_s(self) -> Seconds:
-        """Total time of all operations [s]."""
+        """Total measured time of all collectives in the plan [s]."""
         return sum(operation.time_s for operation in self.operations)
 
     @property
     def is_comm_as_predicted(self) -> bool:
         """Whether all results are correct, and algorithms sent the predicted bytes."""
-        pairs = zip(self.operations, self.predicted.parts, strict=True)
+        measured_and_predicted = zip(self.operations, self.predicted.parts, strict=True)
         return all(
             not measured.wrong and measured.wire_bytes in {None, round(predicted.wire_bytes)}
-            for measured, predicted in pairs
+            for measured, predicted in measured_and_predicted
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -136,18 +136,20 @@ class MeasuredCollective:
 
     def text(self) -> str:
         """Format one nccl-tests table per operation, which `calibrate` can read."""
-        environment = ", ".join(f"{key} {value}" for key, value in self.environment.items())
+        environment = ", ".join(
+            f"{property_name} {value}" for property_name, value in self.environment.items()
+        )
         lines = [f"# nRanks {self.predicted.plan.num_ranks}, {environment}"]
         for operation in self.operations:
             test_name = operation.pattern.replace("all-to-all", "alltoall").replace("-", "_")
             algorithm = operation.algorithm or "chosen by the backend"
             lines += ["#", f"# {test_name}_perf, algorithm {algorithm}"]
             lines += ["#" + _ROW_FORMAT.format(*row)[1:].rstrip() for row in _HEADER]
-            lines.append(_ROW_FORMAT.format(*self._table_row(operation)))
+            lines.append(_ROW_FORMAT.format(*self._nccl_tests_row(operation)))
         return "\n".join(lines)
 
     def format_comparison(self) -> str:
-        """Format the tables, followed by the prediction."""
+        """Format the nccl-tests output, followed by the predicted time and its error."""
         predicted, measured = self.predicted.time_s, self.time_s
         verdict = "results are correct, and sends equal the prediction"
         if all(operation.wire_bytes is None for operation in self.operations):
@@ -162,20 +164,23 @@ class MeasuredCollective:
             f"communication: {verdict}"
         )
 
-    def _table_row(self, operation: MeasuredOperation) -> tuple[Any, ...]:
-        """Return the nccl-tests columns of one call."""
+    def _nccl_tests_row(self, operation: MeasuredOperation) -> tuple[Any, ...]:
+        """Return the nccl-tests output row of a collective: size, time and bandwidths per call."""
         plan = self.predicted.plan
-        calls, num_ranks = plan.collective.calls, plan.num_ranks
-        size, time = round(plan.collective.size / calls), operation.time_s / calls
-        algbw = convert_to_unit(size / time, "GB/s")
+        num_calls, num_ranks = plan.collective.calls, plan.num_ranks
+        call_bytes, call_time = (
+            round(plan.collective.size / num_calls),
+            operation.time_s / num_calls,
+        )
+        algbw = convert_to_unit(call_bytes / call_time, "GB/s")
         num_blocks = num_ranks if operation.pattern in _PER_RANK_COUNT_PATTERNS else 1
         return (
-            size,
-            size // DTYPE_BYTES // num_blocks,
+            call_bytes,
+            call_bytes // DTYPE_BYTES // num_blocks,
             "float",
             "sum" if operation.pattern in _REDUCING_PATTERNS else "none",
             0 if operation.pattern in _ROOTED_PATTERNS else -1,
-            f"{convert_to_unit(time, 'us'):.1f}",
+            f"{convert_to_unit(call_time, 'us'):.1f}",
             f"{algbw:.2f}",
             f"{algbw * bus_factor(operation.pattern, num_ranks):.2f}",
             "N/A" if operation.wrong is None else operation.wrong,
@@ -197,15 +202,19 @@ def run_collective(
         RankError: A rank failed.
     """
     require_torch()
-    section, num_ranks = plan.collective, plan.num_ranks
-    num_elements = num_ranks * max(int(section.size / (DTYPE_BYTES * num_ranks * section.calls)), 1)
-    plan = plan.replace({"collective.size": f"{num_elements * DTYPE_BYTES * section.calls} B"})
+    collective_section, num_ranks = plan.collective, plan.num_ranks
+    num_elements = num_ranks * max(
+        int(collective_section.size / (DTYPE_BYTES * num_ranks * collective_section.calls)), 1
+    )
+    plan = plan.replace(
+        {"collective.size": f"{num_elements * DTYPE_BYTES * collective_section.calls} B"}
+    )
     predicted = predict_collective(plan, seed=options.seed)
     task = CollectiveTask(
         operations=tuple(_select_operations(predicted)),
-        options=collective_options(section, plan.cluster),
+        options=collective_options(collective_section, plan.cluster),
         num_elements=num_elements,
-        num_calls=section.calls,
+        num_calls=collective_section.calls,
         warm_up=options.warm_up,
         iterations=options.steps,
         device=options.device,
@@ -219,10 +228,10 @@ def run_collective(
 
 
 def _select_operations(predicted: CollectiveResult) -> Iterator[CollectiveOperation]:
-    """Use torch's collectives, unless the plan names an algorithm or torch has none."""
+    """Yield each collective to run: torch's own, unless it has none or an algorithm is set."""
     requested = parse_patterns(predicted.plan.collective)
     for (pattern, algorithm), predicted_operation in zip(requested, predicted.parts, strict=True):
-        is_native = algorithm == AUTO and pattern in NATIVE_PATTERNS
+        is_native = algorithm == AUTO_ALGORITHM and pattern in TORCH_NATIVE_COLLECTIVES
         yield CollectiveOperation(pattern, None if is_native else predicted_operation.algorithm)
 
 
@@ -242,7 +251,7 @@ def _plan_issues(plan: CollectivePlan, task: CollectiveTask) -> Iterator[PlanIss
 def _run_on_ranks(
     task: CollectiveTask, num_ranks: int, options: RunOptions
 ) -> list[CollectiveRankReport]:
-    """Run the task and return all ranks' reports, on every launched process."""
+    """Run the benchmark on all ranks; under torchrun, every process gets all reports."""
     launch = detect_launch()
     rank_fn = partial(call_on_rank, "collective_benchmark.rank", "benchmark_rank", task)
     if launch is None:
@@ -261,7 +270,7 @@ def _run_on_ranks(
 def _select_backend(
     task: CollectiveTask, num_ranks: int, options: RunOptions, world: LaunchedWorld | None
 ) -> str:
-    """Select the backend, and check that it can run the task and that buffers fit."""
+    """Select NCCL or Gloo, and check that it can run the benchmark and the buffers fit."""
     if options.device == "cuda":
         gpus = assign_gpus(range(num_ranks), world)
         backend = select_gpu_backend(gpus, options.backend)

@@ -10,7 +10,7 @@ from rehearsal.simulator.cost_models.collectives.options import CollectiveOption
 from rehearsal.topologies.units import Bytes, Seconds
 
 DTYPE_BYTES = 4  # float32, the default type of nccl-tests
-NATIVE_PATTERNS = frozenset(
+TORCH_NATIVE_COLLECTIVES = frozenset(
     {
         *("all-reduce", "reduce", "broadcast", "reduce-scatter", "all-gather"),
         *("all-to-all", "gather", "scatter"),
@@ -20,7 +20,7 @@ NATIVE_PATTERNS = frozenset(
 
 
 class CollectiveOperation(NamedTuple):
-    """A pattern and its point-to-point algorithm; None for the backend's own."""
+    """A collective to benchmark and its algorithm; None leaves that to NCCL or Gloo."""
 
     pattern: CollectivePattern
     algorithm: str | None
@@ -46,7 +46,7 @@ class CollectiveTask(NamedTuple):
 
 
 class OperationTiming(NamedTuple):
-    """One rank's measurement of one operation.
+    """One rank's iteration times, wrong elements and sent bytes for one collective.
 
     Fields:
         times: Duration of each iteration [s].
@@ -60,7 +60,7 @@ class OperationTiming(NamedTuple):
 
 
 class CollectiveRankReport(NamedTuple):
-    """One rank's measurements, with its device, backend and library versions."""
+    """One rank's timings of all collectives, with its device, backend and library versions."""
 
     operations: tuple[OperationTiming, ...]
     environment: Mapping[str, str]

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from rehearsal.simulator.lowering.data_parallel.compression import num_selected_elements
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import num_selected_elements
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 
 HALF_DTYPES = {"fp16": torch.float16, "bf16": torch.bfloat16}
 _BLOCK_SIZE = 2048  # values that share a scale, which then adds 0.2 % to int8
 
 
 class Codec(Protocol):
-    """An encoding whose size depends only on the length of the vector."""
+    """A lossy vector-to-bytes encoding whose size depends only on the vector's length."""
 
     def encode(self, values: Tensor) -> Tensor:
         """Encode `values` as a uint8 tensor."""
@@ -38,24 +38,24 @@ class CastCodec:
     dtype: torch.dtype
 
     def encode(self, values: Tensor) -> Tensor:
-        """Return the bytes of the cast values."""
+        """Cast `values` to the narrow dtype, and return them as bytes."""
         return as_bytes(values.to(self.dtype))
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Return the cast values in fp32."""
+        """Read `length` narrow floats from `message`, and return them in fp32."""
         return from_bytes(message, self.dtype)[:length].float()
 
 
 class ScaledSignCodec:
-    """Sends one sign bit per value, and the mean magnitude."""
+    """Compresses a vector to one sign bit per value, plus the mean magnitude."""
 
     def encode(self, values: Tensor) -> Tensor:
-        """Encode the scale, followed by the packed signs."""
+        """Encode the mean magnitude of `values`, followed by their packed sign bits."""
         scale = values.float().abs().sum() / max(len(values), 1)
         return torch.cat([as_bytes(scale), _pack_bits(values >= 0, 1)])
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Return plus or minus the scale for each value."""
+        """Return plus or minus the mean magnitude, according to each value's sign bit."""
         scale = from_bytes(message[:4], torch.float32)
         return scale * (2.0 * _unpack_bits(message[4:], 1, length) - 1)
 
@@ -68,14 +68,14 @@ class TopKCodec:
     dtype: torch.dtype
 
     def encode(self, values: Tensor) -> Tensor:
-        """Encode the indices, followed by the values."""
+        """Encode the indices of the k largest magnitudes, followed by their values."""
         k = num_selected_elements(self.sync, len(values))
         indices = values.abs().topk(k, sorted=False).indices
         top_values = values[indices].to(self.dtype)
         return torch.cat([as_bytes(indices.int()), as_bytes(top_values)])
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Return a dense vector that is zero at all other indices."""
+        """Scatter the top-k values into a dense fp32 vector of zeros."""
         index_bytes = 4 * num_selected_elements(self.sync, length)
         dense = message.new_zeros(length, dtype=torch.float32)
         indices = from_bytes(message[:index_bytes], torch.int32)
@@ -84,7 +84,7 @@ class TopKCodec:
 
 
 class RandomKCodec:
-    """Sends values at random indices, which both ends redraw at every `encode`."""
+    """Compresses a vector to k values at random indices, which both ends draw identically."""
 
     def __init__(self, sync: SynchronizationSection, dtype: torch.dtype) -> None:
         self._sync, self._dtype, self._num_messages = sync, dtype, 0
@@ -96,7 +96,7 @@ class RandomKCodec:
         return as_bytes(values[indices].to(self._dtype))
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Return a dense vector that is zero at all other indices."""
+        """Scatter the k received values into a dense fp32 vector of zeros."""
         dense = message.new_zeros(length, dtype=torch.float32)
         indices = self._draw_indices(length, message.device)
         dense[indices] = from_bytes(message, self._dtype).float()
@@ -116,7 +116,7 @@ class BlockQuantizationCodec:
     bits: int
 
     def encode(self, values: Tensor) -> Tensor:
-        """Encode the scales, followed by the packed integers."""
+        """Quantize `values`; return the per-block scales, followed by the packed integers."""
         blocks = functional.pad(values.float(), (0, -len(values) % _BLOCK_SIZE))
         blocks = blocks.view(-1, _BLOCK_SIZE)
         scales = blocks.abs().amax(1, keepdim=True) / self._max_level
@@ -146,7 +146,7 @@ class ErrorFeedback:
         self._error: Tensor | None = None
 
     def encode(self, values: Tensor) -> Tensor:
-        """Encode the values plus the error."""
+        """Compress `values` plus the previous call's compression error, and keep the new error."""
         if self._error is not None:
             values = values + self._error
         message = self._codec.encode(values)
@@ -156,7 +156,7 @@ class ErrorFeedback:
         return message
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Decode with the wrapped codec."""
+        """Decompress `message` with the wrapped codec; error feedback affects only encoding."""
         return self._codec.decode(message, length)
 
 
@@ -175,7 +175,7 @@ def build_gradient_codec(sync: SynchronizationSection, dtype: torch.dtype) -> Co
 
 
 def build_gradient_encoder(sync: SynchronizationSection, dtype: torch.dtype) -> Codec:
-    """Build the plan's codec with error feedback, which 16-bit casts omit."""
+    """Build the plan's gradient codec, with error feedback unless it is an fp16/bf16 cast."""
     codec = build_gradient_codec(sync, dtype)
     return codec if isinstance(codec, CastCodec) else ErrorFeedback(codec)
 
@@ -186,7 +186,7 @@ def as_bytes(values: Tensor) -> Tensor:
 
 
 def from_bytes(message: Tensor, dtype: torch.dtype) -> Tensor:
-    """Invert `as_bytes`; this copies, because a slice may be misaligned."""
+    """Reinterpret a uint8 tensor as `dtype`; it is copied, as a slice may be misaligned."""
     if not len(message):
         return message.new_empty(0, dtype=dtype)
     return message.clone().view(dtype)

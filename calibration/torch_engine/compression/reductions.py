@@ -22,7 +22,7 @@ Reduction = Callable[[Tensor], ReductionSteps]
 
 
 class PendingReduction:
-    """A reduction whose first collective is in flight; `wait` runs the rest.
+    """A multi-collective all-reduce in progress; `wait` runs the remaining collectives.
 
     All ranks wait at the same point of their program, so they issue the later
     collectives in the same order, as NCCL requires.
@@ -31,12 +31,12 @@ class PendingReduction:
     def __init__(
         self, steps: ReductionSteps, transport_group: dist.ProcessGroup | None = None
     ) -> None:
-        """Start the reduction; the caller counts the traffic on `transport_group`."""
+        """Start the first collective; those on `transport_group` are recorded by the caller."""
         self._steps, self._transport_group = steps, transport_group
         self._work = self._advance()
 
     def wait(self) -> None:
-        """Finish the reduction."""
+        """Run the remaining collectives, and wait until the sum is complete."""
         while self._work is not None:
             self._work.wait()
             self._work = self._advance()
@@ -51,14 +51,14 @@ class PendingReduction:
 def sum_by_all_reduce(
     codec: Codec, dtype: torch.dtype, group: dist.ProcessGroup, values: Tensor
 ) -> ReductionSteps:
-    """Sum messages that hold values of `dtype` at the same indices on all ranks."""
+    """All-reduce compressed `values`, whose codec keeps the same indices on every rank."""
     message = from_bytes(codec.encode(values), dtype)
     yield dist.all_reduce(message, group=group, async_op=True)
     values.copy_(codec.decode(as_bytes(message), len(values)))
 
 
 def sum_by_all_gather(codec: Codec, group: dist.ProcessGroup, values: Tensor) -> ReductionSteps:
-    """Gather all ranks' messages, and add them up on every rank."""
+    """Sum `values` over ranks by all-gathering their compressed forms and adding locally."""
     message = codec.encode(values)
     gathered = message.new_empty(group.size() * len(message))
     yield dist.all_gather_into_tensor(gathered, message, group=group, async_op=True)
@@ -77,8 +77,8 @@ def sum_by_all_to_all(
     world_size = group.size()
     chunks = _pad_and_chunk(values, world_size)
     chunk_length = chunks.shape[1]
-    pairs = zip(chunk_codecs, chunks, strict=True)
-    send_buffer = torch.cat([codec.encode(chunk) for codec, chunk in pairs])
+    codec_chunk_pairs = zip(chunk_codecs, chunks, strict=True)
+    send_buffer = torch.cat([codec.encode(chunk) for codec, chunk in codec_chunk_pairs])
     received = torch.empty_like(send_buffer)
     yield dist.all_to_all_single(received, send_buffer, group=group, async_op=True)
     encoded_sum = sum_codec.encode(_decode_and_sum(sum_codec, received, world_size, chunk_length))

@@ -24,30 +24,30 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import FlashAttentionModule, QkvTensors
+from rehearsal.calibration.torch_engine.parallelism.first_dim_collectives import (
+    all_gather_first_dim,
+    start_reduce_scatter,
+)
 from rehearsal.calibration.torch_engine.parallelism.ring_attention import (
     AttentionRing,
     RingAttention,
-)
-from rehearsal.calibration.torch_engine.parallelism.row_collectives import (
-    all_gather_rows,
-    start_reduce_scatter,
 )
 
 
 def run_on_full_sequence(
     layer: LayerModule, group: dist.ProcessGroup, positions_by_rank: list[Tensor]
 ) -> None:
-    """Make a block with (batch, sequence, features) activations see all tokens."""
+    """Make a block all-gather the sequence, run on all tokens, and keep this rank's outputs."""
     layer.forward = partial(_full_sequence_forward, layer.forward, group, positions_by_rank)  # type: ignore[method-assign]
 
 
 def _full_sequence_forward(
-    forward: Any, group: dist.ProcessGroup, positions_by_rank: list[Tensor], local: Tensor
+    forward: Any, group: dist.ProcessGroup, positions_by_rank: list[Tensor], local_hidden: Tensor
 ) -> Tensor:
     positions = torch.cat(positions_by_rank)
-    full: Tensor = _GatherSequence.apply(local, group)
-    full = full.index_select(1, positions.argsort())
-    local_output: Tensor = forward(full).index_select(1, positions_by_rank[group.rank()])
+    full_hidden: Tensor = _GatherSequence.apply(local_hidden, group)
+    full_hidden = full_hidden.index_select(1, positions.argsort())
+    local_output: Tensor = forward(full_hidden).index_select(1, positions_by_rank[group.rank()])
     return local_output
 
 
@@ -58,7 +58,7 @@ class _GatherSequence(torch.autograd.Function):
     @override
     def forward(ctx: Any, local: Tensor, group: dist.ProcessGroup) -> Tensor:
         ctx.group = group
-        return all_gather_rows(local.transpose(0, 1), group).transpose(0, 1)
+        return all_gather_first_dim(local.transpose(0, 1), group).transpose(0, 1)
 
     @staticmethod
     @override
@@ -91,7 +91,7 @@ def apply_context_parallel(
     is_ring: bool,
     is_balanced: bool,
 ) -> None:
-    """Make `layers` work on this rank's tokens, in place.
+    """Patch `layers` to run on this rank's tokens and attend to the keys of all CP ranks.
 
     Args:
         is_ring: Use ring attention instead of all-gathering keys and values.
@@ -143,7 +143,7 @@ def _attend_to_gathered(queries: Tensor, gathered_kv: Tensor, mask: Tensor | Non
 
 
 def _gather_kv(local_kv: Tensor, group: dist.ProcessGroup) -> Tensor:
-    return all_gather_rows(local_kv, group).unflatten(0, (group.size(), -1))
+    return all_gather_first_dim(local_kv, group).unflatten(0, (group.size(), -1))
 
 
 class _AllGatherAttention(torch.autograd.Function):

@@ -14,12 +14,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
+from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.topologies.units import Bytes, convert_to_unit
 
 
 class ReplicaGroup(NamedTuple):
-    """The ranks that hold the same parameters.
+    """The data-parallel group of ranks that hold the same parameters, and its all-reduce.
 
     Fields:
         transport: A custom all-reduce. None uses the backend's.

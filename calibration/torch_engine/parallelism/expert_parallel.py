@@ -105,13 +105,17 @@ def _dispatch_forward(
     tokens: Tensor,
     routes: TokenRoutes,
 ) -> Tensor:
-    """Return the input rows of this rank's experts, from the tokens of all ranks."""
-    rows = DispatchModule.forward(module, _all_reduce_grad_over_tp(tokens, groups), routes)
-    rows = _all_to_all(rows, groups.ep_group)
+    """All-to-all the routed tokens, and return those for this rank's experts, by expert."""
+    routed_tokens = DispatchModule.forward(module, _all_reduce_grad_over_tp(tokens, groups), routes)
+    routed_tokens = _all_to_all(routed_tokens, groups.ep_group)
     if groups.tp_mesh is not None and groups.is_sequence_parallel:
-        rows = _redistribute(rows, groups.tp_mesh, Shard(0), Replicate(), Partial())
-    rows_by_source = torch.unflatten(rows, 0, (groups.num_source_ranks, num_local_experts, -1))
-    return rows_by_source.transpose(0, 1).flatten(0, 2)
+        routed_tokens = _redistribute(
+            routed_tokens, groups.tp_mesh, Shard(0), Replicate(), Partial()
+        )
+    tokens_by_source_rank = torch.unflatten(
+        routed_tokens, 0, (groups.num_source_ranks, num_local_experts, -1)
+    )
+    return tokens_by_source_rank.transpose(0, 1).flatten(0, 2)
 
 
 def _combine_forward(
@@ -121,14 +125,14 @@ def _combine_forward(
     rows: Tensor,
     routes: TokenRoutes,
 ) -> Tensor:
-    """Return the weighted expert outputs for this rank's tokens."""
-    rows_by_expert = torch.unflatten(rows, 0, (num_local_experts, groups.num_source_ranks, -1))
-    outputs = rows_by_expert.transpose(0, 1).flatten(0, 2)
+    """All-to-all the expert outputs back, and sum them per token with the router weights."""
+    outputs_by_expert = torch.unflatten(rows, 0, (num_local_experts, groups.num_source_ranks, -1))
+    outputs = outputs_by_expert.transpose(0, 1).flatten(0, 2)
     if groups.tp_mesh is not None and groups.is_sequence_parallel:
         outputs = _redistribute(outputs, groups.tp_mesh, Partial(), Shard(0), Shard(0))
     outputs = _all_to_all(outputs, groups.ep_group)
-    weights = _all_reduce_grad_over_tp(routes.weights, groups)
-    tokens = CombineModule.forward(module, outputs * weights[:, None], routes)
+    router_weights = _all_reduce_grad_over_tp(routes.weights, groups)
+    tokens = CombineModule.forward(module, outputs * router_weights[:, None], routes)
     if groups.tp_mesh is not None and not groups.is_sequence_parallel:
         tokens = _redistribute(tokens, groups.tp_mesh, Partial(), Replicate(), Replicate())
     return tokens
@@ -143,15 +147,15 @@ def _gated_forward_unweighted(
 
 
 def _all_to_all(rows: Tensor, group: dist.ProcessGroup | None) -> Tensor:
-    """Exchange equal splits of `rows` among the EP ranks."""
+    """All-to-all equal splits of the routed tokens in `rows` among the EP ranks."""
     if group is None:
         return rows
-    sizes = [len(rows) // group.size()] * group.size()
-    return all_to_all_single_autograd(rows.contiguous(), sizes, sizes, group)
+    split_sizes = [len(rows) // group.size()] * group.size()
+    return all_to_all_single_autograd(rows.contiguous(), split_sizes, split_sizes, group)
 
 
 def _all_reduce_grad_over_tp(tensor: Tensor, groups: ExpertGroups) -> Tensor:
-    """Pass a tensor that is replicated across TP ranks; all-reduce its gradient."""
+    """Identity in the forward pass; all-reduce the gradient over TP ranks in the backward."""
     if groups.tp_mesh is None or groups.is_sequence_parallel:
         return tensor
     return _redistribute(tensor, groups.tp_mesh, Replicate(), Replicate(), Partial())

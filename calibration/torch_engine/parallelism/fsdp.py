@@ -17,7 +17,7 @@ from torch.distributed.tensor import Shard
 from rehearsal.calibration.modules import LayerModule, StageModule
 from rehearsal.calibration.modules.matmul import ExpertLinearModule
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 
 
 class ExpertFsdpConfig(NamedTuple):
@@ -47,7 +47,7 @@ class FsdpConfig(NamedTuple):
 
 
 def apply_fsdp(chunk: StageModule, config: FsdpConfig) -> nn.Module:
-    """Shard a chunk's parameters in place, and return the chunk.
+    """Apply `fully_shard` to each layer of a model chunk and to the chunk; return the chunk.
 
     Layers with tied weights belong to the root unit, which stays gathered between forward and
     backward. So does the last layer with parameters, whose backward pass comes next, except in a
@@ -125,12 +125,12 @@ def _first_divisible_dim(shard_size: int, weight: nn.Parameter) -> Shard:
 
 def _tied_parameter_ids(layers: list[LayerModule]) -> set[int]:
     """Return the `id` of each parameter that several layers share."""
-    seen: set[int] = set()
+    seen_ids: set[int] = set()
     tied_ids: set[int] = set()
     for layer in layers:
         layer_ids = _parameter_ids(layer)
-        tied_ids |= layer_ids & seen
-        seen |= layer_ids
+        tied_ids |= layer_ids & seen_ids
+        seen_ids |= layer_ids
     return tied_ids
 
 

@@ -76,7 +76,7 @@ def split_into_buckets(
 
 
 class GradientBuckets:
-    """The buckets of one stage, and their all-reduces in flight."""
+    """The gradient buckets of one pipeline stage, and their all-reduces in flight."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class GradientBuckets:
         ]
 
     def send_when_full(self, num_passes: int) -> None:
-        """Send each bucket as soon as its gradients have accumulated all passes."""
+        """All-reduce each bucket once its gradients have accumulated over `num_passes` passes."""
         # The parameters' hooks keep this object alive.
         BucketHooks(self.buckets, num_passes, self._send)
 
@@ -110,20 +110,20 @@ class GradientBuckets:
             self._send(index)
 
     @torch.no_grad()
-    def _send(self, index: int) -> None:
-        gradients = [parameter.grad for parameter in self.buckets[index]]
-        flat = self.buffers[index]
-        torch.cat([gradient.flatten() for gradient in gradients], out=flat)
-        flat.div_(self.replica_group.group.size())
+    def _send(self, bucket_index: int) -> None:
+        gradients = [parameter.grad for parameter in self.buckets[bucket_index]]
+        flat_grads = self.buffers[bucket_index]
+        torch.cat([gradient.flatten() for gradient in gradients], out=flat_grads)
+        flat_grads.div_(self.replica_group.group.size())
         work: Any = (
-            PendingReduction(self._reductions[index](flat))
+            PendingReduction(self._reductions[bucket_index](flat_grads))
             if self._reductions
-            else start_all_reduce(flat, self.replica_group)
+            else start_all_reduce(flat_grads, self.replica_group)
         )
-        self._pending.append(PendingGradientSum(gradients, flat, work))
+        self._pending.append(PendingGradientSum(gradients, flat_grads, work))
 
     def finish(self) -> None:
-        """Wait for all buckets, and write the averages back."""
+        """Wait for all bucket all-reduces, and copy the averages back into the gradients."""
         self.launch()
         for pending in self._pending:
             pending.finish()

@@ -36,8 +36,8 @@ class PendingGradientSum(NamedTuple):
         if self.work is not None:
             self.work.wait()
         sizes = [tensor.numel() for tensor in self.gradients]
-        for gradient, segment in zip(self.gradients, self.flat_sum.split(sizes), strict=True):
-            gradient.copy_(segment.view_as(gradient))
+        for gradient, summed_grad in zip(self.gradients, self.flat_sum.split(sizes), strict=True):
+            gradient.copy_(summed_grad.view_as(gradient))
 
 
 @torch.no_grad()
@@ -54,9 +54,9 @@ def all_reduce_gradients(
         dtype: The dtype in which gradients are sent.
     """
     gradients = [to_local_tensor(tensor.grad) for tensor in parameters if tensor.grad is not None]
-    flat = torch.cat([tensor.flatten().to(dtype) for tensor in gradients]).div_(divisor)
-    work = None if replica_group is None else start_all_reduce(flat, replica_group)
-    PendingGradientSum(gradients, flat, work).finish()
+    flat_grads = torch.cat([tensor.flatten().to(dtype) for tensor in gradients]).div_(divisor)
+    work = None if replica_group is None else start_all_reduce(flat_grads, replica_group)
+    PendingGradientSum(gradients, flat_grads, work).finish()
 
 
 @torch.no_grad()
@@ -77,8 +77,10 @@ def compute_gradient_norm(
         device: Selects the backend, also on a rank without gradients.
     """
     squared_norms = [to_local_tensor(gradient).float().square().sum() for gradient in gradients]
-    total = torch.stack(squared_norms).sum() if squared_norms else torch.zeros((), device=device)
+    squared_norm_sum = (
+        torch.stack(squared_norms).sum() if squared_norms else torch.zeros((), device=device)
+    )
     # A rank without gradients still takes part, or the others would hang.
     for group in groups:
-        dist.all_reduce(total, group=group)
-    return float(total.sqrt())
+        dist.all_reduce(squared_norm_sum, group=group)
+    return float(squared_norm_sum.sqrt())

@@ -21,7 +21,7 @@ from torch.distributed.pipelining.schedules import _Action, _PipelineScheduleRun
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from rehearsal.calibration.torch_engine.task import StageBoundary
+from rehearsal.calibration.torch_engine.training_task import StageBoundary
 from rehearsal.simulator.primitives.schedules.actions import (
     Action,
     PassKind,
@@ -33,7 +33,7 @@ TorchActionsByRank = dict[int, list[_Action]]
 
 
 class MicrobatchPaths(NamedTuple):
-    """The paths that a step's micro-batches take through the ranks.
+    """The sequences of ranks that micro-batches pass through; DualPipe has two such paths.
 
     Fields:
         ranks_by_path: For each path, the rank of every stage.
@@ -44,11 +44,11 @@ class MicrobatchPaths(NamedTuple):
 
     @property
     def num_stages(self) -> int:
-        """Number of stages on one path."""
+        """Number of pipeline stages that one micro-batch passes through."""
         return len(self.ranks_by_path[0])
 
     def torch_stage_index(self, stage: int, path: int) -> int:
-        """Return torch's index for a stage of a path."""
+        """Return the `torch.distributed.pipelining` index of a stage on one micro-batch path."""
         return path * (self.num_stages + 1) + stage
 
     def local_stages(self, rank: int) -> list[tuple[int, int]]:
@@ -70,7 +70,7 @@ class MicrobatchPaths(NamedTuple):
 
 
 def find_microbatch_paths(schedule: Schedule) -> MicrobatchPaths:
-    """Find the paths on which a schedule's micro-batches pass the stages."""
+    """Find the sequence of ranks that each micro-batch of a schedule passes through."""
     rank_by_action = {
         action: rank for rank, rank_schedule in enumerate(schedule) for action in rank_schedule
     }
@@ -95,16 +95,16 @@ def to_torch_actions(schedule: Schedule, paths: MicrobatchPaths) -> TorchActions
     """
     torch_actions: TorchActionsByRank = {rank: [] for rank in range(len(schedule))}
     queues = [list(_with_fsdp_actions(rank_schedule, paths)) for rank_schedule in schedule]
-    done: set[Action] = set()
+    done_actions: set[Action] = set()
     while any(queues):
         for rank, queue in enumerate(queues):
-            if not queue or not _is_ready(queue[0], done, paths):
+            if not queue or not _is_ready(queue[0], done_actions, paths):
                 continue
             action = queue.pop(0)
             if not isinstance(action, Action):
                 torch_actions[rank].append(action)
                 continue
-            done.add(action)
+            done_actions.add(action)
             torch_actions[rank].append(_to_torch_action(action, paths, action.kind))
             for comm_rank, comm_action in _send_recv_actions(action, rank, paths):
                 torch_actions[comm_rank].append(comm_action)
@@ -136,15 +136,15 @@ def _with_fsdp_actions(
         yield _Action.from_str(f"{torch_stage}RESHARD")
 
 
-def _is_ready(action: Action | _Action, done: set[Action], paths: MicrobatchPaths) -> bool:
-    """Return whether the pass on the previous stage is done."""
+def _is_ready(action: Action | _Action, done_actions: set[Action], paths: MicrobatchPaths) -> bool:
+    """Return whether the forward or backward pass that `action` depends on is done."""
     if not isinstance(action, Action) or action.kind == "W":
         return True
     previous_stage = action.stage + (-1 if action.kind == "F" else 1)
     if not 0 <= previous_stage < paths.num_stages:
         return True
     kinds: tuple[PassKind, ...] = ("F",) if action.kind == "F" else ("B", "I")
-    return any(Action(previous_stage, kind, action.microbatch) in done for kind in kinds)
+    return any(Action(previous_stage, kind, action.microbatch) in done_actions for kind in kinds)
 
 
 def _send_recv_actions(
@@ -157,12 +157,12 @@ def _send_recv_actions(
     next_stage = action.stage + (1 if direction == "F" else -1)
     if not 0 <= next_stage < paths.num_stages:
         return
-    target = paths.ranks_by_path[paths.path_by_microbatch[action.microbatch]][next_stage]
+    dst_rank = paths.ranks_by_path[paths.path_by_microbatch[action.microbatch]][next_stage]
     # Consecutive stages on one rank hand over their tensors without a message.
-    if target != rank:
+    if dst_rank != rank:
         yield rank, _to_torch_action(action, paths, f"SEND_{direction}")
         next_action = action._replace(stage=next_stage)
-        yield target, _to_torch_action(next_action, paths, f"RECV_{direction}")
+        yield dst_rank, _to_torch_action(next_action, paths, f"RECV_{direction}")
 
 
 def _to_torch_action(action: Action, paths: MicrobatchPaths, action_type: str) -> _Action:
@@ -211,7 +211,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
 
 
 class _PathStage(PipelineStage):
-    """A pipeline stage on one path; each path has its own first and last stage.
+    """A pipeline stage for one direction of DualPipe, which has its own first and last stage.
 
     Fields:
         is_static: Whether the shapes of its inputs and outputs were given.
@@ -244,7 +244,7 @@ class _PathStage(PipelineStage):
     @property
     @override
     def is_first(self) -> bool:
-        """Whether this stage starts its path."""
+        """Whether this is the first stage that its micro-batches pass through."""
         return self.model_stage_index == 0
 
     @property
@@ -289,7 +289,7 @@ def _make_example_tensors(
 
 
 class _MultiPathRuntime(_PipelineScheduleRuntime):
-    """Torch's runtime, extended to ranks that compute only some of the losses."""
+    """Torch's pipeline runtime, extended to ranks that compute only some micro-batch losses."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -297,7 +297,7 @@ class _MultiPathRuntime(_PipelineScheduleRuntime):
 
     @override
     def _warmup_p2p(self, stages: list[Any], *args: Any, **kwargs: Any) -> None:
-        """Skip torch's vote on inferring shapes where all stages are given them."""
+        """Skip torch's shape-inference handshake if all stages were given their tensor shapes."""
         if not stages[0].is_static:
             super()._warmup_p2p(stages, *args, **kwargs)
             return

@@ -28,7 +28,7 @@ _ALL = slice(None)
 
 
 class AttentionTile(NamedTuple):
-    """The queries and keys of one step that the causal mask does not hide entirely."""
+    """The query and key ranges of one ring step that the causal mask does not fully hide."""
 
     queries: slice = _ALL
     keys: slice = _ALL
@@ -47,7 +47,7 @@ class AttentionRing(NamedTuple):
     is_balanced: bool
 
     def get_tile(self, step: int, local_seq_len: int) -> AttentionTile | None:
-        """Return what a forward step computes, or None if the mask hides all of it."""
+        """Return the query and key ranges that a ring step computes; None if all are masked."""
         if not self.is_causal or not step:
             return AttentionTile(is_causal=self.is_causal)
         is_from_lower_rank = step <= self.group.rank()
@@ -58,16 +58,16 @@ class AttentionRing(NamedTuple):
         return AttentionTile(queries=slice(local_seq_len // 2, None))
 
     def shift(self, values: Tensor, direction: int) -> Callable[[], Tensor]:
-        """Start a ring shift; return a function that waits for the new tensor."""
-        group, rank, size = self.group, self.group.rank(), self.group.size()
+        """Start sending `values` to a ring neighbor; return a function that awaits the receive."""
+        group, rank, cp_size = self.group, self.group.rank(), self.group.size()
         send_buffer = values.contiguous()
         recv_buffer = torch.empty_like(send_buffer)
-        target, source = (rank + direction) % size, (rank - direction) % size
+        dst_rank, src_rank = (rank + direction) % cp_size, (rank - direction) % cp_size
         # One batch: under NCCL, ranks that all send first would wait for each other.
         works = dist.batch_isend_irecv(
             [
-                dist.P2POp(dist.isend, send_buffer, group=group, group_peer=target),
-                dist.P2POp(dist.irecv, recv_buffer, group=group, group_peer=source),
+                dist.P2POp(dist.isend, send_buffer, group=group, group_peer=dst_rank),
+                dist.P2POp(dist.irecv, recv_buffer, group=group, group_peer=src_rank),
             ]
         )
 
@@ -162,7 +162,7 @@ def _merge_block_output(
 def _prepare_qkv(
     queries: Tensor, kv_block: Tensor, tile: AttentionTile
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return a tile's queries, keys and values, with equal heads and dimensions."""
+    """Slice Q, K and V for one ring step, repeating KV heads and padding the head dimension."""
     queries_per_kv = queries.shape[1] // kv_block.shape[1]
     kv = kv_block[:, :, tile.keys].repeat_interleave(queries_per_kv, dim=1)
     keys, values = kv.tensor_split((queries.shape[-1],), dim=-1)

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, LocalStage, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, set_grad_dtype
-from rehearsal.calibration.torch_engine.optimizers import OptimizerSpec, make_optimizer
+from rehearsal.calibration.torch_engine.optimizers import OptimizerClassAndKwargs, make_optimizer
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
@@ -34,7 +34,7 @@ from rehearsal.topologies.units import Count
 
 
 def build_zero1_optimizer(
-    parameters: list[nn.Parameter], dp_group: dist.ProcessGroup, spec: OptimizerSpec
+    parameters: list[nn.Parameter], dp_group: dist.ProcessGroup, spec: OptimizerClassAndKwargs
 ) -> torch.optim.Optimizer:
     """Build an optimizer that shards its state across `dp_group`."""
     # Imported late, because the import emits an irrelevant torch.jit warning.
@@ -83,12 +83,12 @@ class Zero2Bucket:
     grad_shard: Tensor | None = None
 
     @torch.no_grad()
-    def load_parameters(self, flat: Tensor) -> None:
+    def load_parameters(self, flat_weights: Tensor) -> None:
         """Overwrite the parameters from a flat tensor."""
         start = 0
         for parameter in self.parameters:
             end = start + parameter.numel()
-            parameter.copy_(flat[start:end].view_as(parameter))
+            parameter.copy_(flat_weights[start:end].view_as(parameter))
             start = end
 
 
@@ -141,7 +141,7 @@ class Zero2Optimizer:
 
     @property
     def gradients_for_norm(self) -> Iterator[Tensor]:
-        """The local gradient shards, masked to what only this rank counts."""
+        """The local gradient shards, zeroed where another rank counts them in the global norm."""
         for bucket in self.buckets:
             if bucket.shard.grad is not None:
                 yield bucket.shard.grad * bucket.norm_mask
@@ -168,15 +168,15 @@ class Zero2Optimizer:
         if self._sharding.gathers_in_forward:
             return
         local_shards = torch.cat([bucket.shard.detach() for bucket in self.buckets])
-        full, work = self._start_all_gather(local_shards)
+        gathered, work = self._start_all_gather(local_shards)
         work.wait()
-        shards_by_rank = full.view(self._sharding.num_shards, -1)
-        sizes = [bucket.shard.numel() for bucket in self.buckets]
-        for bucket, shards in zip(self.buckets, shards_by_rank.split(sizes, 1), strict=True):
+        shards_by_rank = gathered.view(self._sharding.num_shards, -1)
+        shard_sizes = [bucket.shard.numel() for bucket in self.buckets]
+        for bucket, shards in zip(self.buckets, shards_by_rank.split(shard_sizes, 1), strict=True):
             bucket.load_parameters(shards.flatten())
 
     def sync_parameters(self) -> None:
-        """Run the all-gathers that are otherwise deferred to the next forward pass."""
+        """All-gather the updated parameters now, rather than during the next forward pass."""
         self.zero_grad()
         while self._pending_gathers:
             self._finish_all_gather()
@@ -184,13 +184,17 @@ class Zero2Optimizer:
     def _build_buckets(
         self, layers: list[LayerModule], bucket_numel: Count, grad_norm_ids: set[int]
     ) -> Iterator[Zero2Bucket]:
-        """Yield the buckets in backward order."""
-        seen: set[int] = set()
+        """Group the layers' trainable parameters into gradient buckets, in backward order."""
+        seen_ids: set[int] = set()
         parameters_by_layer: list[list[nn.Parameter]] = []
         for layer in layers:
-            unseen = [parameter for parameter in layer.parameters() if id(parameter) not in seen]
-            parameters_by_layer.append([tensor for tensor in unseen if tensor.requires_grad])
-            seen |= set(map(id, unseen))
+            new_parameters = [
+                parameter for parameter in layer.parameters() if id(parameter) not in seen_ids
+            ]
+            parameters_by_layer.append(
+                [tensor for tensor in new_parameters if tensor.requires_grad]
+            )
+            seen_ids |= set(map(id, new_parameters))
         bucket_layers: list[LayerModule] = []
         bucket_parameters: list[nn.Parameter] = []
         for layer, parameters in zip(reversed(layers), reversed(parameters_by_layer), strict=True):
@@ -214,21 +218,21 @@ class Zero2Optimizer:
         norm_mask = _flatten_and_pad(masks, num_shards).chunk(num_shards)[rank].clone()
         return Zero2Bucket(layers, parameters, nn.Parameter(shard), norm_mask)
 
-    def _start_reduce_scatter(self, index: int) -> None:
+    def _start_reduce_scatter(self, bucket_index: int) -> None:
         """Reduce-scatter a full bucket, once the previous one has finished."""
         self._wait_for_reduction()
-        bucket, num_shards = self.buckets[index], self._sharding.num_shards
+        bucket, num_shards = self.buckets[bucket_index], self._sharding.num_shards
         gradients = [
             parameter.grad for parameter in bucket.parameters if parameter.grad is not None
         ]
-        flat = _flatten_and_pad(
+        flat_grads = _flatten_and_pad(
             [gradient.to(self._grad_dtype) for gradient in gradients], num_shards
         )
-        flat = flat.div_(self._num_replicas)
+        flat_grads = flat_grads.div_(self._num_replicas)
         for parameter in bucket.parameters:
             parameter.grad = None
-        shard = flat.new_empty(len(flat) // num_shards)
-        work = dist.reduce_scatter_tensor(shard, flat, group=self._shard_group, async_op=True)
+        shard = flat_grads.new_empty(len(flat_grads) // num_shards)
+        work = dist.reduce_scatter_tensor(shard, flat_grads, group=self._shard_group, async_op=True)
         self._pending_reductions.append((bucket, shard, work))
 
     def _wait_for_reduction(self) -> None:
@@ -240,12 +244,12 @@ class Zero2Optimizer:
             bucket.grad_shard = shard if bucket.grad_shard is None else bucket.grad_shard + shard
         self._pending_reductions.clear()
 
-    def _start_all_gather(self, local: Tensor) -> tuple[Tensor, Any]:
+    def _start_all_gather(self, local_shard: Tensor) -> tuple[Tensor, Any]:
         """Start an all-gather; return the output buffer and the work handle."""
-        shard = local.detach().to(self._gather_dtype)
-        full = shard.new_empty(self._sharding.num_shards * len(shard))
-        work = dist.all_gather_into_tensor(full, shard, group=self._shard_group, async_op=True)
-        return full, work
+        shard = local_shard.detach().to(self._gather_dtype)
+        gathered = shard.new_empty(self._sharding.num_shards * len(shard))
+        work = dist.all_gather_into_tensor(gathered, shard, group=self._shard_group, async_op=True)
+        return gathered, work
 
     def _wait_for_parameters(self, *_: Any) -> None:
         """Wait for a bucket's parameters before its first layer runs."""
@@ -253,6 +257,6 @@ class Zero2Optimizer:
             self._finish_all_gather()
 
     def _finish_all_gather(self) -> None:
-        bucket, full, work = self._pending_gathers.pop(0)
+        bucket, gathered, work = self._pending_gathers.pop(0)
         work.wait()
-        bucket.load_parameters(full)
+        bucket.load_parameters(gathered)

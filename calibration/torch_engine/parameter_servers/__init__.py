@@ -1,5 +1,5 @@
 """Synchronous parameter servers: workers push gradients and pull parameters.
 
-`process_layout` assigns the ranks, `tensor_slices` shards the tensors, and `hierarchy` routes them
-within a node and then between nodes. `worker` and `host` are the two ends.
+`process_layout` assigns the ranks, `tensor_slices` shards the tensors, and `hierarchical_push_pull`
+routes them within and between nodes. `worker` and `host` are the two ends.
 """

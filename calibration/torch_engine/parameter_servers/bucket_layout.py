@@ -11,10 +11,13 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.modules import LayerModule, StageModule
-from rehearsal.calibration.torch_engine.collectives import P2PCommunicator
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, get_layers
+from rehearsal.calibration.torch_engine.p2p_collectives import P2PCommunicator
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import split_into_buckets
-from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import PushRoute, ReductionLevel
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
+    PushRoute,
+    ReductionLevel,
+)
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
     ProcessLayout,
     build_process_layout,
@@ -26,7 +29,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     split_by_owner,
     split_evenly,
 )
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import pulls_before_forward
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Seconds
@@ -50,7 +53,7 @@ class PushPullLayout:
     pull_dtype: torch.dtype
 
     def to_slices(self, tensors: Sequence[nn.Parameter]) -> TensorSlices:
-        """Return one full-length slice per tensor."""
+        """Describe each tensor as a `TensorSlice` that covers all its elements."""
         index_by_id = self.index_by_id
         return tuple(TensorSlice(index_by_id[id(tensor)], 0, tensor.numel()) for tensor in tensors)
 
@@ -61,61 +64,67 @@ class PushPullLayout:
 
     @property
     def pushes(self) -> list[TensorSlices]:
-        """The slices of each push."""
+        """The tensor slices in each gradient push to the servers, in backward order."""
         return [self.to_slices(bucket) for bucket in self.buckets]
 
     @property
     def pulls(self) -> list[TensorSlices]:
-        """The slices of each pull before the forward pass."""
-        seen: set[int] = set()
+        """The tensor slices in each parameter pull that precedes the forward pass."""
+        seen_ids: set[int] = set()
         pulls = []
         for layers in self.segments:
             parameters = [parameter for layer in layers for parameter in layer.parameters()]
-            unseen = {
-                id(parameter): parameter for parameter in parameters if id(parameter) not in seen
+            new_parameters = {
+                id(parameter): parameter
+                for parameter in parameters
+                if id(parameter) not in seen_ids
             }
-            seen |= set(unseen)
-            pulls.append(self.to_slices(list(unseen.values())))
+            seen_ids |= set(new_parameters)
+            pulls.append(self.to_slices(list(new_parameters.values())))
         return pulls
 
 
 def build_push_pull_layout(plan: ResolvedPlan, chunk: StageModule) -> PushPullLayout:
-    """Build the layout for a plan; `chunk` must hold the full model."""
+    """Group a model's tensors into pushes and pulls; `chunk` must hold the full model."""
     sync, training = plan.synchronization, plan.training
     parameters = tuple(chunk.parameters())
     bucket_bytes = sync.bucket if sync.overlap else float("inf")
-    segment_bytes = sync.bucket if sync.pull == "before-use" else float("inf")
+    pull_group_bytes = sync.bucket if sync.pull == "before-use" else float("inf")
     layers = get_layers(chunk)
     return PushPullLayout(
         parameters=parameters,
         buckets=tuple(map(tuple, split_into_buckets(parameters[::-1], bucket_bytes))),
-        segments=_split_into_segments(layers, segment_bytes) if pulls_before_forward(plan) else (),
+        segments=_split_into_pull_groups(layers, pull_group_bytes)
+        if pulls_before_forward(plan)
+        else (),
         push_dtype=TORCH_DTYPES[training.gradient_precision],
         pull_dtype=TORCH_DTYPES[training.precision],
     )
 
 
-def _split_into_segments(
-    layers: list[LayerModule], segment_bytes: Bytes
+def _split_into_pull_groups(
+    layers: list[LayerModule], pull_group_bytes: Bytes
 ) -> tuple[tuple[LayerModule, ...], ...]:
-    """Group layers in forward order, closing a segment with the layer that fills it."""
-    segments: list[list[LayerModule]] = [[]]
-    seen: set[int] = set()
+    """Group consecutive layers into pulls, each ending with the layer that fills it."""
+    pull_groups: list[list[LayerModule]] = [[]]
+    seen_ids: set[int] = set()
     filled_bytes = 0
     for layer in layers:
-        if filled_bytes >= segment_bytes:
-            segments.append([])
+        if filled_bytes >= pull_group_bytes:
+            pull_groups.append([])
             filled_bytes = 0
-        segments[-1].append(layer)
-        parameters = [parameter for parameter in layer.parameters() if id(parameter) not in seen]
-        seen |= {id(parameter) for parameter in parameters}
+        pull_groups[-1].append(layer)
+        parameters = [
+            parameter for parameter in layer.parameters() if id(parameter) not in seen_ids
+        ]
+        seen_ids |= {id(parameter) for parameter in parameters}
         filled_bytes += sum(parameter.nbytes for parameter in parameters)
-    return tuple(map(tuple, segments))
+    return tuple(map(tuple, pull_groups))
 
 
 @dataclass(frozen=True, slots=True)
 class RouteBuilder:
-    """Builds the push and pull routes of one process.
+    """Builds the chain of reductions that one process's gradients take to the servers.
 
     Fields:
         group: The group of all workers and servers.
@@ -133,7 +142,7 @@ class RouteBuilder:
     server_by_tensor: list[int] | None
 
     def worker_route(self) -> PushRoute:
-        """Return the route of a worker."""
+        """Return a worker's reduction levels: within its node, then across nodes if needed."""
         processes = self.processes
         num_devices = processes.devices_per_node
         node, device = divmod(self.rank, num_devices)
@@ -148,13 +157,13 @@ class RouteBuilder:
         return intra_node, self._inter_node_level(device)
 
     def host_routes(self) -> list[tuple[PushRoute, int | None]]:
-        """Return the routes that end at this host, each with its source device.
+        """Return the reduction levels that end at this host process, with each source device.
 
         There is one route for all tensors if hosts sum, or else one per device of a node.
         """
-        processes, devices = self.processes, range(self.processes.devices_per_node)
+        processes, device_indices = self.processes, range(self.processes.devices_per_node)
         if self.device_by_tensor is not None:
-            return [((self._inter_node_level(device),), device) for device in devices]
+            return [((self._inter_node_level(device),), device) for device in device_indices]
         node = self.rank - processes.num_workers
         host_ranks = [processes.host_rank(index) for index in range(processes.num_hosts)]
         inter_node = self._build_level(
@@ -162,19 +171,19 @@ class RouteBuilder:
         )
         if node >= processes.num_nodes:  # a dedicated server
             return [((inter_node,), None)]
-        device_ranks = [processes.worker_rank(node, device) for device in devices]
+        device_ranks = [processes.worker_rank(node, device) for device in device_indices]
         intra_node = self._build_level([*device_ranks, self.rank], processes.devices_per_node, 1)
         return [((intra_node, inter_node), None)]
 
     def slices_for_device(self, slices: TensorSlices, device: int | None) -> TensorSlices:
-        """Select the slices that take the route of `device`."""
+        """Select the tensor slices that `device` sums within its node; all if the host sums."""
         if device is None or self.device_by_tensor is None:
             return slices
         num_devices = self.processes.devices_per_node
         return split_by_owner(slices, self.device_by_tensor, num_devices)[device]
 
     def _inter_node_level(self, device: int) -> ReductionLevel:
-        """Build the level that connects one device per node to all servers."""
+        """Build the reduction between one device of each node and all parameter servers."""
         processes = self.processes
         group_ranks = [processes.worker_rank(node, device) for node in range(processes.num_nodes)]
         group_ranks += [processes.server_rank(server) for server in range(processes.num_servers)]
@@ -208,7 +217,7 @@ def make_route_builder(
     chunk: StageModule,
     group: dist.ProcessGroup,
 ) -> RouteBuilder:
-    """Create the `RouteBuilder` of a process."""
+    """Create a process's `RouteBuilder`, assigning tensors to summing devices and servers."""
     plan, processes = task.plan, build_process_layout(task.plan)
     sync, index_by_id = plan.synchronization, layout.index_by_id
     device_by_tensor = server_by_tensor = None

@@ -12,12 +12,13 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from rehearsal.calibration.modules import StageModule, build_module
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
     build_push_pull_layout,
     make_route_builder,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import (
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
     PendingTransfer,
     PushRoute,
     get_owned_slices,
@@ -27,14 +28,13 @@ from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import (
 from rehearsal.calibration.torch_engine.parameter_servers.server import ParameterServer
 from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import TensorSlices
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.recorder import Recorder
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
-from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 
 
 class _RouteEndpoint:
-    """One route that ends at this host, with the slices that the host owns on it."""
+    """The tensor slices that a host process receives, sends and owns on one push route."""
 
     def __init__(
         self, route: PushRoute, pushes: list[TensorSlices], pulls: list[TensorSlices]
@@ -44,7 +44,7 @@ class _RouteEndpoint:
 
 
 class HostProcess:
-    """A process that sums gradients and stores parameters, but runs no passes."""
+    """A node's CPU process that sums gradients and stores parameters, but runs no model."""
 
     def __init__(
         self, task: TrainingTask, rank: int, groups: ProcessGroups, group: dist.ProcessGroup
@@ -57,24 +57,24 @@ class HostProcess:
         """
         plan = task.plan
         dtype = TORCH_DTYPES[param_storage_precision(plan)]
-        network = build_module(plan.built_model, dtype=dtype, seed=task.seed)
-        chunk = StageModule(network, range(len(network.layers)))
+        full_module = build_module(plan.built_model, dtype=dtype, seed=task.seed)
+        chunk = StageModule(full_module, range(len(full_module.layers)))
         self._layout = build_push_pull_layout(plan, chunk)
-        routes = make_route_builder(task, rank, self._layout, chunk, group)
+        route_builder = make_route_builder(task, rank, self._layout, chunk, group)
         pushes, pulls = self._layout.pushes, self._layout.pulls
         self._groups = groups
         self._endpoints: list[tuple[_RouteEndpoint, ParameterServer]] = []
-        for route, device in routes.host_routes():
+        for route, device in route_builder.host_routes():
             endpoint = _RouteEndpoint(
                 route,
-                [routes.slices_for_device(slices, device) for slices in pushes],
-                [routes.slices_for_device(slices, device) for slices in pulls],
+                [route_builder.slices_for_device(slices, device) for slices in pushes],
+                [route_builder.slices_for_device(slices, device) for slices in pulls],
             )
             server = ParameterServer(plan, self._layout.parameters, endpoint.owned_slices)
             self._endpoints.append((endpoint, server))
 
     def prepare_step(self, _: int) -> Callable[[], None]:
-        """Return a function that serves one step of the workers."""
+        """Return a function that answers the workers' pushes and pulls of one training step."""
         return self._step
 
     def barrier(self) -> None:
@@ -83,39 +83,39 @@ class HostProcess:
 
     def _step(self) -> None:
         self.serve_pulls()
-        for bucket in range(len(self._layout.buckets)):
+        for bucket_index in range(len(self._layout.buckets)):
             for endpoint, server in self._endpoints:
-                slices = endpoint.pushes[bucket]
-                steps = push(endpoint.route, None, slices, self._layout.push_dtype)
-                grad_sum = PendingTransfer(steps).finish()
+                slices = endpoint.pushes[bucket_index]
+                push_steps = push(endpoint.route, None, slices, self._layout.push_dtype)
+                grad_sum = PendingTransfer(push_steps).finish()
                 if grad_sum is not None:
-                    server.update(bucket, grad_sum)
+                    server.update(bucket_index, grad_sum)
                 if not self._layout.segments:
                     self._send_parameters(endpoint, server, slices)
 
     def serve_pulls(self) -> None:
         """Send the parameters that workers pull before a forward pass."""
-        for segment in range(len(self._layout.segments)):
+        for pull_index in range(len(self._layout.segments)):
             for endpoint, server in self._endpoints:
-                self._send_parameters(endpoint, server, endpoint.pulls[segment])
+                self._send_parameters(endpoint, server, endpoint.pulls[pull_index])
 
     def record_step(self, step_index: int) -> Recorder:
-        """Serve one step under a `Recorder` and return the recorder."""
+        """Answer one step's pushes and pulls under a `Recorder`, and return the recorder."""
         recorder = Recorder(self._groups.axis_by_group_name, self._groups.transport_group_names)
         parameters = [server.parameters for _, server in self._endpoints]
-        states = [
+        optimizer_states = [
             list(optimizer.state.values())
             for _, server in self._endpoints
             for optimizer in server.optimizers
             if optimizer is not None
         ]
-        recorder.track_tensors([parameters, states])
+        recorder.track_tensors([parameters, optimizer_states])
         with recorder:
             self.prepare_step(step_index)()
         return recorder
 
     def profile_step(self, step_index: int) -> ProfiledSpans:
-        """Serve one step under the profiler and return its spans."""
+        """Answer one step's pushes and pulls under the torch profiler, and return its spans."""
         return profile_spans(self.prepare_step(step_index))
 
     def close(self) -> None:
@@ -124,7 +124,7 @@ class HostProcess:
     def build_report(
         self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
     ) -> RankReport:
-        """Build this rank's final report."""
+        """Answer the workers' last pulls; report this host's communication, memory and times."""
         # This answers the pulls in the workers' `sync_parameters`, which would otherwise hang.
         self.serve_pulls()
         return RankReport(

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
 class ProcessLayout(NamedTuple):
-    """The number and the rank order of a plan's processes.
+    """The counts and global ranks of a plan's worker, node-host and server processes.
 
     Fields:
         num_hosts: Processes that are not workers: node hosts and servers.
@@ -38,7 +38,7 @@ class ProcessLayout(NamedTuple):
         return node * self.devices_per_node + device
 
     def host_rank(self, node: int) -> int:
-        """Return the global rank of a node's host."""
+        """Return the global rank of the CPU process that sums a node's gradients."""
         return self.num_workers + node
 
     def server_rank(self, index: int) -> int:
@@ -47,7 +47,7 @@ class ProcessLayout(NamedTuple):
 
 
 def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
-    """Build a plan's process layout, which has only workers if there are no servers."""
+    """Count the worker, node-host and parameter-server processes that a plan needs."""
     sync, cluster = plan.synchronization, plan.built_cluster
     num_nodes, num_devices = cluster.num_nodes, cluster.devices_per_node
     num_servers = sync.servers or num_nodes

@@ -17,7 +17,7 @@ from rehearsal.topologies.units import Count
 
 
 class ParameterServer:
-    """Stores tensor slices, and updates each bucket with its own optimizer."""
+    """Stores a shard of the parameters, and updates it with one optimizer per bucket."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class ParameterServer:
         parameters: Sequence[nn.Parameter],
         buckets: Sequence[TensorSlices],
     ) -> None:
-        """Copy the initial values of the owned slices.
+        """Copy the initial values of the parameter slices that this server owns.
 
         Args:
             parameters: The parameters of the full model.
@@ -40,14 +40,16 @@ class ParameterServer:
         for slices in self._buckets:
             for tensor_slice in slices:
                 values = parameters[tensor_slice.tensor_index].detach().flatten()
-                stored = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
-                self._parameter_by_slice[tensor_slice] = nn.Parameter(stored)
-            owned = [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]
-            self.optimizers.append(make_optimizer(plan, owned) if owned else None)
+                stored_values = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
+                self._parameter_by_slice[tensor_slice] = nn.Parameter(stored_values)
+            owned_parameters = [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]
+            self.optimizers.append(
+                make_optimizer(plan, owned_parameters) if owned_parameters else None
+            )
 
     @property
     def parameters(self) -> list[nn.Parameter]:
-        """The stored slices as parameters."""
+        """The parameter slices that this server stores, each as an `nn.Parameter`."""
         return list(self._parameter_by_slice.values())
 
     @property

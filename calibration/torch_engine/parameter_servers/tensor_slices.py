@@ -21,7 +21,7 @@ class TensorSlice(NamedTuple):
 
     @property
     def length(self) -> int:
-        """Number of elements."""
+        """Number of tensor elements in the slice."""
         return self.end - self.start
 
 
@@ -55,7 +55,7 @@ def split_evenly(slices: TensorSlices, num_shards: int) -> list[TensorSlices]:
 def split_by_owner(
     slices: TensorSlices, owners: Sequence[int], num_owners: int
 ) -> list[TensorSlices]:
-    """Group slices by owner; `owners` is indexed by tensor."""
+    """Group slices by the device or server that owns their tensor, `owners[tensor_index]`."""
     return [
         tuple(tensor_slice for tensor_slice in slices if owners[tensor_slice.tensor_index] == owner)
         for owner in range(num_owners)
@@ -65,25 +65,22 @@ def split_by_owner(
 def assign_tensor_owners(
     chunk: StageModule, index_by_id: dict[int, int], num_owners: int
 ) -> list[int]:
-    """Return each tensor's owner, giving each variable to the least loaded owner.
-
-    A variable consists of all parameters of one operator.
-    """
+    """Assign each operator's tensors to the least loaded device or server; list the owners."""
     variables: list[list[int]] = []
-    sizes: list[float] = []
-    seen: set[int] = set()
+    variable_sizes: list[float] = []
+    seen_ids: set[int] = set()
     for layer in chunk.layers.values():
         assert isinstance(layer, LayerModule), "a chunk holds only layers"
         for step in layer.steps:
             parameters = list(layer.get_submodule(step.module_name).parameters())
-            parameters = [parameter for parameter in parameters if id(parameter) not in seen]
-            seen |= {id(parameter) for parameter in parameters}
+            parameters = [parameter for parameter in parameters if id(parameter) not in seen_ids]
+            seen_ids |= {id(parameter) for parameter in parameters}
             if parameters:
                 variables.append([index_by_id[id(parameter)] for parameter in parameters])
-                sizes.append(float(sum(parameter.numel() for parameter in parameters)))
+                variable_sizes.append(float(sum(parameter.numel() for parameter in parameters)))
     owners = [0] * len(index_by_id)
     for tensor_indices, owner in zip(
-        variables, assign_variables(tuple(sizes), num_owners), strict=True
+        variables, assign_variables(tuple(variable_sizes), num_owners), strict=True
     ):
         for tensor_index in tensor_indices:
             owners[tensor_index] = owner
@@ -92,44 +89,44 @@ def assign_tensor_owners(
 
 def pack_slices(tensors: Sequence[Tensor], slices: TensorSlices, dtype: torch.dtype) -> Tensor:
     """Concatenate slices of the model's `tensors` into one CPU tensor of `dtype`."""
-    segments = [tensors[k].detach().flatten()[start:end] for k, start, end in slices]
-    if not segments:
+    chunks = [tensors[k].detach().flatten()[start:end] for k, start, end in slices]
+    if not chunks:
         return torch.empty(0, dtype=dtype)
-    return torch.cat(segments).to("cpu", dtype)
+    return torch.cat(chunks).to("cpu", dtype)
 
 
 def select_slices(values: Tensor, layout: TensorSlices, slices: TensorSlices) -> Tensor:
-    """Extract and concatenate `slices` from a flat tensor that holds `layout`."""
+    """Extract and concatenate `slices` from `values`, the concatenation of `layout`."""
     if slices == layout:
         return values
-    segments = [values[start:end] for start, end in _locate_slices(layout, slices)]
-    return torch.cat([values[:0], *segments])
+    chunks = [values[start:end] for start, end in _locate_slices(layout, slices)]
+    return torch.cat([values[:0], *chunks])
 
 
 def write_slices(
     target: Tensor, layout: TensorSlices, source: Tensor, slices: TensorSlices
 ) -> None:
-    """Write the packed `slices` in `source` into a flat tensor that holds `layout`."""
+    """Copy `source`, which holds `slices`, into `target`, the concatenation of `layout`."""
     lengths = [tensor_slice.length for tensor_slice in slices]
-    for (start, end), segment in zip(
+    for (start, end), chunk in zip(
         _locate_slices(layout, slices), source.split(lengths), strict=True
     ):
-        target[start:end] = segment
+        target[start:end] = chunk
 
 
 @torch.no_grad()
 def unpack_into_parameters(
     values: Tensor, parameters: Sequence[nn.Parameter], slices: TensorSlices
 ) -> None:
-    """Copy a flat tensor of whole-tensor slices into the parameters."""
+    """Copy `values` into the parameters that `slices` name; each slice is a whole tensor."""
     lengths = [tensor_slice.length for tensor_slice in slices]
-    for tensor_slice, segment in zip(slices, values.split(lengths), strict=True):
-        target = parameters[tensor_slice.tensor_index]
-        target.copy_(segment.view_as(target))
+    for tensor_slice, chunk in zip(slices, values.split(lengths), strict=True):
+        parameter = parameters[tensor_slice.tensor_index]
+        parameter.copy_(chunk.view_as(parameter))
 
 
 def _locate_slices(layout: TensorSlices, slices: TensorSlices) -> list[tuple[int, int]]:
-    """Return the ranges of `slices` within a flat tensor that holds `layout`."""
+    """Return the `(start, end)` of each of `slices` in the concatenation of `layout`."""
     base_offsets: dict[int, int] = {}
     offset = 0
     for tensor_slice in layout:

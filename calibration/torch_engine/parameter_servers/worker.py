@@ -16,12 +16,13 @@ import torch.distributed as dist
 from torch.profiler import record_function
 
 from rehearsal.calibration.modules import StageModule
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
     build_push_pull_layout,
     make_route_builder,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import (
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
     PendingTransfer,
     get_owned_slices,
     is_send_only,
@@ -35,8 +36,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     total_length,
     unpack_into_parameters,
 )
-from rehearsal.calibration.torch_engine.recorder import Recorder
-from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask
 
 
 class ParameterServerWorker:
@@ -62,38 +62,38 @@ class ParameterServerWorker:
         buckets = self._layout.buckets
         BucketHooks(buckets, task.plan.num_microbatches, self._start_push)
         for layers in self._layout.segments:
-            layers[0].register_forward_pre_hook(self._before_segment)
+            layers[0].register_forward_pre_hook(self._wait_for_pull)
 
     @property
     def state(self) -> dict[Any, Any]:
-        """The optimizer state of the slices that this device owns, if devices sum."""
+        """The optimizer state that this device holds when devices also act as servers."""
         state: dict[Any, Any] = {}
         for optimizer in self._server.optimizers:
             state |= optimizer.state if optimizer is not None else {}
         return state
 
     def zero_grad(self) -> None:
-        """Drop the gradients, and start the pulls for the next forward pass."""
+        """Drop the gradients, and start pulling the parameters for the next forward pass."""
         for parameter in self._layout.parameters:
             parameter.grad = None
         for slices in self._pulls:
             self._start_pull(slices)
 
     def step(self) -> None:
-        """Finish the pushes, update the owned slices, and finish any pulls."""
-        for bucket, transfer in enumerate(self._pending_pushes):
+        """Finish pushing gradients, update the parameters that this device owns, and pull."""
+        for bucket_index, transfer in enumerate(self._pending_pushes):
             grad_sum = _finish_profiled("push", transfer)
             if grad_sum is not None:
-                self._server.update(bucket, grad_sum)
+                self._server.update(bucket_index, grad_sum)
             if not self._pulls and not is_send_only(self._route):
-                self._start_pull(self._pushes[bucket])
+                self._start_pull(self._pushes[bucket_index])
                 self._finish_pull()
         self._pending_pushes = []
         while self._pending_pulls:
             self._finish_pull()
 
     def sync_parameters(self) -> None:
-        """Run the pulls that are otherwise deferred to the next forward pass."""
+        """Pull the updated parameters now, rather than during the next forward pass."""
         for slices in self._pulls:
             self._start_pull(slices)
             self._finish_pull()
@@ -125,8 +125,8 @@ class ParameterServerWorker:
         assert values is not None, "a pull returns parameters on a worker"
         unpack_into_parameters(values, self._layout.parameters, slices)
 
-    def _before_segment(self, *_: Any) -> None:
-        """Wait for a segment's parameters before its first layer runs."""
+    def _wait_for_pull(self, *_: Any) -> None:
+        """Wait for a group of layers' parameters to be pulled before its first layer runs."""
         if self._pending_pulls:
             self._finish_pull()
 

@@ -1,4 +1,4 @@
-"""Find the root cause when several ranks fail, and word the error.
+"""Find the root cause when several ranks fail, and build its error message.
 
 When one rank fails, its peers see closed connections or time out. Those errors are secondary. The
 root cause is a rank that was killed, else one that raised its own error, else one that the others
@@ -20,7 +20,7 @@ _DIST_ERROR_NAMES = ("DistBackendError", "DistNetworkError")
 
 
 class RankFailure(NamedTuple):
-    """How a rank failed.
+    """The error message, traceback or exit code of a rank that failed.
 
     Fields:
         message: Its error, or its last line of output.

@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from rehearsal.calibration.emulation.setns import NamespacePaths, die_with_parent, enter_namespaces
-from rehearsal.calibration.torch_engine.processes.rank import serve_tasks
+from rehearsal.calibration.torch_engine.processes.rank_loop import serve_tasks
 
 PRELOADED_MODULES = (
     "rehearsal.calibration.torch_engine.trainer",

@@ -83,7 +83,7 @@ def select_gpu_backend(gpus: Sequence[GpuInfo], requested: Backend | None = None
 
 
 def local_gpus() -> list[GpuInfo]:
-    """Query this machine's GPUs in a child, so that no CUDA context stays behind.
+    """List this machine's GPUs from a subprocess, so that no CUDA context is created here.
 
     Raises:
         UnrunnableError: There is no GPU that torch can use.
@@ -93,12 +93,12 @@ def local_gpus() -> list[GpuInfo]:
         [sys.executable, "-c", _QUERY_SCRIPT], capture_output=True, text=True, check=False
     )
     # Only the last line is the result; imports may print before it.
-    gpu_rows = json.loads(process.stdout.splitlines()[-1]) if not process.returncode else []
-    if not gpu_rows:
+    gpu_records = json.loads(process.stdout.splitlines()[-1]) if not process.returncode else []
+    if not gpu_records:
         error_lines = process.stderr.strip().splitlines() if process.returncode else []
         reason = error_lines[-1] if error_lines else "torch finds no GPU"
         raise UnrunnableError(f"--device cuda: {reason}; use --device cpu")
-    return [GpuInfo(*gpu_row) for gpu_row in gpu_rows]
+    return [GpuInfo(*gpu_record) for gpu_record in gpu_records]
 
 
 def query_gpu(local_rank: int) -> GpuInfo | None:
@@ -111,7 +111,7 @@ def query_gpu(local_rank: int) -> GpuInfo | None:
 
 
 def query_all() -> list[GpuInfo | None]:
-    """Describe every visible GPU."""
+    """Return the UUID and free memory of every visible GPU."""
     num_gpus = import_module(_DEVICES_MODULE).get_device("cuda").device_count()
     return [query_gpu(local_rank) for local_rank in range(num_gpus)]
 

@@ -1,4 +1,4 @@
-"""This process's position in a job that torchrun or Slurm's srun has started."""
+"""Read this process's rank and rendezvous address from torchrun's or srun's variables."""
 
 from __future__ import annotations
 
@@ -101,17 +101,17 @@ def node_and_local_ranks(node_by_rank: Sequence[str]) -> list[tuple[int, int]]:
     """
     node_indices = {node: index for index, node in enumerate(dict.fromkeys(node_by_rank))}
     ranks_seen: Counter[str] = Counter()
-    pairs = []
+    node_and_local_rank_pairs = []
     for node in node_by_rank:
-        pairs.append((node_indices[node], ranks_seen[node]))
+        node_and_local_rank_pairs.append((node_indices[node], ranks_seen[node]))
         ranks_seen[node] += 1
-    return pairs
+    return node_and_local_rank_pairs
 
 
 def order_launcher_ranks(
     node_by_rank: Sequence[str], num_workers: int, num_worker_nodes: int
 ) -> list[int]:
-    """Return the launcher's rank of each plan process: workers first, then servers.
+    """Order the launcher's ranks so that workers come first, then parameter servers.
 
     Workers are the first processes of each node, so a colocated server stays on its node and does
     not shift them. Nodes beyond `num_worker_nodes` are dedicated servers.

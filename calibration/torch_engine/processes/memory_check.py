@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
-from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
 from rehearsal.calibration.torch_engine.processes.launch import LaunchInfo, node_and_local_ranks
-from rehearsal.calibration.torch_engine.processes.rank import (
+from rehearsal.calibration.torch_engine.processes.rank_loop import (
     ProcessGroupConfig,
     RankContext,
     RankFn,
@@ -33,7 +33,7 @@ _RENDEZVOUS_TIMEOUT = timedelta(minutes=5)  # nodes load torch at very different
 
 
 class LaunchedWorld:
-    """The processes of a launched job.
+    """This process's connection to the other ranks that torchrun or srun has started.
 
     Fields:
         nodes: The node of every process, in the launcher's rank order.

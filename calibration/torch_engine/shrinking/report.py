@@ -1,4 +1,4 @@
-"""Validate shrunk plans and format the report."""
+"""Run scaled-down plans for `simulate validate --shrink`, and format the report."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from typing import Any
 
 from rehearsal.calibration.torch_engine.benchmarks import BenchmarkResult, validate_plan
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
-from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
+from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.load import busy_warning
 from rehearsal.calibration.torch_engine.run_report import format_environment
 from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.shrinking.hardware import (
+from rehearsal.calibration.torch_engine.shrinking.local_hardware import (
     DEFAULT_PROFILE,
     Hardware,
     detect_cpus,
     detect_hardware,
     find_local_profile,
 )
-from rehearsal.calibration.torch_engine.shrinking.plans import ShrunkPlan, shrink_plan
-from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.calibration.torch_engine.shrinking.shrink_plan import ShrunkPlan, shrink_plan
+from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.calibration.torch_engine.validation import (
     RunComparison,
     Validation,
@@ -39,7 +39,7 @@ from rehearsal.topologies.units import format_quantity
 
 @dataclass(frozen=True, slots=True)
 class ShrunkRun:
-    """A named shrunk plan and the result of its validation."""
+    """A plan scaled down to this machine, with its name and its validation result."""
 
     name: str
     shrunk: ShrunkPlan
@@ -53,7 +53,7 @@ class ShrunkRun:
         return all(map(math.isfinite, losses))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the JSON of `validate` and the reductions; errors need a profile."""
+        """Return the result and the reduced keys; `error` needs a calibration profile."""
         profile = self.shrunk.profile
         document = {"plan": self.name, **self.result.to_json()}
         if profile is None and "error" in document:
@@ -64,7 +64,7 @@ class ShrunkRun:
         }
 
     def text(self) -> str:
-        """Format the reductions, followed by the comparison."""
+        """Format the reduced plan keys, followed by the prediction and the measurement."""
         shrunk, result = self.shrunk, self.result
         verb = "reduced to" if shrunk.changes else "unreduced on"
         header = f"{self.name}, {verb} {shrunk.hardware}:"
@@ -79,13 +79,13 @@ class ShrunkRun:
         if isinstance(result, RunComparison) and (losses := result.measured.losses):
             lines.append(f"{'loss':<24}{losses[0]:.4g} → {losses[-1]:.4g}")
         if shrunk.profile is None:
-            lines += ["", _calibration_hint(shrunk)]
+            lines += ["", _format_calibration_hint(shrunk)]
         return "\n".join(lines)
 
 
 @dataclass(frozen=True, slots=True)
 class ShrunkValidation:
-    """The runs of several shrunk plans; the counterpart of `Validation`."""
+    """The results of `simulate validate --shrink` for several plans."""
 
     runs: Sequence[ShrunkRun]
 
@@ -101,7 +101,7 @@ class ShrunkValidation:
 
     @property
     def comparisons(self) -> list[RunComparison]:
-        """The comparisons of the training plans."""
+        """The prediction and the real run of each training plan, without the benchmarks."""
         return [run.result for run in self.runs if isinstance(run.result, RunComparison)]
 
     def to_json(self) -> dict[str, Any]:
@@ -122,7 +122,7 @@ def validate_shrunk(
     profile: Path | None = None,
     warn: Callable[[str], None] = lambda _: None,
 ) -> ShrunkValidation:
-    """Shrink all plans, then predict and run each in order.
+    """Scale each plan down to fit this machine, then simulate and execute it.
 
     Args:
         device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
@@ -148,7 +148,7 @@ def validate_shrunk(
     shrunk_plans = [
         (name, _shrink_to_first_fit(name, plan, hardware_options, profile)) for name, plan in plans
     ]
-    if warning := busy_warning():
+    if warning := check_cpu_load():
         warn(f"{warning}, so measured times will be too long")
     runs = []
     for name, shrunk in shrunk_plans:
@@ -160,11 +160,11 @@ def validate_shrunk(
 def _shrink_to_first_fit(
     name: str, plan: PlanFile, hardware_options: Sequence[Hardware], profile: Path | None
 ) -> ShrunkPlan:
-    """Shrink a plan to the first hardware that can run it, or else to the last."""
+    """Scale a plan down for the first hardware with a device per rank, or else for the last."""
     cluster = plan.cluster  # type: ignore[attr-defined]
-    paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
+    profile_paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
     if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
-        hardware_options, paths = [detect_cpus()], []
+        hardware_options, profile_paths = [detect_cpus()], []
     full_plan = resolve_plan(plan) if isinstance(plan, Plan) else plan
     for hardware in hardware_options:
         try:
@@ -175,7 +175,7 @@ def _shrink_to_first_fit(
         has_threads = isinstance(small_plan, Plan) and small_plan.synchronization.has_threads
         if not has_threads and small_plan.cluster.num_devices <= hardware.num_units:
             break
-    local_profile = find_local_profile(paths, hardware.device)
+    local_profile = find_local_profile(profile_paths, hardware.device)
     if local_profile is None:
         return shrunk
     try:
@@ -199,7 +199,7 @@ def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[
     ]
 
 
-def _calibration_hint(shrunk: ShrunkPlan) -> str:
+def _format_calibration_hint(shrunk: ShrunkPlan) -> str:
     plan = shrunk.plan
     if isinstance(plan, SimilaritySearchPlan):
         return "To predict this machine, set similarity_search.scan_rate as measured."

@@ -1,4 +1,4 @@
-"""Run a job with sleeping kernels on an emulated network, and measure its steps."""
+"""Replay a job's messages on an emulated network, sleeping in place of its kernels."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import NamedTuple
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
-from rehearsal.calibration.torch_engine.processes.slots import emulated_slots
-from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
-from rehearsal.calibration.torch_engine.timed.program import MessageKind, build_rank_programs
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots
+from rehearsal.calibration.torch_engine.timed.rank_programs import MessageKind, build_rank_programs
 from rehearsal.calibration.torch_engine.timed.task import TimedRankResult, run_rank_program
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -32,7 +32,7 @@ _MIN_BURST_BYTES = 1_500  # one Ethernet MTU
 
 
 class TimedRun(NamedTuple):
-    """The measurements of a timed run.
+    """The step times and traffic measured by replaying a job on an emulated network.
 
     Fields:
         step_times: Duration of every step after the warm-up step.
@@ -64,10 +64,10 @@ def run_timed(
     run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
     | None = None,
 ) -> TimedRun:
-    """Run a job with real messages and sleeping kernels.
+    """Replay a job on an emulated network: send its messages, and sleep for its kernels.
 
     Args:
-        job: An unfolded job on a topology graph.
+        job: A job that simulates every rank, on an explicit network topology.
         repeats: Number of timed steps; an odd number has an exact median.
         link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
         timeout: Per message [s].
@@ -80,7 +80,7 @@ def run_timed(
         RunError: A rank received wrong data.
     """
     rank_programs = build_rank_programs(job)
-    load = os.getloadavg()[0]
+    load_average = os.getloadavg()[0]
     topology = build_emulated_topology(job.resolved.cluster)
     link_shape = link_shape or default_link_shape(job.cluster.network.bandwidth)
     with EmulatedNetwork(topology, link_shape) as network:
@@ -95,10 +95,10 @@ def run_timed(
                     run_rank_program, rank_programs=rank_programs, repeats=repeats, timeout=timeout
                 )
                 results: list[TimedRankResult] = world.run(task)
-    return _aggregate_results(job, results, load)
+    return _aggregate_results(job, results, load_average)
 
 
-def build_emulated_topology(section: ClusterSection) -> RoutedNetwork:
+def build_emulated_topology(cluster_section: ClusterSection) -> RoutedNetwork:
     """Build the inter-node network of a cluster for emulation.
 
     Links get the plan's line rate; the profile accounts for protocol overhead.
@@ -106,18 +106,18 @@ def build_emulated_topology(section: ClusterSection) -> RoutedNetwork:
     Raises:
         UnrunnableError: There is a single node, or routing is multipath.
     """
-    if section.network is None or section.nodes == 1:
+    if cluster_section.network is None or cluster_section.nodes == 1:
         raise UnrunnableError(
             "cluster.nodes: a single node has no network to emulate; use more nodes,"
             " or remove --network emulated"
         )
-    if section.network.multipath != "one":
+    if cluster_section.network.multipath != "one":
         raise UnrunnableError(
             "cluster.network.multipath: emulation supports one route per pair of"
             ' hosts; set multipath = "one"'
         )
-    bandwidth = build_cluster(section).network.bandwidth
-    return build_routed_network(section, LinkBandwidths(bandwidth, bandwidth))
+    bandwidth = build_cluster(cluster_section).network.bandwidth
+    return build_routed_network(cluster_section, LinkBandwidths(bandwidth, bandwidth))
 
 
 def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
@@ -135,7 +135,9 @@ def describe_down_links(network: EmulatedNetwork) -> str:
     return f"disconnected links: {', '.join(names)}" if names else ""
 
 
-def _aggregate_results(job: Job, results: Sequence[TimedRankResult], load: float) -> TimedRun:
+def _aggregate_results(
+    job: Job, results: Sequence[TimedRankResult], load_average: float
+) -> TimedRun:
     errors = [
         f"rank {rank}: {error}"
         for rank, result in enumerate(results)
@@ -154,13 +156,13 @@ def _aggregate_results(job: Job, results: Sequence[TimedRankResult], load: float
         wire_bytes,
         _build_comm_table(results),
         cpu_fraction,
-        load,
+        load_average,
         timelines[median_index],
     )
 
 
 def _build_comm_table(results: Sequence[TimedRankResult]) -> tuple[CommTableRow, ...]:
-    """Tabulate the messages of one step, in the simulator's row order."""
+    """Sum one step's bytes and calls over all ranks, by collective type and mesh axis."""
     sizes_by_kind: dict[MessageKind, list[Bytes]] = defaultdict(list)
     for result in results:
         for kind, rank_sizes in result.message_sizes.items():

@@ -1,4 +1,4 @@
-"""Execute a rank's program, with a host thread and one thread per stream.
+"""Replay one rank's kernels and messages, with a host thread and one thread per stream.
 
 This is the simulator's recurrence on a real clock: a kernel sequence ends at max(ready + device
 time, launch + launch-bound time). Host time is added rather than slept, because the OS scheduler
@@ -25,21 +25,24 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
-from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
-from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
+from rehearsal.calibration.torch_engine.p2p_collectives import (
+    P2PCommunicator,
+    run_collective_algorithm,
+)
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.timed.clock import (
     CompletionEvent,
     PendingReceive,
     sleep_until,
 )
-from rehearsal.calibration.torch_engine.timed.program import (
+from rehearsal.calibration.torch_engine.timed.rank_programs import (
     CommCall,
     IncomingSend,
     MessageKind,
     RankOp,
     RankProgram,
 )
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -50,7 +53,7 @@ _START_DELAY_PER_RANK: Seconds = 0.005  # extra time for each rank to wake up
 
 
 class TimedRankResult(NamedTuple):
-    """One rank's measurements in a timed run.
+    """One rank's op times and sent bytes in a `--compute timed` run.
 
     Fields:
         wire_bytes: Bytes sent in one step.
@@ -72,7 +75,7 @@ def run_rank_program(
     repeats: Count,
     timeout: Seconds,
 ) -> TimedRankResult:
-    """Execute this rank's program for `repeats` timed steps.
+    """Replay this rank's kernels and messages for `repeats` timed steps.
 
     An untimed first step checks the received data.
     """
@@ -130,7 +133,7 @@ class OpTimes(NamedTuple):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class ProgramExecutor:
-    """Executes one rank's program, step after step.
+    """Replays one rank's ops in each step: it sends the messages and sleeps for the kernels.
 
     Fields:
         timeout: Per message [s].
@@ -162,7 +165,7 @@ class ProgramExecutor:
     def run_step(
         self, receives: Mapping[int, PendingReceive], start_time: Seconds
     ) -> dict[int, OpTimes]:
-        """Execute the program once, and return the times of each op.
+        """Replay the rank's ops once, and return when each became ready and when it ended.
 
         Args:
             receives: The result of `post_receives`.
@@ -273,8 +276,8 @@ class _StepExecution:
 
     def _stream_loop(self, queue: SimpleQueue[tuple[RankOp, Seconds] | None]) -> None:
         """Execute the ops of one stream in order."""
-        while (item := queue.get()) is not None:
-            rank_op, launch_time = item
+        while (queued_op := queue.get()) is not None:
+            rank_op, launch_time = queued_op
             completion = self.completions[rank_op.op_index]
             assert isinstance(completion, CompletionEvent), "only remote ops are receives"
             try:
@@ -301,18 +304,18 @@ class _StepExecution:
             rank_op.stream, rank_op.op_index, call.group_ranks, call.group_rank
         )
         tensor = executor.tensors[rank_op.op_index]
-        spec = call.spec
-        if spec.pattern == "send":
+        message_layout = call.spec
+        if message_layout.pattern == "send":
             communicator.wait([communicator.isend(1, tensor)])
         else:
-            algorithm = COLLECTIVE_ALGORITHMS[spec.pattern, spec.algorithm]
+            algorithm = COLLECTIVE_ALGORITHMS[message_layout.pattern, message_layout.algorithm]
             run_collective_algorithm(
-                algorithm, tensor, communicator, len(call.group_ranks), spec.options
+                algorithm, tensor, communicator, len(call.group_ranks), message_layout.options
             )
         self.wire_bytes += communicator.wire_bytes
         if call.group_rank == 0:
             num_bytes = float(tensor.numel() * tensor.element_size())
-            num_blocks = len(call.group_ranks) if spec.pattern == "all-gather" else 1
+            num_blocks = len(call.group_ranks) if message_layout.pattern == "all-gather" else 1
             self.message_sizes[call.kind].append(num_blocks * num_bytes)
 
 

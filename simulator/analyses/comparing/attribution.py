@@ -1,4 +1,4 @@
-"""`compare`: diff two plans and attribute the change to each differing key."""
+"""`compare`: split the time and memory change between two plans among their differing keys."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     count_orders,
     shapley_values,
 )
-from rehearsal.simulator.analyses.dotted_keys import get_dotted
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.budget.cost import estimate_run_cost
+from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -53,27 +53,27 @@ class KeyChange(NamedTuple):
     explicit: Any
 
 
-def _resolve(plan: Plan) -> ResolvedPlan:
+def _check_cost_and_resolve(plan: Plan) -> ResolvedPlan:
     check_simulation_cost(plan)  # `predict` does not check a resolved plan
     return resolve_plan(plan)
 
 
 def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[ResolvedPlan, ResolvedPlan]:
-    """Make each plan's automatic defaults explicit where the other sets the key.
+    """Write out a plan's automatically chosen values for keys that only the other plan sets.
 
     An explicit value is then compared with the value that the other plan runs with.
     """
 
     def pin_defaults(plan: Plan, other: Plan) -> ResolvedPlan:
-        keys = {
+        keys_to_pin = {
             pinned_key
             for key, dependent_keys in _AUTOMATIC_KEYS.items()
             if other.is_written(key) and not plan.is_written(key)
             for pinned_key in (key, *dependent_keys)
         }
-        resolved = _resolve(plan)
-        values = {k: v for k, v in automatic_values(resolved).items() if k in keys}
-        return resolve_plan(plan.replace(values)) if values else resolved
+        resolved = _check_cost_and_resolve(plan)
+        pinned_values = {k: v for k, v in automatic_values(resolved).items() if k in keys_to_pin}
+        return resolve_plan(plan.replace(pinned_values)) if pinned_values else resolved
 
     return pin_defaults(first, second), pin_defaults(second, first)
 
@@ -89,11 +89,15 @@ def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange
         plan.source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         for plan in (first, second)
     )
-    effective = [
+    effective_configs = [
         plan.source.model_dump(by_alias=True, exclude_none=True) for plan in (first, second)
     ]
     changes = {
-        key: KeyChange(get_dotted(effective[0], key), get_dotted(effective[1], key), explicit)
+        key: KeyChange(
+            get_by_dotted_key(effective_configs[0], key),
+            get_by_dotted_key(effective_configs[1], key),
+            explicit,
+        )
         for key, explicit in _iter_unequal_values(first_explicit, second_explicit, "")
         if key.partition(".")[0] not in ignored_sections and key != _DP_SIZE_KEY
     }
@@ -101,17 +105,20 @@ def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange
 
 
 def _iter_unequal_values(
-    first: Mapping[str, Any], second: Mapping[str, Any], prefix: str
+    first_config: Mapping[str, Any], second_config: Mapping[str, Any], prefix: str
 ) -> Iterator[tuple[str, Any]]:
-    """Yield each differing key with its value in `second`.
+    """Yield each differing dotted key with its value in `second_config`.
 
-    A nested table that only one plan has is yielded as one value.
+    A nested section that only one plan has is yielded as one value.
     """
-    for name in {**first, **second}:
+    for name in {**first_config, **second_config}:
         key = f"{prefix}{name}"
         # A missing top-level section counts as empty, so that its keys are listed singly.
         default: dict[str, Any] | None = None if prefix or key in _METADATA_KEYS else {}
-        first_value, second_value = first.get(name, default), second.get(name, default)
+        first_value, second_value = (
+            first_config.get(name, default),
+            second_config.get(name, default),
+        )
         if isinstance(first_value, Mapping) and isinstance(second_value, Mapping):
             yield from _iter_unequal_values(first_value, second_value, f"{key}.")
         elif first_value != second_value:
@@ -157,7 +164,7 @@ def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
 def _attribute_changes(
     groups: list[_KeyGroup], evaluator: _SubsetEvaluator
 ) -> tuple[list[_KeyGroup], list[MetricVector]]:
-    """Return the key groups and their contributions, merging inseparable groups."""
+    """Return groups of plan keys and their Shapley values, merging keys only valid together."""
 
     def evaluate_subset(group_indices: frozenset[int]) -> MetricVector:
         return evaluator.evaluate(
@@ -185,12 +192,12 @@ class _SubsetEvaluator:
 
     def __init__(
         self,
-        first: ResolvedPlan,
-        second: ResolvedPlan,
+        first_plan: ResolvedPlan,
+        second_plan: ResolvedPlan,
         changes: dict[str, KeyChange],
         engine: Engine,
     ) -> None:
-        self._first, self._second, self._engine = first, second, engine
+        self._first, self._second, self._engine = first_plan, second_plan, engine
         self._changes = changes
         self._cache: dict[frozenset[str], MetricVector] = {}
         self._step_cache: dict[frozenset[str], MetricVector] = {}  # keyed without `run.*`
@@ -217,7 +224,7 @@ class _SubsetEvaluator:
         try:
             # The DP size is derived again, since other sizes may have changed.
             plan = self._first.source.replace({_DP_SIZE_KEY: None, **values})
-            return self._compute_metrics(_resolve(plan), keys)
+            return self._compute_metrics(_check_cost_and_resolve(plan), keys)
         except PlanError as error:
             blamed_keys = {
                 key for issue in error.faults for key in (issue.key, *issue.related_keys)
@@ -246,7 +253,7 @@ def _predict_step_metrics(plan: ResolvedPlan, engine: Engine) -> MetricVector:
 
 
 def _merge_groups(groups: list[_KeyGroup], error: _InseparableKeys) -> list[_KeyGroup]:
-    """Merge one changed group with one unchanged group.
+    """Merge a group of changed plan keys with an unchanged group that they depend on.
 
     Groups that the validation errors name are preferred, since they conflict.
     """

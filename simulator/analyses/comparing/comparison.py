@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
-from rehearsal.simulator.analyses.scaling.conclusion import COMPONENT_NAMES
-from rehearsal.simulator.output.reporting.columns import align_columns, format_html_table
+from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import format_change
+from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -43,30 +43,32 @@ _SHORT_NAMES |= {"cpu_optimizer_s": "CPU opt.", "host_copies_s": "offload"}
 
 
 def _build_step_rows(comparison: Comparison) -> list[list[str]]:
-    """Return the header, the baseline, one row per difference and the result."""
-    changes = _step_differences(comparison)
+    """Return the step time and memory table: baseline, one row per difference, new plan."""
+    changes = _differences_affecting_step(comparison)
     if not changes:
         return []
-    rows = [["", "step", "mainly", "memory", "mainly"]]
-    rows.append(["before", *_format_totals(comparison.before)])
+    table_rows = [["", "step", "mainly", "memory", "mainly"]]
+    table_rows.append(["before", *_format_totals(comparison.before)])
     for difference in sorted(changes, key=lambda diff: -abs(diff.contribution.step_time_s)):
-        rows += _label_rows(difference, _format_contribution(difference.contribution))
-    return [*rows, ["after", *_format_totals(comparison.after)]]
+        table_rows += _format_difference_rows(
+            difference, _format_contribution(difference.contribution)
+        )
+    return [*table_rows, ["after", *_format_totals(comparison.after)]]
 
 
-def _step_differences(comparison: Comparison) -> list[Difference]:
+def _differences_affecting_step(comparison: Comparison) -> list[Difference]:
     return [difference for difference in comparison.differences if difference.affects_step]
 
 
-def _label_rows(difference: Difference, cells: list[str]) -> list[list[str]]:
-    """Return one row per key of a difference; only the first row has `cells`."""
+def _format_difference_rows(difference: Difference, cells: list[str]) -> list[list[str]]:
+    """Return one table row per changed plan key; only the first row shows `cells`."""
     first_label, *other_labels = (format_change(*item) for item in difference.values.items())
     blanks = [""] * len(cells)
     return [[first_label, *cells], *([f"  and {label}", *blanks] for label in other_labels)]
 
 
 def _build_run_rows(comparison: Comparison) -> list[list[str]]:
-    """Return the table of run totals, largest change in cost first."""
+    """Return the table of training time, cost and energy, largest change in cost first."""
     changes = [(diff.run, diff) for diff in comparison.differences if diff.run]
     if not changes or (costs := comparison.costs) is None:
         return []
@@ -78,15 +80,15 @@ def _build_run_rows(comparison: Comparison) -> list[list[str]]:
         ]
         for cost in costs
     )
-    rows = [["", "run time", "cost", "energy"], ["before", *before]]
-    for run, difference in sorted(changes, key=lambda pair: -abs(pair[0].money)):
+    table_rows = [["", "run time", "cost", "energy"], ["before", *before]]
+    for run_change, difference in sorted(changes, key=lambda pair: -abs(pair[0].money)):
         cells = [
-            _with_sign(run.time_s, format_duration(abs(run.time_s))),
-            _with_sign(run.money, format_dollars(abs(run.money))),
-            _with_sign(run.energy_j, format_quantity(abs(run.energy_j), "J")),
+            _prefix_sign(run_change.time_s, format_duration(abs(run_change.time_s))),
+            _prefix_sign(run_change.money, format_dollars(abs(run_change.money))),
+            _prefix_sign(run_change.energy_j, format_quantity(abs(run_change.energy_j), "J")),
         ]
-        rows += _label_rows(difference, cells)
-    return [*rows, ["after", *after]]
+        table_rows += _format_difference_rows(difference, cells)
+    return [*table_rows, ["after", *after]]
 
 
 def _memory_capacity(plan: Plan) -> float:
@@ -99,7 +101,7 @@ def _memory_capacity(plan: Plan) -> float:
 def _format_summary(comparison: Comparison) -> str:
     """State the relative change in step time, and which plan runs out of memory."""
     before, after = comparison.before, comparison.after
-    if not _step_differences(comparison):
+    if not _differences_affecting_step(comparison):
         return "The plans do not differ in any key that affects the training step."
     relative_change = after.step_time_s / before.step_time_s - 1
     direction = "more" if relative_change > 0 else "less"
@@ -133,14 +135,14 @@ def _format_contribution(contribution: StepMetrics) -> list[str]:
     components = [name for name in names if name not in totals]
     time, memory = contribution.step_time_s, contribution.memory_peak_bytes
     return [
-        _with_sign(time, format_quantity(abs(time), "s")),
+        _prefix_sign(time, format_quantity(abs(time), "s")),
         _largest_component(contribution, [name for name in components if name.endswith("_s")]),
-        _with_sign(memory, format_memory(abs(memory))),
+        _prefix_sign(memory, format_memory(abs(memory))),
         _largest_component(contribution, [name for name in components if not name.endswith("_s")]),
     ]
 
 
-def _with_sign(value: float, text: str) -> str:
+def _prefix_sign(value: float, text: str) -> str:
     return f"{'-' if value < 0 else '+'}{text}" if value else "0"
 
 
@@ -196,7 +198,7 @@ class RunTotals:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A group of keys that change together, and its contribution to the change.
+    """Plan keys that change together, and their share of the time and memory change.
 
     Fields:
         values: `(before, after)` by dotted key. None stands for an unset key.
@@ -275,7 +277,7 @@ class Comparison(Tabular):
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.comparing.drawing import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.comparing.comparison_plot import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_comparison(self), path)

@@ -42,7 +42,7 @@ def shapley_values(num_changes: int, value_fn: ValueFunction) -> list[MetricVect
 
 
 def count_orders(num_changes: int) -> int:
-    """Return the number of orders that the Shapley values are averaged over."""
+    """Return the number of permutations of the changes that Shapley values average over."""
     if num_changes <= MAX_EXACT_CHANGES:
         return factorial(num_changes)
     return 2 * max(2, _SAMPLING_BUDGET // (2 * num_changes))
@@ -52,9 +52,13 @@ _Marginal = tuple[int, float, MetricVector, MetricVector]  # change, weight, bef
 
 
 def _iter_exact_marginals(num_changes: int, value_fn: ValueFunction) -> Iterator[_Marginal]:
-    for size in range(num_changes):
-        weight = factorial(size) * factorial(num_changes - size - 1) / factorial(num_changes)
-        for subset in combinations(range(num_changes), size):
+    for subset_size in range(num_changes):
+        weight = (
+            factorial(subset_size)
+            * factorial(num_changes - subset_size - 1)
+            / factorial(num_changes)
+        )
+        for subset in combinations(range(num_changes), subset_size):
             for change in set(range(num_changes)) - set(subset):
                 before = frozenset(subset)
                 yield change, weight, value_fn(before), value_fn(before | {change})

@@ -6,7 +6,7 @@ parameters that its worker held at that time.
 """
 
 from rehearsal.simulator.analyses.learning.learn import learn
-from rehearsal.simulator.analyses.learning.results import Learning
-from rehearsal.simulator.analyses.learning.task import Hyperparameters
+from rehearsal.simulator.analyses.learning.learning_result import Learning
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 
 __all__ = ["Hyperparameters", "Learning", "learn"]

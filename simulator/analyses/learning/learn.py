@@ -1,4 +1,4 @@
-"""`learn`: train a small problem under each plan's simulated schedule."""
+"""`learn`: train a small model with real gradients under each plan's simulated timing."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from itertools import product
 from math import inf
 from typing import Any
 
+from rehearsal.simulator.analyses.learning.batch_sampler import BatchSampler
+from rehearsal.simulator.analyses.learning.learning_result import Learning, TrainingResult
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
-from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.analyses.learning.problems.problem_protocol import Problem
 from rehearsal.simulator.analyses.learning.problems.registry import PROBLEMS
 from rehearsal.simulator.analyses.learning.replay import replay_variants
-from rehearsal.simulator.analyses.learning.results import Learning, TrainingResult
-from rehearsal.simulator.analyses.learning.sampler import BatchSampler
 from rehearsal.simulator.analyses.learning.schemes.registry import (
     ALGORITHMS,
     iter_unsupported_settings,
 )
-from rehearsal.simulator.analyses.learning.task import Hyperparameters, TrainingTask
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.history import RunHistory
+from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
+from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 
 _LR_MULTIPLIERS = (1.0, 0.3, 0.1, 0.03)  # applied to the problem's default rate
@@ -89,19 +89,24 @@ def learn(  # noqa: PLR0913 - public API
     def train(plan: Plan, overrides: Mapping[str, Any]) -> TrainingResult:
         plan = plan.replace(overrides)
         # Timing does not depend on the learning rate, so one recording serves all rates.
-        run = record_run(plan, batches, seed)
-        assert run.history is not None
+        run_context = record_run(plan, batches, seed)
+        assert run_context.history is not None
         batch_size = batch or min(plan.batch.global_, problem_instance.samples)
-        sampler = BatchSampler(problem_instance.samples, batch_size, run.steps_per_batch, seed)
-        tasks = [TrainingTask(run, problem_instance, sampler, lr, others) for lr in learning_rates]
-        variants = [(ALGORITHMS[run.sync.scheme](task), task) for task in tasks]
-        curves = replay_variants(run.history, variants, target_loss)
+        sampler = BatchSampler(
+            problem_instance.samples, batch_size, run_context.steps_per_batch, seed
+        )
+        tasks = [
+            TrainingTask(run_context, problem_instance, sampler, lr, others)
+            for lr in learning_rates
+        ]
+        variants = [(ALGORITHMS[run_context.sync.scheme](task), task) for task in tasks]
+        curves = replay_variants(run_context.history, variants, target_loss)
         trials = tuple(zip(learning_rates, curves, strict=True))
         lr, curve = min(trials, key=lambda trial: _curve_sort_key(trial[1], target_loss))
         return TrainingResult(
             plan=plan,
             settings=overrides,
-            workers=run.workers.num_workers,
+            workers=run_context.workers.num_workers,
             lr=lr,
             curve=curve,
             lr_trials=trials,
@@ -112,24 +117,24 @@ def learn(  # noqa: PLR0913 - public API
 
 
 def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
-    """Simulate `num_batches` global batches and record the history of events.
+    """Simulate `num_batches` global batches, recording each parameter read and update.
 
     Raises:
         PlanError: the run needs too many gradient computations.
     """
     check_simulation_cost(plan)
-    run = build_run_context(resolve_plan(plan), engine="event", seed=seed)
-    num_gradients = num_batches * run.steps_per_batch
+    run_context = build_run_context(resolve_plan(plan), engine="event", seed=seed)
+    num_gradients = num_batches * run_context.steps_per_batch
     if num_gradients > MAX_GRADIENTS:
         problem = (
             f"{num_batches:,} batches need {num_gradients:,} gradient computations, which exceeds"
             " the limit"
         )
-        hint = f"use at most {MAX_GRADIENTS // run.steps_per_batch:,} batches"
+        hint = f"use at most {MAX_GRADIENTS // run_context.steps_per_batch:,} batches"
         raise PlanError([PlanIssue("batches", problem, hint)])
-    history = RunHistory(run.workers.num_workers, num_gradients)
-    run = replace(run, history=history)
-    SCHEMES[run.sync.scheme](run).simulate()
+    history = RunHistory(run_context.workers.num_workers, num_gradients)
+    run_context = replace(run_context, history=history)
+    SCHEMES[run_context.sync.scheme](run_context).simulate()
     # Workers always finish their period, so a long period can overshoot the request.
     if (num_recorded := history.cumulative_steps[-1]) > num_gradients + MAX_GRADIENTS:
         problem = (
@@ -138,7 +143,7 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
         )
         hint = "use a shorter period or fewer workers"
         raise PlanError([PlanIssue("synchronization", problem, hint)])
-    return run
+    return run_context
 
 
 def _curve_sort_key(curve: LossCurve, target: float) -> tuple[float, float]:

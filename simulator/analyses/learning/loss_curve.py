@@ -13,7 +13,7 @@ _FINAL_LOSS_DIVISOR = 20  # the final loss averages the last 1/20 of the points
 
 
 class LossPoint(NamedTuple):
-    """The state of a training run at one time.
+    """One point of a loss curve: simulated time, training progress and loss.
 
     Fields:
         updates: Updates of the shared parameters so far.
@@ -45,8 +45,8 @@ class LossCurve:
     @property
     def final_loss(self) -> float:
         """Mean loss of the last 5 % of the points."""
-        count = max(len(self.points) // _FINAL_LOSS_DIVISOR, 1)
-        return sum(point.loss for point in self.points[-count:]) / count
+        num_tail_points = max(len(self.points) // _FINAL_LOSS_DIVISOR, 1)
+        return sum(point.loss for point in self.points[-num_tail_points:]) / num_tail_points
 
     def reaches(self, target: float) -> LossPoint | None:
         """Return the first point whose loss is at most `target`, or None."""
@@ -62,7 +62,7 @@ class LossCurve:
         return self.points[max(index - 1, 0)].loss
 
     def to_json(self) -> dict[str, Any]:
-        """Return one list per field of the points."""
+        """Return the times, update counts, sample counts and losses as JSON lists."""
         times, updates, samples, losses = zip(*self.points, strict=True)
         return {
             "time_s": list(times),

@@ -7,7 +7,7 @@ Source: Douillard et al., arXiv:2311.08105; equals torch's SGD with `nesterov=Tr
 
 from __future__ import annotations
 
-from rehearsal.simulator.analyses.learning.task import Hyperparameters
+from rehearsal.simulator.analyses.learning.training_task import Hyperparameters
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -15,7 +15,7 @@ class OuterOptimizer:
     """SGD with Nesterov momentum for DiLoCo's outer steps."""
 
     def __init__(self, hyperparameters: Hyperparameters) -> None:
-        """Start with zero velocity."""
+        """Start with an empty momentum buffer."""
         self._lr, self._momentum = hyperparameters.outer_rate, hyperparameters.outer_momentum
         self._velocity: FloatArray | float = 0.0
 

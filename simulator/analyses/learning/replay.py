@@ -1,4 +1,4 @@
-"""Replay the event history of a simulated run with real gradients."""
+"""Replay the parameter reads and updates of a simulated run with real gradients."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from math import inf, isfinite
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve, LossPoint
-from rehearsal.simulator.analyses.learning.schemes.algorithm import TrainingAlgorithm
-from rehearsal.simulator.analyses.learning.task import TrainingTask
-from rehearsal.simulator.prediction.runs.history import ParameterEventKind, RunHistory
+from rehearsal.simulator.analyses.learning.schemes.algorithm_protocol import TrainingAlgorithm
+from rehearsal.simulator.analyses.learning.training_task import TrainingTask
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEventKind, RunHistory
 from rehearsal.simulator.process.progress import Progress
 
 _POINTS_PER_CURVE = 200  # approximate
@@ -25,32 +25,32 @@ def replay(history: RunHistory, algorithm: TrainingAlgorithm, task: TrainingTask
 def replay_variants(
     history: RunHistory, variants: Sequence[tuple[TrainingAlgorithm, TrainingTask]], target: float
 ) -> list[LossCurve]:
-    """Return the loss curves of several variants, such as learning rates.
+    """Replay one run with several hyperparameter settings and return each loss curve.
 
     The variants advance in lockstep. One that reaches the target continues to the end of the run.
     If its loss is still below the target there, the other variants stop early.
     """
     next_step_counts = _next_step_counts(history, variants[0][0].passive_events)
     trials = [_Replay(history, next_step_counts, *variant) for variant in variants]
-    active = trials
+    active_trials = trials
     with (
         np.errstate(all="ignore"),  # diverging runs overflow
         Progress("learning, steps", history.target_steps) as progress,
     ):
-        while active:
-            at_target = [trial for trial in active if trial.points[-1].loss <= target]
+        while active_trials:
+            at_target = [trial for trial in active_trials if trial.points[-1].loss <= target]
             for trial in at_target:
                 while trial.advance():
                     progress.update(trial.num_steps)
             if any(trial.curve.has_converged(target) for trial in at_target):
                 break
-            progress.update(active[0].num_steps)
-            active = [trial for trial in active if trial.advance()]
+            progress.update(active_trials[0].num_steps)
+            active_trials = [trial for trial in active_trials if trial.advance()]
     return [trial.curve for trial in trials]
 
 
 class _Replay:
-    """The replay of one variant, advanced one point of its curve at a time."""
+    """The replay of a run with one hyperparameter setting, one loss point at a time."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class _Replay:
         self._diverged_at: float | None = None
 
     def advance(self) -> bool:
-        """Compute the next point, and return False if the run has ended."""
+        """Compute the next point of the loss curve; return False if the run has ended."""
         point = next(self._remaining_points, None)
         if point is not None:
             self.points.append(point)
@@ -108,7 +108,8 @@ def _next_step_counts(
 ) -> list[int]:
     """For each event, return the step count at the same worker's next event.
 
-    The count is 0 if the worker takes no step in between. Passive events are skipped.
+    The count is 0 if the worker takes no step in between. Event kinds in `passive_events` are
+    skipped.
     """
     next_step_counts = [0] * len(history.events)
     last_event_by_worker: dict[int, int] = {}

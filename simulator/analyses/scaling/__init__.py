@@ -1,7 +1,7 @@
 """Scaling sweeps: predictions over ranges of plan keys, and the scaling limit."""
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.analyses.scaling.study import ScalingStudy, run_study
+from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
+from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import scale
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass, fields
 from itertools import pairwise
 from math import log
 
-from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -33,7 +33,7 @@ TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeIncrease:
-    """The change between two device counts of a scaling curve.
+    """The speedup and bottleneck when a scaling curve goes from one device count to a larger one.
 
     Fields:
         gain: Throughput of `after` relative to `before`.
@@ -72,12 +72,15 @@ def fastest_per_size(points: Iterable[SweepPoint]) -> list[tuple[SweepPoint, Poi
 
 
 def size_increases(points: Iterable[SweepPoint]) -> list[SizeIncrease]:
-    """Return the change between each pair of adjacent sizes."""
-    return [compare_sizes(*pair) for pair in pairwise(fastest_per_size(points))]
+    """Return the speedup and bottleneck between each pair of adjacent device counts."""
+    return [compare_device_counts(*pair) for pair in pairwise(fastest_per_size(points))]
 
 
 def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
-    """Return the first inefficient increase; None if there is none or models differ."""
+    """Return the first increase in device count with under 1.5x speedup per doubling.
+
+    None if there is no such increase, or if the points have different models.
+    """
     all_points = tuple(points)
     if not are_comparable(all_points):
         return None
@@ -85,26 +88,26 @@ def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
     return next((increase for increase in increases if not increase.is_efficient), None)
 
 
-def compare_sizes(
+def compare_device_counts(
     before: tuple[SweepPoint, PointMetrics], after: tuple[SweepPoint, PointMetrics]
 ) -> SizeIncrease:
-    """Compare two points, of which `after` has more devices."""
+    """Return the speedup and bottleneck from `before` to `after`, which has more devices."""
     (smaller_point, smaller), (larger_point, larger) = before, after
-    gain = larger.samples_per_s / smaller.samples_per_s
-    growth = {
+    speedup = larger.samples_per_s / smaller.samples_per_s
+    cost_growth = {
         component: larger.device_seconds_per_sample(component)
         - smaller.device_seconds_per_sample(component)
         for component in TIME_COMPONENTS
     }
-    bottleneck = max(TIME_COMPONENTS, key=growth.__getitem__)
+    bottleneck = max(TIME_COMPONENTS, key=cost_growth.__getitem__)
     total_growth = larger.devices / larger.samples_per_s - smaller.devices / smaller.samples_per_s
     return SizeIncrease(
         before=smaller_point,
         after=larger_point,
-        gain=gain,
-        gain_per_doubling=gain ** (log(2) / log(larger.devices / smaller.devices)),
+        gain=speedup,
+        gain_per_doubling=speedup ** (log(2) / log(larger.devices / smaller.devices)),
         bottleneck=bottleneck,
         cost_before=smaller.device_seconds_per_sample(bottleneck),
         cost_after=larger.device_seconds_per_sample(bottleneck),
-        loss_fraction=growth[bottleneck] / total_growth if total_growth > 0 else 0.0,
+        loss_fraction=cost_growth[bottleneck] / total_growth if total_growth > 0 else 0.0,
     )

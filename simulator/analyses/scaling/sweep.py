@@ -7,18 +7,18 @@ from fractions import Fraction
 from itertools import chain, product
 from typing import Any
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling
+from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.output.reporting.notes import automatic_default_notes
+from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.planning.tables.aliases import canonical_key
-from rehearsal.simulator.planning.tables.index import plan_keys
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
 from rehearsal.simulator.process.progress import Progress
 
@@ -66,21 +66,25 @@ def scale(  # noqa: PLR0913 - public API
     >>> scale(plan, {"cluster.nodes": [8, 16, 32]})  # doctest: +SKIP
     """
     settings = expand_sweep(over, weak=weak)
-    keys = tuple(settings[0])
-    common_changes, notes = _common_changes(plan, keys, weak=weak)
+    swept_keys = tuple(settings[0])
+    common_changes, notes = _common_plan_overrides(plan, swept_keys, weak=weak)
     notes += _dropped_option_notes(plan, settings)
-    entries = [
+    requests_or_points = [
         _build_request(plan, point_settings, common_changes, engine, weak=weak)
         for point_settings in settings
     ]
-    points = {i: entry for i, entry in enumerate(entries) if isinstance(entry, SweepPoint)}
-    requests = {i: entry for i, entry in enumerate(entries) if isinstance(entry, PointRequest)}
+    points = {
+        i: entry for i, entry in enumerate(requests_or_points) if isinstance(entry, SweepPoint)
+    }
+    requests = {
+        i: entry for i, entry in enumerate(requests_or_points) if isinstance(entry, PointRequest)
+    }
     request_indices = list(requests)
 
     def build_result(*, is_interrupted: bool) -> Scaling:
         return Scaling(
             plan=plan,
-            keys=keys,
+            keys=swept_keys,
             engine=engine,
             is_weak=weak,
             notes=tuple(notes),
@@ -154,10 +158,10 @@ def _iter_sweep_issues(over: SweepValues, *, weak: bool) -> Iterator[PlanIssue]:
         yield PlanIssue(_GLOBAL_BATCH_KEY, problem, hint)
 
 
-def _common_changes(
+def _common_plan_overrides(
     plan: Plan, keys: tuple[str, ...], *, weak: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the changes that apply to every point, and notes that explain them."""
+    """Return the plan overrides shared by all sweep points, and notes that explain them."""
     notes = []
     changes: dict[str, Any] = {}
     varies_dp_size = not {*_CLUSTER_SIZE_KEYS, *_MODEL_PARALLEL_KEYS}.isdisjoint(keys)
@@ -187,7 +191,7 @@ def _common_changes(
 
 
 def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return changes that unset the keys without effect at the point's ZeRO stage."""
+    """Return plan overrides that unset the options unused at the point's ZeRO stage."""
     zero_stage = settings.get(_ZERO_KEY)
     # Swept values are not validated yet; the plan reports a wrong type later.
     if not isinstance(zero_stage, int) or isinstance(zero_stage, bool):
@@ -216,28 +220,29 @@ def _build_request(
     *,
     weak: bool,
 ) -> PointRequest | SweepPoint:
-    """Build the prediction request for a point, or an invalid `SweepPoint` directly."""
-    devices = _num_devices(plan, settings)
+    """Return the prediction request for a sweep point, or the point itself if it is invalid."""
+    num_devices = _num_devices(plan, settings)
     changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
-    if weak and devices is not None:
-        batch = Fraction(plan.batch.global_ * devices, plan.world_size)
-        if batch.denominator != 1:
-            per_device = Fraction(plan.batch.global_, plan.world_size)
+    if weak and num_devices is not None:
+        global_batch_size = Fraction(plan.batch.global_ * num_devices, plan.world_size)
+        if global_batch_size.denominator != 1:
+            samples_per_device = Fraction(plan.batch.global_, plan.world_size)
             reason = (
-                f"{_GLOBAL_BATCH_KEY}: {per_device} samples per GPU x {devices} GPUs is not an"
+                f"{_GLOBAL_BATCH_KEY}: {samples_per_device} samples"
+                f" per GPU x {num_devices} GPUs is not an"
                 " integer"
             )
             return SweepPoint(
-                settings=settings, devices=devices, plan=None, status="invalid", reason=reason
+                settings=settings, devices=num_devices, plan=None, status="invalid", reason=reason
             )
-        changes[_GLOBAL_BATCH_KEY] = int(batch)
-    return PointRequest(plan, settings, changes, engine, devices)
+        changes[_GLOBAL_BATCH_KEY] = int(global_batch_size)
+    return PointRequest(plan, settings, changes, engine, num_devices)
 
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
     """Return the device count of a point, or None if its settings are invalid."""
-    nodes = settings.get("cluster.nodes", plan.cluster.nodes)
-    per_node = settings.get("cluster.devices_per_node", plan.cluster.devices_per_node)
-    if not (isinstance(nodes, int) and isinstance(per_node, int)):
+    num_nodes = settings.get("cluster.nodes", plan.cluster.nodes)
+    devices_per_node = settings.get("cluster.devices_per_node", plan.cluster.devices_per_node)
+    if not (isinstance(num_nodes, int) and isinstance(devices_per_node, int)):
         return None
-    return nodes * per_node if min(nodes, per_node) > 0 else None
+    return num_nodes * devices_per_node if min(num_nodes, devices_per_node) > 0 else None

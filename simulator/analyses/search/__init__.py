@@ -1,7 +1,7 @@
 """Search for the best parallel layout of a model on a cluster."""
 
-from rehearsal.simulator.analyses.search.driver import search
 from rehearsal.simulator.analyses.search.hardware_search import HardwareSearch, search_hardware
-from rehearsal.simulator.analyses.search.results import Search
+from rehearsal.simulator.analyses.search.layout_search import search
+from rehearsal.simulator.analyses.search.search_result import Search
 
 __all__ = ["HardwareSearch", "Search", "search", "search_hardware"]

@@ -12,14 +12,18 @@ from typing import Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
-from rehearsal.simulator.analyses.search.driver import search, to_search_input
-from rehearsal.simulator.analyses.search.evaluation import objective_key
-from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
-from rehearsal.simulator.analyses.search.report import REPORT_WIDTH, format_table, layout_cells
-from rehearsal.simulator.analyses.search.results import Search
+from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
+from rehearsal.simulator.analyses.search.layout_search import search, to_search_input
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.report import (
+    REPORT_WIDTH,
+    format_layout_cells,
+    format_layout_table,
+)
 from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.columns import format_html_table, format_rate
+from rehearsal.simulator.output.reporting.table_formatting import format_html_table, format_rate
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -44,7 +48,7 @@ _VERDICTS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HardwareResult:
-    """The search result for one combination of the swept values.
+    """The layout search result for one hardware configuration.
 
     Fields:
         search: None if the values give no valid plan.
@@ -71,38 +75,45 @@ class HardwareSearch:
     @property
     def is_interrupted(self) -> bool:
         """Whether the user interrupted the search."""
-        return any(entry.search and entry.search.is_interrupted for entry in self.results)
+        return any(
+            hardware_result.search and hardware_result.search.is_interrupted
+            for hardware_result in self.results
+        )
 
     @property
     def is_complete(self) -> bool:
-        """Whether every search ran to completion."""
-        return all(entry.search.is_complete for entry in self.results if entry.search)
+        """Whether the layout search of every hardware configuration ran to completion."""
+        return all(
+            hardware_result.search.is_complete
+            for hardware_result in self.results
+            if hardware_result.search
+        )
 
     @property
     def best_settings(self) -> Mapping[str, Any]:
         """The swept values of the best configuration; empty if no layout fits."""
-        return next((entry.settings for entry in self._ranked()), {})
+        return next((hardware_result.settings for hardware_result in self._ranked()), {})
 
     @property
     def best(self) -> Plan | None:
         """The best plan overall, without its title; None if none fits."""
-        for entry in self._ranked():
-            if entry.search and (best_plan := entry.search.best):
+        for hardware_result in self._ranked():
+            if hardware_result.search and (best_plan := hardware_result.search.best):
                 return best_plan.replace({"title": None, "description": None})
         return None
 
     @property
     def rows(self) -> list[dict[str, Any]]:
-        """The best row of each search, preceded by its swept values."""
+        """One dictionary per hardware configuration: its swept values and its best layout."""
         return [
-            {**entry.settings, **entry.search.rows[0]}
-            for entry in self.results
-            if entry.search and entry.best
+            {**hardware_result.settings, **hardware_result.search.rows[0]}
+            for hardware_result in self.results
+            if hardware_result.search and hardware_result.best
         ]
 
     def text(self) -> str:
-        """Return one row per configuration, best first, and the conclusion."""
-        lines = format_table(self._table_rows())
+        """Return a table of each hardware configuration's best layout, and which one wins."""
+        lines = format_layout_table(self._table_rows())
         if not self.is_complete:
             lines = ["Incomplete search: better layouts may exist.", "", *lines]
         conclusion = [
@@ -122,45 +133,51 @@ class HardwareSearch:
             "is_complete": self.is_complete,
             "machines": [
                 {
-                    "set": dict(entry.settings),
-                    "search": entry.search and entry.search.to_json(),
-                    "reason": entry.error,
+                    "set": dict(hardware_result.settings),
+                    "search": hardware_result.search and hardware_result.search.to_json(),
+                    "reason": hardware_result.error,
                 }
-                for entry in self.results
+                for hardware_result in self.results
             ],
         }
 
     def _ranked(self) -> list[HardwareResult]:
-        return sorted((entry for entry in self.results if entry.best), key=_sort_key)
+        return sorted(
+            (hardware_result for hardware_result in self.results if hardware_result.best),
+            key=_objective_sort_key,
+        )
 
     def _table_rows(self) -> list[dict[str, str]]:
-        names = short_names(tuple(self.results[0].settings))
+        short_key_names = short_names(tuple(self.results[0].settings))
         return [
-            {names[key]: str(value) for key, value in entry.settings.items()}
+            {short_key_names[key]: str(value) for key, value in hardware_result.settings.items()}
             | {
                 name: cell
-                for name, cell in layout_cells(entry.search.ranked[0]).items()
-                if name not in names.values()
+                for name, cell in format_layout_cells(hardware_result.search.ranked[0]).items()
+                if name not in short_key_names.values()
             }
-            | {"samples/s": format_rate(entry.best.samples_per_s)}
-            for entry in self._ranked()
-            if entry.search and entry.best
+            | {"samples/s": format_rate(hardware_result.best.samples_per_s)}
+            for hardware_result in self._ranked()
+            if hardware_result.search and hardware_result.best
         ]
 
     def _conclusion_lines(self) -> list[str]:
         ranked = self._ranked()
         lines = [
-            f"{format_settings(entry.settings)}: {entry.error or 'no layout fits'}"
-            for entry in self.results
-            if not entry.best
+            f"{format_settings(hardware_result.settings)}:"
+            f" {hardware_result.error or 'no layout fits'}"
+            for hardware_result in self.results
+            if not hardware_result.best
         ]
         if len(ranked) > 1 and ranked[0].search:
-            advantage = _sort_key(ranked[1])[0] / _sort_key(ranked[0])[0] - 1
-            first, second = (format_settings(entry.settings) for entry in ranked[:2])
+            advantage = _objective_sort_key(ranked[1])[0] / _objective_sort_key(ranked[0])[0] - 1
+            best_label, runner_up_label = (
+                format_settings(hardware_result.settings) for hardware_result in ranked[:2]
+            )
             verdict = _VERDICTS[ranked[0].search.request.objective].format(advantage)
             if advantage < _TIE_TOLERANCE:
                 verdict = "is as good as"
-            lines.insert(0, f"{first} {verdict} {second}, each with its best layout.")
+            lines.insert(0, f"{best_label} {verdict} {runner_up_label}, each with its best layout.")
         return lines
 
     @override
@@ -168,14 +185,18 @@ class HardwareSearch:
         return f"<Machines: {len(self.results)}>"
 
     def _repr_html_(self) -> str:
-        rows = self._table_rows()
-        table = [list(row) for row in (*rows[:1], *(row.values() for row in rows))]
-        return format_html_table("The best layout on each machine", table, self._conclusion_lines())
+        layout_rows = self._table_rows()
+        cell_grid = [
+            list(row) for row in (*layout_rows[:1], *(row.values() for row in layout_rows))
+        ]
+        return format_html_table(
+            "The best layout on each machine", cell_grid, self._conclusion_lines()
+        )
 
 
-def _sort_key(entry: HardwareResult) -> tuple[float, float]:
-    assert entry.search
-    return objective_key(entry.search.ranked[0], entry.search.request)
+def _objective_sort_key(hardware_result: HardwareResult) -> tuple[float, float]:
+    assert hardware_result.search
+    return objective_sort_key(hardware_result.search.ranked[0], hardware_result.search.request)
 
 
 def search_hardware(

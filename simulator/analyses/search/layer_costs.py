@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     build_shard_spec,
     build_timing_shard_spec,
@@ -27,7 +27,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
-from rehearsal.simulator.prediction.memory.logits import get_loss_setup
+from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.prediction.memory.tracker import apply_offloading
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes
@@ -38,7 +38,7 @@ _TIME_RESOLUTION = 8  # times are rounded to 1/8 of a block, so that layouts sha
 
 
 class CostColumn(IntEnum):
-    """Columns of a cost table, per GPU and micro-batch; additive over layers."""
+    """Column indices of the per-layer time and memory array, per GPU and micro-batch."""
 
     FORWARD = 0  # [s]
     BACKWARD = 1  # [s]
@@ -55,7 +55,7 @@ class CostColumn(IntEnum):
 
 @dataclass(frozen=True, eq=False)
 class LayerCosts:
-    """The costs of a model's layers.
+    """The time, memory and parameter counts of a model's layers, as prefix sums.
 
     Fields:
         prefix_sums: Row i sums the layers before layer i, with the columns of `CostColumn`.
@@ -79,7 +79,7 @@ class LayerCosts:
 
     @property
     def total(self) -> CostTable:
-        """Costs of the whole model."""
+        """Time, memory and parameter counts summed over all layers, indexed by `CostColumn`."""
         total_costs: CostTable = self.prefix_sums[-1]
         return total_costs
 
@@ -89,56 +89,64 @@ class LayerCosts:
         elapsed = self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
         start, end = self.block_start, self.block_end
         block_times = np.diff(elapsed[start : end + 1])
-        scale = _TIME_RESOLUTION / block_times.mean()
-        rounded = (block_times * scale).round() / _TIME_RESOLUTION
+        ticks_per_second = _TIME_RESOLUTION / block_times.mean()
+        rounded = (block_times * ticks_per_second).round() / _TIME_RESOLUTION
         embedding_time, head_time = (
-            round(float(time) * scale) / _TIME_RESOLUTION
+            round(float(time) * ticks_per_second) / _TIME_RESOLUTION
             for time in (elapsed[start], elapsed[-1] - elapsed[end])
         )
         return embedding_time, tuple(rounded.tolist()), head_time
 
     def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, CostTable]:
-        """Return each stage's costs and the bytes that cross each stage boundary."""
+        """Return each pipeline stage's `CostColumn` totals and the bytes crossing each boundary."""
         boundaries = [self.block_start + blocks for blocks in accumulate(blocks_per_stage[:-1])]
-        edges = self.prefix_sums[[0, *boundaries, -1]]
-        return edges[1:] - edges[:-1], self.output_bytes[[boundary - 1 for boundary in boundaries]]
+        boundary_prefix_sums = self.prefix_sums[[0, *boundaries, -1]]
+        return boundary_prefix_sums[1:] - boundary_prefix_sums[:-1], self.output_bytes[
+            [boundary - 1 for boundary in boundaries]
+        ]
 
 
 def compute_layer_costs(
     plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
 ) -> LayerCosts:
-    """Compute the costs of a plan's layers, reading and filling `row_cache`."""
-    layers, shard = plan.built_model.layers, build_timing_shard_spec(plan)
+    """Compute the time and memory of each layer of a plan, reading and filling `row_cache`."""
+    layers, shard_spec = plan.built_model.layers, build_timing_shard_spec(plan)
     cost_model = replace(cost_model, dims=plan.parallelism.parallel_dims)
     parallelism = plan.parallelism
     row_index_by_layer: dict[Layer, int] = {}
-    rows: list[list[float]] = []
+    distinct_layer_costs: list[list[float]] = []
     for layer in dict.fromkeys(layers):
         # Each `and` drops a setting that this layer ignores, so that more layouts share its row.
-        key = (
+        cache_key = (
             *(layer, id(cost_model.profile)),
             *(parallelism.tensor, parallelism.context, parallelism.sequence),
-            *(plan.batch.micro, shard.samples, layer.role == "block" and parallelism.recompute),
+            *(
+                plan.batch.micro,
+                shard_spec.samples,
+                layer.role == "block" and parallelism.recompute,
+            ),
             parallelism.context > 1 and parallelism.context_method,
             plan.training.offload_parameters and parallelism.shard,
             layer.expert_parameters and (parallelism.expert, parallelism.expert_tensor),
         )
-        if key not in row_cache:
-            row_cache[key] = _compute_row(plan, layer, shard, cost_model)
-        row_index_by_layer[layer] = len(rows)
-        rows.append(row_cache[key])
-    table = np.array(rows)[[row_index_by_layer[layer] for layer in layers]]
+        if cache_key not in row_cache:
+            row_cache[cache_key] = _compute_layer_cost_row(plan, layer, shard_spec, cost_model)
+        row_index_by_layer[layer] = len(distinct_layer_costs)
+        distinct_layer_costs.append(row_cache[cache_key])
+    costs_per_layer = np.array(distinct_layer_costs)[
+        [row_index_by_layer[layer] for layer in layers]
+    ]
     prefix_sums = np.zeros((len(layers) + 1, len(CostColumn)))
-    np.cumsum(table[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
+    np.cumsum(costs_per_layer[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
     block_start = sum(layer.role == "embedding" for layer in layers)
     block_end = len(layers) - sum(layer.role == "head" for layer in layers)
-    working_bytes = table[:, -1]
+    working_bytes = costs_per_layer[:, -1]
     block_working_bytes = working_bytes[block_start:block_end]
     return LayerCosts(
         prefix_sums,
         block_start,
         block_end,
-        output_bytes=table[:, -2],
+        output_bytes=costs_per_layer[:, -2],
         block_working_bytes=float(np.median(block_working_bytes))
         if block_end > block_start
         else 0.0,
@@ -146,17 +154,17 @@ def compute_layer_costs(
     )
 
 
-def _compute_row(
+def _compute_layer_cost_row(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, cost_model: CostModel
 ) -> list[float]:
-    """Return the `CostColumn` values, then the layer's output and working bytes."""
+    """Return one layer's `CostColumn` values, followed by its output and working bytes."""
     parallelism, passes = plan.parallelism, lower_layer(plan, layer, shard)
     settings = resolve_layer_settings(parallelism, layer)
     forward = cost_model.items_timing(passes.forward, "forward")
     backward = cost_model.items_timing(passes.backward, "backward")
     memory = estimate_layer_memory(
         layer,
-        layer_shard_spec(parallelism, layer, build_shard_spec(plan)),
+        apply_layer_overrides(parallelism, layer, build_shard_spec(plan)),
         settings.recompute,
         loss_copies=plan.training.loss_copies,
         cp_method=settings.context_method,

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from rehearsal.simulator.analyses.search.layer_costs import CostColumn, CostTable, LayerCosts
-from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
@@ -32,7 +32,7 @@ _UNEVEN_CHUNK_STALL: Ratio = 0.15  # fraction of the longest chunk's excess time
 
 
 class PipelineConditions(NamedTuple):
-    """The conditions under which a layout's micro-batches run.
+    """The micro-batch count, send time and slowdowns that a pipeline estimate assumes.
 
     Fields:
         straggler_factor: Kernel time on the slowest GPU relative to the mean.
@@ -60,7 +60,7 @@ class RankMemory(NamedTuple):
 
 
 class PipelineEstimate(NamedTuple):
-    """A step without data-parallel communication and the optimizer.
+    """Estimated pipeline time and per-rank memory, without data parallelism and optimizer.
 
     Fields:
         time: From the first forward pass to the last backward pass.
@@ -80,21 +80,21 @@ class PipelineEstimate(NamedTuple):
 def estimate_pipeline(
     layout: Layout, costs: LayerCosts, stage_costs: CostTable, conditions: PipelineConditions
 ) -> PipelineEstimate:
-    """Estimate the pipeline of a layout from the costs of its virtual stages."""
+    """Estimate pipeline time and per-rank memory from the costs of the virtual stages."""
     pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
     rank_costs = _costs_by_rank(layout, stage_costs)
     forward, backward = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.BACKWARD]
-    compute, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
+    compute_time, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
     steady_time = pass_time
     if conditions.has_paired_passes:
         paired_fraction = max(1 - pp_size / num_microbatches, 0.0)
-        hideable_time = np.minimum(compute, pass_time - compute)
+        hideable_time = np.minimum(compute_time, pass_time - compute_time)
         steady_time = pass_time - paired_fraction * PAIRED_OVERLAP_FRACTION * hideable_time
     if layout.chunks > 1:
         stage_times = stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD]
         excess_time = max(layout.chunks * stage_times[:-1].max() - pass_time.max(), 0.0)
         steady_time = steady_time + _UNEVEN_CHUNK_STALL * excess_time
-    straggler_delay = (conditions.straggler_factor - 1) * compute
+    straggler_delay = (conditions.straggler_factor - 1) * compute_time
     if pp_size == 1:
         device_time = steady_time[0] + straggler_delay[0]
         time = num_microbatches * float(max(device_time, rank_costs[0, CostColumn.HOST_TIME]))
@@ -113,14 +113,16 @@ def estimate_pipeline(
     most_bytes_rank = int((activation_bytes + parameter_columns[:, 2]).argmax())
     most_params_rank = int(parameter_columns[:, 0].argmax())
     peak_memory_ranks = dict.fromkeys([0, pp_size - 1, most_bytes_rank, most_params_rank])
-    busiest = pass_time.argmax()
-    host_slowdown = max(rank_costs[busiest, CostColumn.HOST_TIME] / pass_time[busiest], 1.0)
+    busiest_rank = pass_time.argmax()
+    host_slowdown = max(
+        rank_costs[busiest_rank, CostColumn.HOST_TIME] / pass_time[busiest_rank], 1.0
+    )
     return PipelineEstimate(
         time,
         num_microbatches * max(float(pass_time.max() - steady_time.max()), 0.0),
         num_microbatches,
-        float(host_slowdown * forward[busiest]),
-        float(host_slowdown * backward[busiest]),
+        float(host_slowdown * forward[busiest_rank]),
+        float(host_slowdown * backward[busiest_rank]),
         tuple(
             RankMemory(float(activation_bytes[rank]), *parameter_columns[rank].tolist())
             for rank in peak_memory_ranks
@@ -129,7 +131,7 @@ def estimate_pipeline(
 
 
 def _costs_by_rank(layout: Layout, stage_costs: CostTable) -> CostTable:
-    """Return the costs of one micro-batch on each rank."""
+    """Sum the virtual stages' time and memory per micro-batch for each pipeline rank."""
     pp_size, rank_costs = layout.pipeline, stage_costs
     if layout.schedule in {"zb-v", "dualpipe-v"}:  # rank r holds stages r and 2 p - 1 - r
         rank_costs = stage_costs[:pp_size] + stage_costs[pp_size:][::-1]
@@ -147,11 +149,11 @@ def _pipeline_time(
     steady_time: CostTable,
     conditions: PipelineConditions,
 ) -> Seconds:
-    """Return the time of all passes, from the isolated and steady-state pass times."""
+    """Return the time from the first forward to the last backward pass of a pipeline [s]."""
     pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
-    chunks = layout.num_stages // pp_size
+    num_chunks = layout.num_stages // pp_size
     forward, wgrad_time = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.WGRAD]
-    send_time = chunks * conditions.send_time
+    send_time = num_chunks * conditions.send_time
     if conditions.has_blocking_sends:
         blocking_time = np.full(pp_size, 2 * send_time)
         blocking_time[[0, -1]] -= conditions.send_time  # the end stages have one neighbour
@@ -163,16 +165,16 @@ def _pipeline_time(
     steady_time = np.maximum(steady_time, rank_costs[:, CostColumn.HOST_TIME])
     match layout.schedule:
         case "zb-h1" | "zb-auto":
-            exposed = np.maximum(pass_time - 2 * wgrad_time, forward) + conditions.send_time
+            exposed_time = np.maximum(pass_time - 2 * wgrad_time, forward) + conditions.send_time
         case "zb-h2":
-            exposed = np.maximum(pass_time - 3 * wgrad_time, forward) + conditions.send_time
+            exposed_time = np.maximum(pass_time - 3 * wgrad_time, forward) + conditions.send_time
         case "zb-v" | "dualpipe-v":
-            exposed = forward / 2 + conditions.send_time
+            exposed_time = forward / 2 + conditions.send_time
         case "dualpipe":
-            exposed = forward / 2
+            exposed_time = forward / 2
         case _:
-            exposed = pass_time / chunks + 2 * conditions.send_time
-    fill_time = exposed.cumsum() - exposed
+            exposed_time = pass_time / num_chunks + 2 * conditions.send_time
+    fill_time = exposed_time.cumsum() - exposed_time
     time = float((num_microbatches * steady_time + fill_time).max())
     # The first micro-batch's round trip bounds steps with few micro-batches.
     splits_backward = SCHEDULES[layout.schedule].splits_backward
@@ -182,10 +184,10 @@ def _pipeline_time(
         return round_trip_time + (num_microbatches - 1) * float(steady_time.max())
     if layout.schedule == "1f1b":
         # A micro-batch can only start when the one p places earlier has returned.
-        rounds, remainder = divmod(num_microbatches - 1, pp_size)
-        slowest = float(steady_time.max())
-        time = max(time, (rounds + 1) * round_trip_time + remainder * float(steady_time.min()))
-        return max(time, round_trip_time + max(num_microbatches - pp_size, 0) * slowest)
+        num_rounds, remainder = divmod(num_microbatches - 1, pp_size)
+        max_steady_time = float(steady_time.max())
+        time = max(time, (num_rounds + 1) * round_trip_time + remainder * float(steady_time.min()))
+        return max(time, round_trip_time + max(num_microbatches - pp_size, 0) * max_steady_time)
     if layout.schedule == "interleaved":
         return max(time, num_microbatches // pp_size * round_trip_time / 2, round_trip_time)
     return max(time, round_trip_time)
@@ -196,8 +198,8 @@ def _peak_activations(
 ) -> CostTable:
     """Return the peak size of the saved activations on each rank [B]."""
     pp_size = layout.pipeline
-    saved = rank_costs[:, CostColumn.SAVED_ACTIVATIONS]
-    deferred = rank_costs[:, CostColumn.WGRAD_ACTIVATIONS]
+    saved_bytes = rank_costs[:, CostColumn.SAVED_ACTIVATIONS]
+    deferred_wgrad_bytes = rank_costs[:, CostColumn.WGRAD_ACTIVATIONS]
     rank = np.arange(pp_size, dtype=float)
     num_deferred = np.zeros(pp_size)
     match layout.schedule:
@@ -208,7 +210,7 @@ def _peak_activations(
             num_extra = np.minimum(pp_size - 2 * rank - 1, num_microbatches - pp_size)
             stage_bytes = stage_costs[:, CostColumn.SAVED_ACTIVATIONS]
             chunk_bytes = np.where(num_extra > 0, stage_bytes[:pp_size], stage_bytes[-pp_size:])
-            peak: CostTable = pp_size * saved + num_extra * chunk_bytes
+            peak: CostTable = pp_size * saved_bytes + num_extra * chunk_bytes
             return peak
         case "zb-h1" | "zb-auto":
             in_flight, num_deferred = pp_size - rank, rank
@@ -223,7 +225,7 @@ def _peak_activations(
         case _:
             in_flight = pp_size - rank
     peak_bytes: CostTable = np.maximum(
-        np.minimum(in_flight, num_microbatches) * saved,
-        np.minimum(num_deferred, num_microbatches) * deferred,
+        np.minimum(in_flight, num_microbatches) * saved_bytes,
+        np.minimum(num_deferred, num_microbatches) * deferred_wgrad_bytes,
     )
     return peak_bytes

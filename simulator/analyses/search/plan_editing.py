@@ -14,8 +14,8 @@ from typing import Any
 
 import tomlkit
 
-from rehearsal.simulator.analyses.dotted_keys import get_dotted
-from rehearsal.simulator.analyses.search.layout import (
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     Layout,
     get_layout,
@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.search.layout import (
 )
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.aliases import canonical_tables, key_and_aliases
+from rehearsal.simulator.planning.tables.key_aliases import key_and_aliases, resolve_aliases
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 
@@ -44,84 +44,97 @@ def apply_layout_to_text(
     """
     document = tomlkit.parse(text)
     _rebase_paths(document, tomllib.loads(text), source.parent, target.parent)
-    override_tables, _ = apply_overrides({}, overrides_from_mapping(overrides))
-    _rebase_paths(override_tables, override_tables, Path(), target.parent)
+    override_sections, _ = apply_overrides({}, overrides_from_mapping(overrides))
+    _rebase_paths(override_sections, override_sections, Path(), target.parent)
     for key, value in overrides.items():
-        _set_dotted(document, key, None if value is None else get_dotted(override_tables, key))
-    tables = resolve_paths(canonical_tables(document.unwrap()), target.parent)
-    for key, value in _layout_edits(tables, best).items():
-        _set_dotted(document, key, value)
+        _set_dotted_key(
+            document, key, None if value is None else get_by_dotted_key(override_sections, key)
+        )
+    plan_sections = resolve_paths(resolve_aliases(document.unwrap()), target.parent)
+    for key, value in _layout_edits(plan_sections, best).items():
+        _set_dotted_key(document, key, value)
     return document.as_string()
 
 
-def _layout_edits(tables: Mapping[str, Any], best: Plan) -> dict[str, Any]:
-    """Return the minimal edits that apply the layout; None removes a key."""
+def _layout_edits(plan_sections: Mapping[str, Any], best: Plan) -> dict[str, Any]:
+    """Return the fewest plan key edits that apply the layout of `best`; None removes a key."""
     layout, parallelism = get_layout(best), best.parallelism
     edits: dict[str, Any] = {
         f"parallelism.{name}": None
-        for name in tables.get("parallelism", {})
+        for name in plan_sections.get("parallelism", {})
         if name not in parallelism.model_fields_set
     }
     edits |= layout_overrides(best, layout)
     layer_rules = [rule.model_dump(exclude_unset=True) for rule in parallelism.layers]
-    if layer_rules != tables.get("parallelism", {}).get("layers", []):
+    if layer_rules != plan_sections.get("parallelism", {}).get("layers", []):
         edits["parallelism.layers"] = layer_rules or None
     edits |= {key: None for key in ("title", "description") if not getattr(best, key)}
     edits = {
         key: list(value) if isinstance(value, tuple) else value for key, value in edits.items()
     }
     # Omit each new key whose absence gives the same plan.
-    expected_dump = Plan.from_mapping(tables, edits).model_dump()
+    expected_dump = Plan.from_mapping(plan_sections, edits).model_dump()
     for key in LAYOUT_KEYS.values():
         is_default = edits[key] == _DEFAULT_SETTINGS[key] or key == LAYOUT_KEYS["data"]
-        if is_default and get_dotted(tables, key) is None and key != LAYOUT_KEYS["micro"]:
+        if (
+            is_default
+            and get_by_dotted_key(plan_sections, key) is None
+            and key != LAYOUT_KEYS["micro"]
+        ):
             with suppress(PlanError):  # a library's default may differ
-                if Plan.from_mapping(tables, edits | {key: None}).model_dump() == expected_dump:
+                if (
+                    Plan.from_mapping(plan_sections, edits | {key: None}).model_dump()
+                    == expected_dump
+                ):
                     edits[key] = None
-    edits = {key: value for key, value in edits.items() if value != get_dotted(tables, key)}
+    edits = {
+        key: value for key, value in edits.items() if value != get_by_dotted_key(plan_sections, key)
+    }
     # Bounds on the old layout's prediction would fail `simulate check`.
     return edits | {"expect": None} if edits else edits
 
 
-def _set_dotted(document: MutableMapping[str, Any], key: str, value: Any) -> None:
+def _set_dotted_key(document: MutableMapping[str, Any], key: str, value: Any) -> None:
     """Set or remove a dotted key, under the alias that the document uses for it."""
-    *path, name = key.split(".")
-    table = document
-    for part in path:
-        if part not in table:
+    *section_names, name = key.split(".")
+    section = document
+    for section_name in section_names:
+        if section_name not in section:
             if value is None:
                 return
-            table[part] = {}
-        table = table[part]
-    names = (spelling.rpartition(".")[2] for spelling in key_and_aliases(key))
-    name = next((alias for alias in names if alias in table), name)
+            section[section_name] = {}
+        section = section[section_name]
+    aliases = (spelling.rpartition(".")[2] for spelling in key_and_aliases(key))
+    name = next((alias for alias in aliases if alias in section), name)
     if value is not None:
-        table[name] = value
-    elif name in table:
-        del table[name]
+        section[name] = value
+    elif name in section:
+        del section[name]
 
 
-def _rebase_paths(document: Any, tables: Mapping[str, Any], source: Path, target: Path) -> None:
+def _rebase_paths(
+    document: Any, plan_sections: Mapping[str, Any], source: Path, target: Path
+) -> None:
     """Make the document's relative paths start from `target` instead of `source`."""
     if source.resolve() == target.resolve():
         return
-    tables = canonical_tables(tables)
+    plan_sections = resolve_aliases(plan_sections)
     # The paths are exactly the strings that resolving changes.
-    resolved = resolve_paths(tables, source.resolve())
-    for key_path, path in list(_iter_changed_strings(tables, resolved)):
+    resolved = resolve_paths(plan_sections, source.resolve())
+    for key_path, path in list(_iter_changed_strings(plan_sections, resolved)):
         with suppress(ValueError):  # Windows has no relative path to another drive
             path = Path(os.path.relpath(path, target.resolve())).as_posix()  # noqa: PLW2901
         if all(isinstance(part, str) for part in key_path):
-            _set_dotted(document, ".".join(key_path), path)
+            _set_dotted_key(document, ".".join(key_path), path)
             continue
-        table = document
+        section = document
         for part in key_path[:-1]:
-            table = table[part]
-        table[key_path[-1]] = path
+            section = section[part]
+        section[key_path[-1]] = path
 
 
 def _iter_changed_strings(old: Any, new: Any, key_path: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the key path and new value of each string that differs in two tables."""
+    """Yield the key path and new value of each string that differs in two nested mappings."""
     if isinstance(old, Mapping):
         for name in old:
             yield from _iter_changed_strings(old[name], new[name], (*key_path, name))

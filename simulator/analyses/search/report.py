@@ -5,27 +5,27 @@ from __future__ import annotations
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.analyses.search.conclusion import (
-    bottleneck_label,
-    format_advice,
-    incomplete_warning,
-)
-from rehearsal.simulator.analyses.search.formatting import (
+from rehearsal.simulator.analyses.search.layout_formatting import (
     format_gpu_count,
     format_schedule,
     format_step_time,
     partial_shard_size,
 )
-from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.search_summary import (
+    bottleneck_label,
+    format_advice,
+    format_incomplete_warning,
+)
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
-from rehearsal.simulator.output.reporting.columns import align_columns, format_html_table
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search.results import Search
+    from rehearsal.simulator.analyses.search.search_result import Search
 
 REPORT_WIDTH = 80
 # Columns that are omitted if they have this value in every row.
@@ -44,24 +44,30 @@ _OBJECTIVE_LABELS = {
 
 
 def format_search(search: Search) -> str:
-    """Format the title, table and advice, warning if the search is incomplete."""
-    titles = (*incomplete_warning(search), format_title(search))
-    heading = [line for title in titles for line in _wrap(title)]
-    table = format_table(_build_rows(search))
-    lines = [line for paragraph in format_advice(search) for line in _wrap(paragraph) or [""]]
-    return "\n".join([*heading, "", *table, *[""] * bool(table), *lines])
+    """Format a layout search as text: title, table of layouts and advice."""
+    titles = (*format_incomplete_warning(search), format_title(search))
+    heading = [line for title in titles for line in _wrap_to_report_width(title)]
+    table_lines = format_layout_table(_build_layout_rows(search))
+    lines = [
+        line
+        for paragraph in format_advice(search)
+        for line in _wrap_to_report_width(paragraph) or [""]
+    ]
+    return "\n".join([*heading, "", *table_lines, *[""] * bool(table_lines), *lines])
 
 
 def format_search_html(search: Search) -> str:
-    """Format the result as HTML for a notebook, with all columns."""
-    rows = _build_rows(search)
-    table = [list(row) for row in (*rows[:1], *(row.values() for row in rows))]
+    """Format a layout search as HTML for a notebook, with all table columns."""
+    layout_rows = _build_layout_rows(search)
+    cell_grid = [list(row) for row in (*layout_rows[:1], *(row.values() for row in layout_rows))]
     return format_html_table(
-        " ".join([*incomplete_warning(search), format_title(search)]), table, format_advice(search)
+        " ".join([*format_incomplete_warning(search), format_title(search)]),
+        cell_grid,
+        format_advice(search),
     )
 
 
-def _wrap(text: str) -> list[str]:
+def _wrap_to_report_width(text: str) -> list[str]:
     indent = " " * (5 if text.startswith("  ") else 2)
     return wrap(text, REPORT_WIDTH, subsequent_indent=indent, break_on_hyphens=False)
 
@@ -77,8 +83,8 @@ def format_title(search: Search) -> str:
     return f"{name}: layouts{library} by {_OBJECTIVE_LABELS[request.objective]}"
 
 
-def format_table(rows: list[dict[str, str]]) -> list[str]:
-    """Align the rows, dropping the least useful columns until the table fits."""
+def format_layout_table(rows: list[dict[str, str]]) -> list[str]:
+    """Align the layout rows as text, dropping the least useful columns until they fit."""
     if not rows:
         return []
     headings = [
@@ -88,21 +94,21 @@ def format_table(rows: list[dict[str, str]]) -> list[str]:
     ]
     if "nodes" in headings and len({row["nodes"] for row in rows}) == 1:
         headings.remove("nodes")
-    optional = [heading for heading in _COLUMN_DROP_ORDER if heading in headings]
+    droppable_headings = [heading for heading in _COLUMN_DROP_ORDER if heading in headings]
     while True:
-        table = [headings, *([row[heading] for heading in headings] for row in rows)]
-        lines = align_columns(table, num_left=0)
-        if max(map(len, lines)) <= REPORT_WIDTH or not optional:
+        cell_grid = [headings, *([row[heading] for heading in headings] for row in rows)]
+        lines = align_columns(cell_grid, num_left=0)
+        if max(map(len, lines)) <= REPORT_WIDTH or not droppable_headings:
             return lines
-        headings.remove(optional.pop(0))
+        headings.remove(droppable_headings.pop(0))
 
 
-def layout_cells(point: SweepPoint) -> dict[str, str]:
+def format_layout_cells(point: SweepPoint) -> dict[str, str]:
     """Return the table cells of a layout, its step time and its peak memory."""
     layout, metrics = Layout.from_point(point), point.measures
     memory = metrics and convert_to_unit(metrics.memory_peak_bytes, "GiB")
     is_ulysses = layout.context > 1 and layout.context_method == "ulysses"
-    modules = layout.recompute_modules
+    recompute_modules = layout.recompute_modules
     return {
         "nodes": str(layout.nodes),
         "TP": str(layout.tensor),
@@ -117,20 +123,22 @@ def layout_cells(point: SweepPoint) -> dict[str, str]:
         "shard": str(partial_shard_size(layout) or "-"),
         "MBS": str(layout.micro),
         "schedule": format_schedule(layout),
-        "recompute": f"{len(modules)} mod." if modules else layout.recompute,
+        "recompute": f"{len(recompute_modules)} mod." if recompute_modules else layout.recompute,
         "step": format_step_time(metrics) if metrics else "-",
         "GiB": f"{memory:.1f}" if memory else "-",
     }
 
 
-def _build_rows(search: Search) -> list[dict[str, str]]:
+def _build_layout_rows(search: Search) -> list[dict[str, str]]:
     pareto_ids = {id(point) for point in search.front}
-    rows = []
+    layout_rows = []
     for rank, point in enumerate(search.points, 1):
         if point.plan is None:
             continue
-        name = "yours" if point is search.own else str(rank)
-        name += "*" * (len(pareto_ids) > 1 and id(point) in pareto_ids)
-        name += "?" * is_unvalidated(point)
-        rows.append({"": name, **layout_cells(point), "note": bottleneck_label(search, point)})
-    return rows
+        rank_label = "yours" if point is search.own else str(rank)
+        rank_label += "*" * (len(pareto_ids) > 1 and id(point) in pareto_ids)
+        rank_label += "?" * is_unvalidated(point)
+        layout_rows.append(
+            {"": rank_label, **format_layout_cells(point), "note": bottleneck_label(search, point)}
+        )
+    return layout_rows

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, get_args
 
-from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
-from rehearsal.simulator.analyses.search.run_limits import (
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.training_budget import (
     RUN_METRIC_NAMES,
     iter_run_issues,
-    parse_limits,
+    parse_run_limits,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.aliases import canonical_key
-from rehearsal.simulator.planning.tables.index import plan_keys
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
@@ -65,11 +65,11 @@ class SearchRequest:
 
     @property
     def safe_memory_limit(self) -> Bytes:
-        """Memory per GPU below which a layout is also not close to OOM [B]."""
+        """Memory per GPU that a layout may use, allowing for the prediction error [B]."""
         return min(self.memory_limit, self.capacity / PEAK_ERROR[1])
 
 
-def make_request(  # noqa: PLR0913 - the arguments of `search`
+def make_search_request(  # noqa: PLR0913 - the arguments of `search`
     plan: ResolvedPlan,
     objective: Objective,
     *,
@@ -82,7 +82,7 @@ def make_request(  # noqa: PLR0913 - the arguments of `search`
 ) -> SearchRequest:
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
     keep = [canonical_key(key) for key in keep]
-    limits, issues = parse_limits(within or {})
+    limits, issues = parse_run_limits(within or {})
     issues += [*_iter_plan_issues(plan), *_iter_node_issues(nodes, keep), *_iter_keep_issues(keep)]
     if objective not in OBJECTIVES:
         problem = f"unknown objective '{objective}'; allowed: {', '.join(OBJECTIVES)}"

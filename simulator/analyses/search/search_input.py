@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
     Override,
@@ -53,31 +53,38 @@ class SearchInput(NamedTuple):
         try:
             return cls(Plan.from_text(text, content, path, overrides))
         except PlanError as error:
-            tables = resolve_paths(canonical_tables(content), Path(path).parent)
-            return _with_placeholder_layout(tables, overrides, keep, error)
+            plan_sections = resolve_paths(resolve_aliases(content), Path(path).parent)
+            return _with_placeholder_layout(plan_sections, overrides, keep, error)
 
     def replace(self, changes: Mapping[str, Any], keep: Sequence[str]) -> SearchInput:
         """Return a copy with `changes` applied; see `Plan.replace`."""
         try:
             return SearchInput(self.plan.replace(changes), self.layout_error)
         except PlanError as error:
-            tables = self.plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
-            return _with_placeholder_layout(tables, overrides_from_mapping(changes), keep, error)
+            plan_sections = self.plan.model_dump(
+                by_alias=True, exclude_unset=True, exclude_none=True
+            )
+            return _with_placeholder_layout(
+                plan_sections, overrides_from_mapping(changes), keep, error
+            )
 
 
 def _with_placeholder_layout(
-    tables: Mapping[str, Any], overrides: list[Override], keep: Sequence[str], error: PlanError
+    plan_sections: Mapping[str, Any],
+    overrides: list[Override],
+    keep: Sequence[str],
+    error: PlanError,
 ) -> SearchInput:
     """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
-    content, issues = apply_overrides(tables, overrides)
+    content, issues = apply_overrides(plan_sections, overrides)
     for changes in () if issues else _iter_placeholder_changes({*map(canonical_key, keep)}):
         with suppress(PlanError):
             # The placeholder is validated with a batch that suits it.
             sections = parse_sections(content, overrides_from_mapping(changes))
             parallelism = sections.get("parallelism", ParallelismSection())
-            batch, gpus = sections["batch"], sections["cluster"].num_devices
+            batch, num_gpus = sections["batch"], sections["cluster"].num_devices
             replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
-            dp_size = max(gpus // replica_size, 1)
+            dp_size = max(num_gpus // replica_size, 1)
             batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
             valid_plan = Plan.from_mapping(content, {**changes, "batch.global": batch_size})
             actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
@@ -87,7 +94,7 @@ def _with_placeholder_layout(
 
 
 def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]:
-    """Yield changes that unset more and more of the layout, except pinned keys."""
+    """Yield overrides that unset more and more layout keys, except those the user keeps."""
     memory_keys = [LAYOUT_KEYS[name] for name in ("zero", "recompute", "recompute_modules")]
     if LAYOUT_KEYS["recompute"] in pinned_keys:
         pinned_keys = pinned_keys | {LAYOUT_KEYS["recompute_modules"]}

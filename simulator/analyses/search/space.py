@@ -13,8 +13,8 @@ from math import isqrt
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from rehearsal.models.selective_recompute import has_module
-from rehearsal.simulator.analyses.search.layout import (
+from rehearsal.models.selective_recompute import has_recompute_module
+from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     Layout,
     get_layout,
@@ -27,16 +27,16 @@ from rehearsal.simulator.planning.libraries import check_library_support, with_l
 from rehearsal.simulator.planning.model_builder import has_attention, tp_sharded_dimensions
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.context_and_expert import (
+from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
     num_experts,
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
 from rehearsal.simulator.planning.text.parser import parse_sections
-from rehearsal.simulator.planning.workers import even_worker_layout
+from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.primitives.schedules.registry import (
     SCHEDULES,
     ScheduleConfig,
@@ -56,7 +56,7 @@ _MODULE_SETS = (
 
 
 def candidate_context_methods(request: SearchRequest) -> list[str | None]:
-    """Return the plan's CP method and one alternative, Ulysses or ring attention."""
+    """Return the plan's context parallelism method and one alternative: Ulysses or ring."""
     user_method = get_layout(request.plan).context_method
     if request.plan.parallelism.layers:  # per-layer overrides inherit the method
         return [user_method]
@@ -78,7 +78,8 @@ def candidate_recompute_modules(request: SearchRequest) -> list[tuple[str, ...] 
         return candidates
     attention_modules = ("core_attn",) * has_attention(model)
     module_sets = (
-        [name for name in module_set if has_module(model, name)] for module_set in _MODULE_SETS
+        [name for name in module_set if has_recompute_module(model, name)]
+        for module_set in _MODULE_SETS
     )
     candidates += [(*attention_modules, *names) for names in module_sets if names]
     return list(dict.fromkeys(candidates))
@@ -113,7 +114,7 @@ def divisors(number: int) -> tuple[int, ...]:
 
 
 class SearchSpace:
-    """Enumerates the layouts that the pinned keys and the plan's library allow.
+    """Enumerates the parallel layouts that the user's fixed keys and training library allow.
 
     Under an asynchronous or local-update scheme, `num_gpus` and `batch_size` are those of one
     worker.
@@ -138,14 +139,14 @@ class SearchSpace:
         self._values = self._layer_values()
 
     def _worker_sections(self) -> dict[str, Any]:
-        """Return one worker's plan sections, on identical nodes and an ideal switch."""
+        """Return one worker's plan sections, on identical nodes and a non-blocking network."""
         overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
         sections = parse_sections(self._tables, overrides)
         cluster = sections["cluster"]
-        workers, network = even_worker_layout(cluster, self._num_workers), cluster.network
+        worker_layout, network = even_worker_layout(cluster, self._num_workers), cluster.network
         sections["cluster"] = cluster.with_derived(
-            nodes=workers.nodes_per_worker,
-            devices_per_node=cluster.devices_per_node // workers.workers_per_node,
+            nodes=worker_layout.nodes_per_worker,
+            devices_per_node=cluster.devices_per_node // worker_layout.workers_per_node,
             network=network and network.with_derived(topology="switch"),
         )
         sections["batch"] = sections["batch"].with_derived(global_=self.batch_size)
@@ -154,15 +155,15 @@ class SearchSpace:
     def _layer_values(self) -> dict[str, list[Any]]:
         """Return the values that the model allows for each field of a `LayerLayout`."""
         model, parallelism = self._model, self._request.plan.parallelism
-        methods = self._unless_pinned("context_method", candidate_context_methods(self._request))
-        modules = self._unless_pinned(
+        cp_methods = self._unless_pinned("context_method", candidate_context_methods(self._request))
+        recompute_module_sets = self._unless_pinned(
             "recompute_modules", candidate_recompute_modules(self._request)
         )
         base_sections = [
             ParallelismSection(context_balanced=parallelism.context_balanced).with_derived(
                 context_method=method or "ring"
             )
-            for method in methods
+            for method in cp_methods
         ]
         base_section = base_sections[0]
         parallel_sizes = divisors(self.num_gpus)
@@ -170,9 +171,9 @@ class SearchSpace:
             mode
             for mode in RECOMPUTE_MODES
             if mode in {"none", "full"}
-            or (modules if mode == "selective" else model.attention != "none")
+            or (recompute_module_sets if mode == "selective" else model.attention != "none")
         ]
-        values: dict[str, Iterable[Any]] = {
+        values_by_field: dict[str, Iterable[Any]] = {
             "tensor": (
                 tp
                 for tp in parallel_sizes
@@ -193,39 +194,52 @@ class SearchSpace:
             "sequence": (True, False),
             "micro": divisors(self.batch_size),
             "recompute": recompute_modes,
-            "context_method": methods,
-            "recompute_modules": modules,
+            "context_method": cp_methods,
+            "recompute_modules": recompute_module_sets,
         }
         return {
-            name: self._unless_pinned(name, field_values) for name, field_values in values.items()
+            name: self._unless_pinned(name, field_values)
+            for name, field_values in values_by_field.items()
         }
 
     def _unless_pinned(self, name: str, values: Iterable[T]) -> list[T]:
-        """Return `values`, or only the plan's value if the field is pinned."""
+        """Return `values`, or only the plan's value if the user keeps that layout field fixed."""
         is_pinned = name in self._request.pinned
         return [getattr(self._user_layout, name)] if is_pinned else list(values)
 
     def seeds(self) -> Iterator[LayerLayout]:
-        """Yield diverse starting points, including the most memory-efficient."""
-        values, domain_size = self._values, self._domain_size
-        tp_sizes = {values["tensor"][0], _largest_at_most(values["tensor"], domain_size)}
-        cp_sizes = {_largest_at_most(values["context"], cp) for cp in (1, domain_size)}
+        """Yield diverse layouts to start the local search from, including the leanest in memory."""
+        values_by_field, domain_size = self._values, self._domain_size
+        tp_sizes = {
+            values_by_field["tensor"][0],
+            _largest_at_most(values_by_field["tensor"], domain_size),
+        }
+        cp_sizes = {_largest_at_most(values_by_field["context"], cp) for cp in (1, domain_size)}
         size_pairs = {*product(tp_sizes, cp_sizes)}
-        size_pairs.add((values["tensor"][-1], values["context"][0]))
+        size_pairs.add((values_by_field["tensor"][-1], values_by_field["context"][0]))
         for tp_size in sorted(tp_sizes):  # add the smallest and largest usable CP size
             usable = [
                 cp
-                for cp in values["context"]
-                if any(self._iter_usable(tp_size, cp, values["expert"], "full"))
+                for cp in values_by_field["context"]
+                if any(
+                    self._iter_valid_layer_layouts(tp_size, cp, values_by_field["expert"], "full")
+                )
             ]
             size_pairs.update((tp_size, cp) for cp in (*usable[:1], *usable[-1:]))
         for tp_size, cp_size in sorted(size_pairs):
-            for mode in (values["recompute"][0], values["recompute"][-1]):
-                usable = list(self._iter_usable(tp_size, cp_size, values["expert"], mode))
+            for recompute_mode in (
+                values_by_field["recompute"][0],
+                values_by_field["recompute"][-1],
+            ):
+                usable = list(
+                    self._iter_valid_layer_layouts(
+                        tp_size, cp_size, values_by_field["expert"], recompute_mode
+                    )
+                )
                 yield from [seed for seed in usable if seed.expert <= domain_size][-1:]
                 yield from usable[-1:]
 
-    def _iter_usable(
+    def _iter_valid_layer_layouts(
         self, tp_size: int, cp_size: int, ep_sizes: Iterable[int], mode: str
     ) -> Iterator[LayerLayout]:
         """Yield a valid layout with the smallest micro-batch for each EP size."""
@@ -235,19 +249,20 @@ class SearchSpace:
             layer_layout = LayerLayout(
                 tp_size, cp_size, ep_size, None, False, micro_batch_size, mode
             )
-            yield from self._usable_variants(layer_layout)[:1]
+            yield from self._valid_variants(layer_layout)[:1]
 
-    def _usable_variants(self, layer_layout: LayerLayout) -> list[LayerLayout]:
-        """Return the valid combinations of the settings that depend on other fields."""
-        names = ("sequence", "expert_tensor", "context_method", "recompute_modules")
-        options = product(*(self._field_values(layer_layout, name) for name in names))
+    def _valid_variants(self, layer_layout: LayerLayout) -> list[LayerLayout]:
+        """Return `layer_layout` with each valid SP, expert TP, CP and recompute option."""
+        field_names = ("sequence", "expert_tensor", "context_method", "recompute_modules")
+        options = product(*(self._field_values(layer_layout, name) for name in field_names))
         variants = (
-            layer_layout._replace(**dict(zip(names, values, strict=True))) for values in options
+            layer_layout._replace(**dict(zip(field_names, values, strict=True)))
+            for values in options
         )
         return [variant for variant in variants if self.pipelines(variant)]
 
     def _field_values(self, layer_layout: LayerLayout, name: str) -> list[Any]:
-        """Return the values of a field, or just one if the field has no effect."""
+        """Return the values to try for a layout field, or just one if it has no effect."""
         if name == "context_method" and layer_layout.context == 1:
             return [self._user_layout.context_method]
         if name == "recompute_modules" and layer_layout.recompute != "selective":
@@ -255,7 +270,7 @@ class SearchSpace:
         return self._values[name]
 
     def neighbours(self, layer_layout: LayerLayout) -> Iterator[LayerLayout]:
-        """Yield the layer layouts that are one step away.
+        """Yield the layouts with the next larger or smaller TP, CP, EP, micro-batch or recompute.
 
         A step can also trade one parallel size for another, or for the micro-batch size, so that
         local search can follow the memory limit.
@@ -277,7 +292,7 @@ class SearchSpace:
         for mode in (self._values["recompute"][0], self._values["recompute"][-1]):
             if self.pipelines(layer_layout._replace(recompute=mode)):
                 yield layer_layout._replace(recompute=mode)
-        yield from self._usable_variants(layer_layout)
+        yield from self._valid_variants(layer_layout)
         yield from self._iter_batch_multiples(layer_layout)
 
     def _iter_batch_multiples(self, layer_layout: LayerLayout) -> Iterator[LayerLayout]:
@@ -296,7 +311,7 @@ class SearchSpace:
     def _nearest_in_direction(
         self, layer_layout: LayerLayout, direction: dict[str, int]
     ) -> list[LayerLayout]:
-        """Return the nearest valid layout in `direction`, as a list of at most one."""
+        """Return the nearest valid layout when fields move by `direction` (+1 or -1), if any."""
         indices = {
             name: self._values[name].index(getattr(layer_layout, name)) for name in direction
         }
@@ -310,7 +325,7 @@ class SearchSpace:
             # Turning TP on or off changes which dependent settings, such as SP, are valid.
             if (changed.tensor > 1) == (layer_layout.tensor > 1) and self.pipelines(changed):
                 return [changed]
-            if variants := self._usable_variants(changed):
+            if variants := self._valid_variants(changed):
                 return variants[:1]
 
     def pipelines(self, layer_layout: LayerLayout) -> list[Layout]:
@@ -364,7 +379,7 @@ class SearchSpace:
 
     @property
     def _max_stages(self) -> int:
-        """The stage limit; the embedding and the head can each form their own stage."""
+        """The maximum number of pipeline stages; embedding and head can each form their own."""
         return len(self._model.layers)
 
     def count_microbatches(self, layout: Layout) -> int:
@@ -397,7 +412,7 @@ class SearchSpace:
                     yield from (variant._replace(overlap_passes=overlap) for variant in variants)
 
     def _overlap_options(self, layout: Layout) -> list[bool | None]:
-        """Return the values of `overlap_passes` to try; it hides MoE all-to-alls."""
+        """Return the values of `overlap_passes` to try, which can hide MoE all-to-alls."""
         user_value = self._user_layout.overlap_passes
         if not can_overlap_passes(layout.schedule, layout.pipeline):
             return [None]
@@ -414,47 +429,53 @@ class SearchSpace:
         return [unpaired_value]
 
     def with_max_interleaving(self, layout: Layout) -> Layout:
-        """Maximize virtual stages and overlap; the result may be invalid."""
+        """Return `layout` with the most virtual stages and overlapped passes; it may be invalid."""
         if layout.pipeline > 1:
-            chunks = max(min(self._max_stages // layout.pipeline, _MAX_CHUNKS), 2)
-            layout = layout._replace(schedule="interleaved", chunks=chunks)
+            num_chunks = max(min(self._max_stages // layout.pipeline, _MAX_CHUNKS), 2)
+            layout = layout._replace(schedule="interleaved", chunks=num_chunks)
         return layout._replace(overlap_passes=self._overlap_options(layout)[-1])
 
     def shardings(self, layout: Layout) -> list[tuple[int, int | None]]:
         """Return the ZeRO stages and shard group sizes to try first with a layout."""
-        key = (layout[:6], layout.expert_tensor)
-        if key not in self._shardings:
-            *groups, all_replicas = self._shard_groups(layout)
+        cache_key = (layout[:6], layout.expert_tensor)
+        if cache_key not in self._shardings:
+            *shard_group_sizes, all_replicas = self._shard_group_sizes(layout)
             domain_size = self._domain_size // layout.tensor
-            sizes = [_largest_at_most(groups, max(domain_size, 2))] if groups else []
-            for size in groups:
-                if size >= _SHARD_SIZE_RATIO * sizes[-1]:
-                    sizes.append(size)
-            self._shardings[key] = self._supported_shardings(layout, [all_replicas, *sizes])
-        return self._shardings[key]
+            selected_sizes = (
+                [_largest_at_most(shard_group_sizes, max(domain_size, 2))]
+                if shard_group_sizes
+                else []
+            )
+            for size in shard_group_sizes:
+                if size >= _SHARD_SIZE_RATIO * selected_sizes[-1]:
+                    selected_sizes.append(size)
+            self._shardings[cache_key] = self._supported_shardings(
+                layout, [all_replicas, *selected_sizes]
+            )
+        return self._shardings[cache_key]
 
-    def _shard_groups(self, layout: Layout) -> list[int]:
+    def _shard_group_sizes(self, layout: Layout) -> list[int]:
         """Return the possible shard group sizes; the last one spans all replicas."""
-        replicas = layout.data * layout.context // self._num_workers
-        sizes = (size for size in divisors(replicas) if size % layout.expert_ranks == 0)
+        num_replicas = layout.data * layout.context // self._num_workers
+        sizes = (size for size in divisors(num_replicas) if size % layout.expert_ranks == 0)
         return [size for size in sizes if size > 1] or [1]
 
     def _supported_shardings(
         self, layout: Layout, groups: list[int]
     ) -> list[tuple[int, int | None]]:
-        """Return the supported pairs of a ZeRO stage and a size from `groups`."""
-        stages = self._unless_pinned("zero", range(4) if max(groups) > 1 else [0])
+        """Return the pairs of ZeRO stage and shard group size that the library supports."""
+        zero_stages = self._unless_pinned("zero", range(4) if max(groups) > 1 else [0])
         return [
             (zero, shard)
-            for zero in stages
+            for zero in zero_stages
             for shard in self._unless_pinned("shard", groups if zero else [None])
             if (shard is None) == (zero == 0)
-            and (shard is None or shard in self._shard_groups(layout))
+            and (shard is None or shard in self._shard_group_sizes(layout))
             and self.supports(layout._replace(zero=zero, shard=shard), ("zero", "shard"))
         ]
 
     def respects_pinned_stages(self, layout: Layout) -> bool:
-        """Whether a layout's stage partition agrees with the pinned keys."""
+        """Whether a layout keeps the plan's `balance` and `stages` where the user fixed them."""
         pinned = self._request.pinned & {"balance", "stages"}
         return all(getattr(layout, name) == getattr(self._user_layout, name) for name in pinned)
 
@@ -465,9 +486,9 @@ class SearchSpace:
         return layout._replace(balance=self._user_layout.balance, stages=self._user_layout.stages)
 
     def single_changes(self, layout: Layout) -> Iterator[Layout]:
-        """Yield layouts that differ in one field; `stages` may need a new value."""
-        all_replicas = self._shard_groups(layout)[-1]
-        for zero, shard in self._supported_shardings(layout, self._shard_groups(layout)):
+        """Yield layouts that differ from `layout` in one setting; `stages` may be stale."""
+        all_replicas = self._shard_group_sizes(layout)[-1]
+        for zero, shard in self._supported_shardings(layout, self._shard_group_sizes(layout)):
             if zero == layout.zero or shard in {None, layout.shard, all_replicas}:
                 yield layout._replace(zero=zero, shard=shard)
         layer_layout = LayerLayout.from_layout(layout)
@@ -479,16 +500,21 @@ class SearchSpace:
         ]
         was_sharded_fully = layout.shard in {None, all_replicas}
         for candidate in dict.fromkeys([layer_layout, *changed_layer_layouts]):
-            for base in self.pipelines(candidate):
-                is_same = (base.pipeline, base.order) == (layout.pipeline, layout.order)
-                if not is_same and candidate != layer_layout:
+            for base_layout in self.pipelines(candidate):
+                has_same_pipeline = (base_layout.pipeline, base_layout.order) == (
+                    layout.pipeline,
+                    layout.order,
+                )
+                if not has_same_pipeline and candidate != layer_layout:
                     continue
-                groups = self._shard_groups(base)
-                is_full = was_sharded_fully or layout.shard not in groups
-                shard = layout.shard and (groups[-1] if is_full else layout.shard)
-                for variant in self.schedules(base._replace(zero=layout.zero, shard=shard)):
+                shard_group_sizes = self._shard_group_sizes(base_layout)
+                is_fully_sharded = was_sharded_fully or layout.shard not in shard_group_sizes
+                shard = layout.shard and (
+                    shard_group_sizes[-1] if is_fully_sharded else layout.shard
+                )
+                for variant in self.schedules(base_layout._replace(zero=layout.zero, shard=shard)):
                     if (
-                        (is_same and candidate == layer_layout)
+                        (has_same_pipeline and candidate == layer_layout)
                         or variant.pipeline == 1
                         or (variant.schedule, variant.chunks) == (layout.schedule, layout.chunks)
                     ):
@@ -497,20 +523,20 @@ class SearchSpace:
     def _with_value(self, layer_layout: LayerLayout, name: str, value: Any) -> list[LayerLayout]:
         changed = layer_layout._replace(**{name: value})
         if name == "tensor":
-            return self._usable_variants(changed)
+            return self._valid_variants(changed)
         if name in {"context", "recompute"}:
             return [
-                variant for variant in self._usable_variants(changed) if variant[:5] == changed[:5]
+                variant for variant in self._valid_variants(changed) if variant[:5] == changed[:5]
             ]
         return [changed]
 
     def supports(self, layout: Layout, fields: Iterable[str]) -> bool:
-        """Whether the library can launch a layout, as far as `fields` are concerned."""
+        """Whether the training library supports the layout's values of the given `fields`."""
         if not self._request.library:
             return True
-        keys = {LAYOUT_KEYS[name] for name in fields}
+        plan_keys_to_check = {LAYOUT_KEYS[name] for name in fields}
         issues = check_library_support(self.build_unvalidated_plan(layout))
-        return not any(issue.key in keys for issue in issues)
+        return not any(issue.key in plan_keys_to_check for issue in issues)
 
     def build_unvalidated_plan(self, layout: Layout) -> Plan:
         """Build one worker's plan for a layout, skipping validation for speed."""
@@ -536,29 +562,31 @@ class SearchSpace:
     def get_template(self, layout: Layout) -> Plan:
         """Return a cached plan with the library defaults that apply to a layout."""
         # The key must hold every setting that a library's defaults can depend on.
-        key = (
+        cache_key = (
             *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1),
             *(layout.sequence, layout.zero, layout.schedule),
             *(layout.recompute == "full", layout.recompute == "selective"),
             *(layout.context_method, layout.overlap_passes, layout.recompute_modules),
         )
-        if key not in self._templates:
+        if cache_key not in self._templates:
             plan = self._request.plan
             overrides = {
                 name: value
                 for name, value in layout_overrides(plan, layout).items()
                 if name.startswith("parallelism.")
             }
-            tables = {name: self._sections[name] for name in ("model", "batch", "cluster")}
-            tables["parallelism"] = self._tables.get("parallelism", {})
-            parallelism = parse_sections(tables, overrides_from_mapping(overrides))["parallelism"]
+            config_sections = {name: self._sections[name] for name in ("model", "batch", "cluster")}
+            config_sections["parallelism"] = self._tables.get("parallelism", {})
+            parallelism = parse_sections(config_sections, overrides_from_mapping(overrides))[
+                "parallelism"
+            ]
             sections = with_library_defaults({**self._sections, "parallelism": parallelism})
             batch = sections["batch"].with_derived(micro=1)
             sections["training"] = resolve_gradient_precision(
                 sections["training"], batch, parallelism
             )
-            self._templates[key] = plan.model_copy(update=sections)
-        return self._templates[key]
+            self._templates[cache_key] = plan.model_copy(update=sections)
+        return self._templates[cache_key]
 
 
 def _largest_at_most(values: list[int], limit: int) -> int:

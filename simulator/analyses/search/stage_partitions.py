@@ -7,7 +7,7 @@ from functools import lru_cache
 from heapq import heapify, heapreplace
 
 from rehearsal.simulator.analyses.search.layer_costs import LayerCosts
-from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
@@ -16,20 +16,20 @@ _UNEQUAL_BLOCK_RATIO = 1.25  # ratio of block times beyond which their order mat
 StageSizes = tuple[int, ...]
 
 
-def iter_partitions(layout: Layout, costs: LayerCosts) -> Iterator[Layout]:
-    """Yield `layout` with equal stages, and with stages that balance the load."""
+def iter_stage_partitions(layout: Layout, costs: LayerCosts) -> Iterator[Layout]:
+    """Yield `layout` with equally sized pipeline stages, and with load-balanced ones."""
     num_blocks, num_stages = costs.num_blocks, layout.num_stages
     layout = layout._replace(balance="layers", stages=None)
     if num_blocks % num_stages == 0:
         yield layout
     if num_stages > 1:
-        for sizes in dict.fromkeys(_iter_balanced_sizes(layout, costs)):
-            if len(set(sizes)) > 1:
-                yield layout._replace(stages=sizes)
+        for blocks_per_stage in dict.fromkeys(_iter_balanced_sizes(layout, costs)):
+            if len(set(blocks_per_stage)) > 1:
+                yield layout._replace(stages=blocks_per_stage)
 
 
-def stage_sizes(layout: Layout, costs: LayerCosts) -> StageSizes | None:
-    """Return the blocks per stage, or None if the layout does not suit the model.
+def get_blocks_per_stage(layout: Layout, costs: LayerCosts) -> StageSizes | None:
+    """Return the transformer blocks per pipeline stage, or None if they cannot be split so.
 
     For `balance = "time"` this approximates what the engine will choose.
     """
@@ -73,22 +73,22 @@ def _balance_by_rank(
     With virtual stages, the busiest rank limits throughput, not the longest stage. Ties go to later
     ranks, which hold fewer activations.
     """
-    schedule, pp_size, chunks = pipeline
+    schedule, pp_size, num_chunks = pipeline
     stages_by_owner: dict[tuple[int, ...], list[int]] = {}
-    for stage, owners in enumerate(SCHEDULES[schedule].placement(pp_size, chunks)):
+    for stage, owners in enumerate(SCHEDULES[schedule].placement(pp_size, num_chunks)):
         stages_by_owner.setdefault(owners, []).append(stage)
-    sizes, loads = list(min_blocks), [float(size) for size in min_blocks]
-    loads[0] += embedding_time
-    loads[-1] += head_time
+    blocks_per_stage, stage_loads = list(min_blocks), [float(size) for size in min_blocks]
+    stage_loads[0] += embedding_time
+    stage_loads[-1] += head_time
     queue = [
-        (sum(loads[stage] for stage in owned_stages), -owned_stages[0], owned_stages)
+        (sum(stage_loads[stage] for stage in owned_stages), -owned_stages[0], owned_stages)
         for owned_stages in stages_by_owner.values()
     ]
     heapify(queue)
     for _ in range(num_blocks - sum(min_blocks)):
         load, tie_breaker, stages = queue[0]
-        stage = min(reversed(stages), key=loads.__getitem__)
-        sizes[stage] += 1
-        loads[stage] += 1
+        stage = min(reversed(stages), key=stage_loads.__getitem__)
+        blocks_per_stage[stage] += 1
+        stage_loads[stage] += 1
         heapreplace(queue, (load + 1, tie_breaker, stages))
-    return tuple(sizes)
+    return tuple(blocks_per_stage)

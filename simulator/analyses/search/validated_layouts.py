@@ -53,7 +53,7 @@ VALIDATED_KINDS = frozenset(
 
 
 def get_layout_kind(plan: Plan) -> LayoutKind:
-    """Return the kind of a plan's layout."""
+    """Return the pipeline schedule, ZeRO stage and kinds of parallelism that a plan uses."""
     parallelism = plan.parallelism
     has_pipeline = parallelism.pipeline > 1
     return LayoutKind(

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.analyses.traces.intervals import (
+from rehearsal.simulator.analyses.traces.interval_union import (
     Interval,
     IntervalUnion,
     exposed_time_by_kind,
@@ -41,10 +41,10 @@ _WAIT_OP_PATTERN = re.compile(r"barrier|recv_any", re.IGNORECASE)
 _Event = Mapping[str, Any]
 
 
-def read_kineto(
+def read_kineto_trace(
     document: Mapping[str, Any], events: Sequence[_Event], num_steps: int | None
 ) -> TracedStep:
-    """Return the mean step of a trace.
+    """Return the mean step's compute, communication and idle time from a Kineto trace.
 
     Args:
         document: The top-level JSON object of the trace.
@@ -54,27 +54,33 @@ def read_kineto(
     Raises:
         ValueError: the trace has no compute events.
     """
-    device_events = [event for event in events if _category(event) in _DEVICE_CATEGORIES]
-    messages = list(_iter_collectives(device_events or events, is_device=bool(device_events)))
-    compute = [
+    device_events = [event for event in events if _get_event_category(event) in _DEVICE_CATEGORIES]
+    collective_intervals = list(
+        _iter_collectives(device_events or events, is_device=bool(device_events))
+    )
+    compute_intervals = [
         event_interval(event)
         for event in device_events or events
-        if (device_events or (_category(event) == "cpu_op" and not _is_step_marker(event)))
+        if (
+            device_events or (_get_event_category(event) == "cpu_op" and not _is_step_marker(event))
+        )
         and not _is_nccl_event(event)
         and not _NON_COMPUTE_PATTERN.match(str(event.get("name")))
     ]
-    if not compute:
+    if not compute_intervals:
         raise ValueError("contains no kernel or operator events; was the profiler active?")
     start, end, step_count = _find_step_window(
-        events, [*compute, *(interval for _, interval in messages)]
+        events, [*compute_intervals, *(interval for _, interval in collective_intervals)]
     )
     step_count = num_steps or step_count
-    clipped_messages = [(kind, _clip(interval, start, end)) for kind, interval in messages]
-    compute_union = IntervalUnion(compute)
+    clipped_collectives = [
+        (kind, _clip_interval(interval, start, end)) for kind, interval in collective_intervals
+    ]
+    compute_union = IntervalUnion(compute_intervals)
     compute_time = compute_union.length_within(start, end)
-    exposed_times = exposed_time_by_kind(clipped_messages, compute_union)
-    total_times = total_time_by_kind(clipped_messages, start, end)
-    idle = end - start - compute_time - sum(exposed_times.values())
+    exposed_times = exposed_time_by_kind(clipped_collectives, compute_union)
+    total_times = total_time_by_kind(clipped_collectives, start, end)
+    idle_time = end - start - compute_time - sum(exposed_times.values())
     distributed_info = document.get("distributedInfo")
     distributed_info = distributed_info if isinstance(distributed_info, Mapping) else {}
     rank, world_size = distributed_info.get("rank"), distributed_info.get("world_size")
@@ -85,12 +91,12 @@ def read_kineto(
         compute_s=compute_time / step_count,
         exposed_s={kind: time / step_count for kind, time in exposed_times.items()},
         under_way_s={kind: time / step_count for kind, time in total_times.items()},
-        idle_s=idle / step_count,
+        idle_s=idle_time / step_count,
         world_size=world_size if isinstance(world_size, int) else None,
     )
 
 
-def _category(event: _Event) -> str:
+def _get_event_category(event: _Event) -> str:
     category = str(event.get("cat"))
     return _LEGACY_CATEGORIES.get(category, category)
 
@@ -125,27 +131,35 @@ def _find_step_window(
     markers = [event for event in events if _is_step_marker(event)]
     if not markers:
         return min(busy_intervals)[0], max(end for _, end in busy_intervals), 1
-    on_gpu = [event for event in markers if _category(event) == "gpu_user_annotation"]
-    on_host = [event for event in markers if _category(event) != "gpu_user_annotation"]
+    gpu_markers = [
+        event for event in markers if _get_event_category(event) == "gpu_user_annotation"
+    ]
+    host_markers = [
+        event for event in markers if _get_event_category(event) != "gpu_user_annotation"
+    ]
     kernels = _kernels_with_launches(events)
-    has_launches = any(launch is not None for launch, _ in kernels)
-    markers = on_host if on_host and (has_launches or not on_gpu) else on_gpu
-    steps = [event_interval(event) for event in markers]
-    start, end = min(steps)[0], max(end for _, end in steps)
+    has_launches = any(launch_time is not None for launch_time, _ in kernels)
+    markers = host_markers if host_markers and (has_launches or not gpu_markers) else gpu_markers
+    step_intervals = [event_interval(event) for event in markers]
+    start, end = min(step_intervals)[0], max(end for _, end in step_intervals)
     # GPU step markers repeat on every stream.
     num_steps = (
-        len({str(marker.get("name")) for marker in markers}) if markers is on_gpu else len(markers)
+        len({str(marker.get("name")) for marker in markers})
+        if markers is gpu_markers
+        else len(markers)
     )
     launched_kernels = [
-        (interval, launch)
-        for launch, interval in kernels
-        if launch is not None and start <= launch <= end
+        (interval, launch_time)
+        for launch_time, interval in kernels
+        if launch_time is not None and start <= launch_time <= end
     ]
     if not launched_kernels:
         # Without launch times, any kernel that starts before the last marker ends may extend it.
-        ends = [kernel_end for _, (kernel_start, kernel_end) in kernels if kernel_start < end]
-        return start, max([end, *ends]), num_steps
-    (first_start, _), launch = min(launched_kernels)
+        kernel_ends = [
+            kernel_end for _, (kernel_start, kernel_end) in kernels if kernel_start < end
+        ]
+        return start, max([end, *kernel_ends]), num_steps
+    (first_start, _), launch_time = min(launched_kernels)
     last_end = max(finish for (_, finish), _ in launched_kernels)
     earlier_ends = [
         min(kernel_end, first_start)
@@ -154,7 +168,7 @@ def _find_step_window(
     ]
     # If the host finishes ahead of the GPU, it also started ahead, by the time that the first
     # kernel waited in the queue.
-    queue_time = first_start - launch if last_end > end else 0.0
+    queue_time = first_start - launch_time if last_end > end else 0.0
     return max([start + queue_time, *earlier_ends]), max(end, last_end), num_steps
 
 
@@ -166,17 +180,17 @@ def _kernels_with_launches(events: Sequence[_Event]) -> list[tuple[float | None,
         value = args.get("correlation") if isinstance(args, Mapping) else None
         return value if isinstance(value, int) else None
 
-    launches = {
+    launch_time_by_id = {
         correlation_id(event): event_interval(event)[0]
         for event in events
-        if _category(event) in _LAUNCH_CATEGORIES and correlation_id(event) is not None
+        if _get_event_category(event) in _LAUNCH_CATEGORIES and correlation_id(event) is not None
     }
     return [
-        (launches.get(correlation_id(event)), event_interval(event))
+        (launch_time_by_id.get(correlation_id(event)), event_interval(event))
         for event in events
-        if _category(event) in _DEVICE_CATEGORIES
+        if _get_event_category(event) in _DEVICE_CATEGORIES
     ]
 
 
-def _clip(interval: Interval, start: float, end: float) -> Interval:
+def _clip_interval(interval: Interval, start: float, end: float) -> Interval:
     return max(interval[0], start), min(interval[1], end)

@@ -13,8 +13,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from rehearsal.simulator.analyses.traces.horovod import is_horovod, read_horovod
-from rehearsal.simulator.analyses.traces.kineto import read_kineto
+from rehearsal.simulator.analyses.traces.horovod_timeline import (
+    is_horovod_timeline,
+    read_horovod_timeline,
+)
+from rehearsal.simulator.analyses.traces.kineto import read_kineto_trace
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
@@ -30,18 +33,18 @@ _WORLD_SIZE_PATTERN = re.compile(r"\sworld_size \.{3,60} (\d{1,9})")
 
 
 def read_megatron_log(text: str) -> TracedStep | None:
-    """Return the median logged step, or None if the text logs no step.
+    """Return the median iteration time in a Megatron-LM log; None if it logs no iteration.
 
     The first iteration is skipped, because it includes compilation and communicator setup.
     """
-    times = [
+    iteration_times = [
         float(value) * parse_quantity(f"1 {unit}", "s")
         for unit, value in _ITERATION_PATTERN.findall(text)
     ]
-    if not times:
+    if not iteration_times:
         return None
-    steady_times = times[1:] or times
-    world_size = _WORLD_SIZE_PATTERN.search(text)
+    steady_times = iteration_times[1:] or iteration_times
+    world_size_match = _WORLD_SIZE_PATTERN.search(text)
     return TracedStep(
         source="Megatron-LM log",
         num_steps=len(steady_times),
@@ -50,7 +53,7 @@ def read_megatron_log(text: str) -> TracedStep | None:
         exposed_s=None,
         under_way_s={},
         idle_s=None,
-        world_size=int(world_size[1]) if world_size else None,
+        world_size=int(world_size_match[1]) if world_size_match else None,
         is_median=True,
     )
 
@@ -60,7 +63,7 @@ class _InvalidTraceError(Exception):
 
 
 def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> TracedStep:
-    """Read the step from a PyTorch profiler trace, Horovod Timeline or Megatron log.
+    """Read step timings from a PyTorch profiler trace, Horovod Timeline or Megatron-LM log.
 
     `num_steps` is the step count of a trace without step markers.
 
@@ -88,7 +91,7 @@ def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> Tr
 
 
 def _parse_step(document: Any, num_steps: int | None) -> TracedStep:
-    """Return the mean step of parsed JSON; raise `ValueError` if it is no trace."""
+    """Return the mean step timings of a parsed JSON trace; raise `ValueError` if it is none."""
     trace = document if isinstance(document, dict) else {"traceEvents": document}
     raw_events = trace.get("traceEvents")
     events = (
@@ -99,21 +102,21 @@ def _parse_step(document: Any, num_steps: int | None) -> TracedStep:
     if not events:
         raise ValueError("it has no traceEvents")
     _check_times(events)
-    if is_horovod(events):
-        return read_horovod(events, num_steps)
+    if is_horovod_timeline(events):
+        return read_horovod_timeline(events, num_steps)
     complete_events = [
         event for event in events if event.get("ph") == "X" and "dur" in event and "ts" in event
     ]
-    return read_kineto(trace, complete_events, num_steps)
+    return read_kineto_trace(trace, complete_events, num_steps)
 
 
 def _check_times(events: Sequence[dict[str, Any]]) -> None:
     """Reject NaN and infinite times, which would silently corrupt sorts and sums."""
-    for number, event in enumerate(events, start=1):
-        for key in ("ts", "dur") if event.get("ph") in ("X", "B", "E") else ():
-            if not _is_finite(event.get(key, 0)):
-                name, value = str(event.get("name")), json.dumps(event[key])
-                problem = f"event {number} ({name!r:.60}) has {key} = {value:.40}"
+    for event_number, event in enumerate(events, start=1):
+        for time_field in ("ts", "dur") if event.get("ph") in ("X", "B", "E") else ():
+            if not _is_finite(event.get(time_field, 0)):
+                name, value = str(event.get("name")), json.dumps(event[time_field])
+                problem = f"event {event_number} ({name!r:.60}) has {time_field} = {value:.40}"
                 raise _InvalidTraceError(problem, "allowed: a finite number of microseconds")
 
 
@@ -126,9 +129,9 @@ def _is_finite(value: Any) -> bool:
 
 def _read_decompressed(path: Path) -> bytearray:
     """Read a plain or gzipped file, stopping at the size limit."""
-    limit = os.environ.get(_SIZE_LIMIT_ENV_VAR) or _DEFAULT_SIZE_LIMIT
+    size_limit_text = os.environ.get(_SIZE_LIMIT_ENV_VAR) or _DEFAULT_SIZE_LIMIT
     try:
-        max_bytes: Bytes = parse_quantity(limit, "B")
+        max_bytes: Bytes = parse_quantity(size_limit_text, "B")
     except UnitError as error:
         raise _InvalidTraceError(f"{_SIZE_LIMIT_ENV_VAR}: {error}", "") from None
     content = bytearray()
@@ -141,7 +144,7 @@ def _read_decompressed(path: Path) -> bytearray:
                     f"profile fewer steps, or raise the limit with {_SIZE_LIMIT_ENV_VAR}"
                     " (e.g. '2 GiB')"
                 )
-                raise _InvalidTraceError(f"is larger than {limit} uncompressed", hint)
+                raise _InvalidTraceError(f"is larger than {size_limit_text} uncompressed", hint)
     return content
 
 

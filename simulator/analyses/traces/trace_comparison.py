@@ -13,9 +13,9 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result, simulate
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -37,32 +37,40 @@ class TraceComparison:
     @property
     def rows(self) -> list[dict[str, Any]]:
         """Measured and predicted seconds per component; None where not available."""
-        names = ("part", "trace_s", "predicted_s")
-        return [dict(zip(names, row, strict=True)) for row in self._iter_components()]
+        column_names = ("part", "trace_s", "predicted_s")
+        return [dict(zip(column_names, row, strict=True)) for row in self._iter_components()]
 
     @property
     def notes(self) -> list[str]:
         """Warnings that the trace may come from a different job than the plan."""
-        traced, planned = self.trace.world_size, self.prediction.plan.world_size
-        if traced in {None, planned}:
+        traced_world_size, planned_world_size = (
+            self.trace.world_size,
+            self.prediction.plan.world_size,
+        )
+        if traced_world_size in {None, planned_world_size}:
             return []
-        return [f"the trace has a world size of {traced}, but the plan has {planned}"]
+        return [
+            (
+                f"the trace has a world size of {traced_world_size},"
+                f" but the plan has {planned_world_size}"
+            )
+        ]
 
     def text(self) -> str:
         """Return the table that `simulate compare` prints for a trace."""
-        lines = [("", "trace", "predicted", "error")]
+        table_rows = [("", "trace", "predicted", "error")]
         for name, measured, predicted in self._iter_components():
             error_text = (
                 f"{predicted / measured - 1:+.0%}" if predicted is not None and measured else ""
             )
             label = name.replace(" under way", " total")  # `rows` keeps its names
-            lines.append((label, _format_time(measured), _format_time(predicted), error_text))
-        steps = f"{self.trace.num_steps} step{'s' * (self.trace.num_steps > 1)}"
+            table_rows.append((label, _format_time(measured), _format_time(predicted), error_text))
+        steps_text = f"{self.trace.num_steps} step{'s' * (self.trace.num_steps > 1)}"
         heading = f"{self.prediction.plan.title or 'the plan'} vs. {self.trace.source}"
-        average = "median" if self.trace.is_median else "mean"
+        statistic_name = "median" if self.trace.is_median else "mean"
         legend = [
             (
-                f"trace: {average} of {steps}; prediction: mean over GPUs; error ="
+                f"trace: {statistic_name} of {steps_text}; prediction: mean over GPUs; error ="
                 " predicted / trace - 1"
             )
         ]
@@ -71,7 +79,9 @@ class TraceComparison:
                 "exposed: not overlapped with compute; total: exposed and overlapped time"
             )
         notes = [f"note: {note}" for note in self.notes]
-        return "\n".join([f"{heading}\n", *align_columns(lines, num_left=1), "", *notes, *legend])
+        return "\n".join(
+            [f"{heading}\n", *align_columns(table_rows, num_left=1), "", *notes, *legend]
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -84,11 +94,10 @@ class TraceComparison:
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         return f"<TraceComparison: {self.trace.source}>"
 
     def _iter_components(self) -> Iterator[tuple[str, Seconds | None, Seconds | None]]:
-        """Yield the name, measured time and predicted time of each component."""
+        """Yield the name, measured time and predicted time of each component of the step."""
         trace, breakdown = self.trace, self.prediction.breakdown
         comm_table, overlap_slowdown_time = self.prediction.messages
         uncontended_by_kind: dict[str, Seconds] = defaultdict(float)
@@ -101,12 +110,12 @@ class TraceComparison:
             return
         # A trace counts the slowdown from overlapped communication as compute.
         yield "compute", trace.compute_s, breakdown.compute_s + overlap_slowdown_time
-        for kind in _sorted_kinds(trace.exposed_s or {}, exposed_by_kind):
+        for kind in _sort_collective_types(trace.exposed_s or {}, exposed_by_kind):
             measured = None if trace.exposed_s is None else trace.exposed_s.get(kind, 0.0)
             yield f"exposed {kind}", measured, exposed_by_kind.get(kind, 0.0)
-        idle = breakdown.total - breakdown.compute_s - breakdown.exposed_communication_s
-        yield "idle", trace.idle_s, idle
-        for kind in _sorted_kinds(trace.under_way_s, uncontended_by_kind):
+        idle_time = breakdown.total - breakdown.compute_s - breakdown.exposed_communication_s
+        yield "idle", trace.idle_s, idle_time
+        for kind in _sort_collective_types(trace.under_way_s, uncontended_by_kind):
             measured = trace.under_way_s.get(kind, 0.0)
             yield f"{kind} under way", measured, uncontended_by_kind.get(kind, 0.0)
 
@@ -133,13 +142,15 @@ def compare_trace(
     return TraceComparison(traced, simulate(plan, engine=engine))
 
 
-def _sorted_kinds(measured: Mapping[str, Seconds], predicted: Mapping[str, Seconds]) -> list[str]:
-    """Return the collective types of both mappings, longest first."""
-    longest = {
+def _sort_collective_types(
+    measured: Mapping[str, Seconds], predicted: Mapping[str, Seconds]
+) -> list[str]:
+    """Return all measured and predicted collective types, the most time-consuming first."""
+    max_time_by_kind = {
         kind: max(measured.get(kind, 0.0), predicted.get(kind, 0.0))
         for kind in {*measured, *predicted}
     }
-    return sorted(longest, key=lambda kind: (-longest[kind], kind))
+    return sorted(max_time_by_kind, key=lambda kind: (-max_time_by_kind[kind], kind))
 
 
 def _format_time(time: Seconds | None) -> str:

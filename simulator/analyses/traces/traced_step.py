@@ -1,4 +1,4 @@
-"""The step that a trace records, and helpers that all trace parsers share."""
+"""Step timings measured in a profiler trace, and helpers shared by the trace parsers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _COLLECTIVE_PATTERNS = (
 
 @dataclass(frozen=True, slots=True)
 class TracedStep:
-    """The mean step of a trace, on the traced device or process.
+    """Mean compute, communication and idle time per step of the traced device or process.
 
     Optional fields are None if the trace lacks the information.
 
@@ -65,6 +65,6 @@ def classify_collective(name: str) -> str:
 
 
 def event_interval(event: Mapping[str, Any]) -> tuple[Seconds, Seconds]:
-    """Return the start and end of a complete event in seconds."""
+    """Return the start and end of a Chrome trace event of type `X`, in seconds."""
     start, duration = float(event["ts"]), float(event["dur"])
     return start * _MICROSECOND, (start + duration) * _MICROSECOND

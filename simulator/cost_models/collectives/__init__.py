@@ -4,8 +4,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,
     CollectivePattern,
 )
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 
 __all__ = [
     "COLLECTIVE_ALGORITHMS",

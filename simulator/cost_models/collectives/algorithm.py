@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Literal
 
-from rehearsal.simulator.cost_models.collectives.constraints import unconstrained
+from rehearsal.simulator.cost_models.collectives.constraints import check_nothing
 from rehearsal.simulator.cost_models.collectives.options import (
     DEFAULT_OPTIONS,
     CollectiveOptions,
@@ -61,14 +61,14 @@ class CollectiveAlgorithm:
     schedule_options: tuple[str, ...] = ()
     _: KW_ONLY
     cost_options: tuple[str, ...] = ()
-    validate: Callable[[int, CollectiveOptions], str] = unconstrained
+    validate: Callable[[int, CollectiveOptions], str] = check_nothing
     is_in_switch: bool = False
     is_explicit_only: bool = False
 
     def cost(
         self, size: Bytes, num_ranks: Count, options: CollectiveOptions = DEFAULT_OPTIONS
     ) -> CollectiveCost:
-        """Return the rounds and the traffic; sizes and ranks may be arrays."""
+        """Return the collective's rounds and bytes sent; `size` and ranks may be arrays."""
         kwargs = resolve_options(self.cost_options, num_ranks, options)
         return self.formula(size, num_ranks, **kwargs)
 
@@ -80,7 +80,7 @@ class CollectiveAlgorithm:
         bandwidth: BytesPerSecond,
         options: CollectiveOptions = DEFAULT_OPTIONS,
     ) -> Seconds:
-        """Return the time on an idle crossbar.
+        """Return the collective's time on an idle non-blocking switch.
 
         `latency` is per message, and `bandwidth` is per link and direction.
         """
@@ -95,13 +95,13 @@ class CollectiveAlgorithm:
     def wire_bytes(
         self, size: Bytes, num_ranks: Count, options: CollectiveOptions = DEFAULT_OPTIONS
     ) -> Bytes:
-        """Return the total bytes of all sends."""
+        """Return the total bytes that all ranks send during the collective."""
         return self.cost(size, num_ranks, options).wire_bytes
 
     def build_steps(
         self, num_ranks: int, size: Bytes, options: CollectiveOptions = DEFAULT_OPTIONS
     ) -> list[CollectiveStep]:
-        """Build the rounds, together with the data blocks that they carry.
+        """Build the collective's rounds of sends, with the data blocks that each carries.
 
         Raises:
             ValueError: The rank count or an option is unsupported.
@@ -109,10 +109,10 @@ class CollectiveAlgorithm:
         reason = self.unsupported_reason(num_ranks, options)
         if reason:
             raise ValueError(f"{self.pattern} by {self.name}: {reason}")
-        module_name, _, function = self.schedule_builder.partition(".")
+        module_name, _, function_name = self.schedule_builder.partition(".")
         module = import_module(f"rehearsal.simulator.cost_models.collectives.{module_name}")
         kwargs = resolve_options(self.schedule_options, num_ranks, options)
-        steps: list[CollectiveStep] = getattr(module, function)(num_ranks, size, **kwargs)
+        steps: list[CollectiveStep] = getattr(module, function_name)(num_ranks, size, **kwargs)
         return steps
 
     def build_rounds(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions, resolve_options
 
 
-def unconstrained(_num_ranks: int, _options: CollectiveOptions) -> str:
+def check_nothing(_num_ranks: int, _options: CollectiveOptions) -> str:
     """Accept any rank count and options."""
     return ""
 
@@ -34,8 +34,8 @@ def check_full_nodes(num_ranks: int, options: CollectiveOptions) -> str:
 
 def check_torus(num_ranks: int, options: CollectiveOptions) -> str:
     """Check that the number of torus columns divides the rank count."""
-    columns = resolve_options(["columns"], num_ranks, options)["columns"]
-    return _check_divides(columns, num_ranks, "columns")
+    num_columns = resolve_options(["columns"], num_ranks, options)["columns"]
+    return _check_divides(num_columns, num_ranks, "columns")
 
 
 def check_rings(num_ranks: int, options: CollectiveOptions) -> str:
@@ -49,7 +49,7 @@ def check_rings(num_ranks: int, options: CollectiveOptions) -> str:
 
 
 def check_servers(num_ranks: int, options: CollectiveOptions) -> str:
-    """Check that there is a server, and at most one per worker if colocated."""
+    """Check for at least one parameter server, and at most one per worker if colocated."""
     num_servers = resolve_options(["num_servers"], num_ranks, options)["num_servers"]
     if num_servers < 1:
         return f"takes at least one server, not {num_servers}"
@@ -59,7 +59,7 @@ def check_servers(num_ranks: int, options: CollectiveOptions) -> str:
 
 
 def check_pairs(num_ranks: int, options: CollectiveOptions) -> str:
-    """Check that each pair consists of two different valid ranks."""
+    """Check that each sender-receiver pair consists of two different valid ranks."""
     for pair in options.pairs:
         if not all(0 <= rank < num_ranks for rank in pair) or pair[0] == pair[1]:
             return f"pair {pair} is not two of {num_ranks} ranks"

@@ -20,28 +20,33 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
 
 def doubling_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build a recursive-doubling all-reduce, which sends full buffers log₂ n times."""
-    active, excess = _split_excess_ranks(num_ranks)
-    position = np.arange(len(active))
+    active_ranks, excess_ranks = _split_excess_ranks(num_ranks)
+    position = np.arange(len(active_ranks))
     all_blocks = block_ranges(np.zeros_like(position), 1)
     steps = [
         make_step(
-            active, active[position ^ (1 << bit)], size, all_blocks, num_blocks=1, accumulate=True
+            active_ranks,
+            active_ranks[position ^ (1 << bit)],
+            size,
+            all_blocks,
+            num_blocks=1,
+            accumulate=True,
         )
-        for bit in range(len(active).bit_length() - 1)
+        for bit in range(len(active_ranks).bit_length() - 1)
     ]
-    return _add_excess_steps(active, excess, size, steps, num_blocks=1)
+    return _add_excess_steps(active_ranks, excess_ranks, size, steps, num_blocks=1)
 
 
 def halving_doubling_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build Rabenseifner's all-reduce: recursive halving, then recursive doubling."""
-    active, excess = _split_excess_ranks(num_ranks)
+    active_ranks, excess_ranks = _split_excess_ranks(num_ranks)
     # Bit-reversed order sends the largest messages the shortest distance.
-    members = active[_bit_reversal_permutation(len(active))]
+    members = active_ranks[_bit_reversal_permutation(len(active_ranks))]
     steps = [
         *_halving_steps(members, size, accumulate=True),
         *reversed(_halving_steps(members, size, accumulate=False)),
     ]
-    return _add_excess_steps(active, excess, size, steps, num_blocks=len(active))
+    return _add_excess_steps(active_ranks, excess_ranks, size, steps, num_blocks=len(active_ranks))
 
 
 def halving_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
@@ -58,7 +63,7 @@ def bruck_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build Bruck's all-gather: in round k, rank r sends to rank r - 2^k."""
     rank = np.arange(num_ranks)
     distances = [1 << bit for bit in range((num_ranks - 1).bit_length())]
-    widths = [min(distance, num_ranks - distance) for distance in distances]
+    block_counts = [min(distance, num_ranks - distance) for distance in distances]
     return [
         make_step(
             rank,
@@ -67,12 +72,12 @@ def bruck_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
             partial(_wrapped_blocks, width=width, num_ranks=num_ranks),
             num_blocks=num_ranks,
         )
-        for distance, width in zip(distances, widths, strict=True)
+        for distance, width in zip(distances, block_counts, strict=True)
     ]
 
 
 def aggregated_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
-    """Build a PAT reduce-scatter, which is Bruck's all-gather in reverse."""
+    """Build NCCL's PAT reduce-scatter, which is Bruck's all-gather in reverse."""
     return [
         step._replace(
             round=step.round._replace(sender=step.round.receiver, receiver=step.round.sender),
@@ -110,7 +115,7 @@ def _halving_steps(members: IntArray, size: float, *, accumulate: bool) -> list[
 
 
 def _split_excess_ranks(num_ranks: int) -> tuple[IntArray, IntArray]:
-    """Return 2^k active ranks and the rest; excess rank i pairs with active rank i."""
+    """Split the ranks into 2^k active and the excess; excess i pairs with active i."""
     num_active = 1 << (num_ranks.bit_length() - 1)
     num_excess = num_ranks - num_active
     paired_ranks = np.arange(2 * num_excess)
@@ -119,14 +124,18 @@ def _split_excess_ranks(num_ranks: int) -> tuple[IntArray, IntArray]:
 
 
 def _add_excess_steps(
-    active: IntArray, excess: IntArray, size: float, steps: list[CollectiveStep], num_blocks: int
+    active_ranks: IntArray,
+    excess_ranks: IntArray,
+    size: float,
+    steps: list[CollectiveStep],
+    num_blocks: int,
 ) -> list[CollectiveStep]:
-    if not len(excess):
+    if not len(excess_ranks):
         return steps
-    partner = active[: len(excess)]
-    all_blocks = block_ranges(np.zeros_like(excess), num_blocks)
+    partner = active_ranks[: len(excess_ranks)]
+    all_blocks = block_ranges(np.zeros_like(excess_ranks), num_blocks)
     send = partial(make_step, size=size, blocks=all_blocks, num_blocks=num_blocks)
-    return [send(excess, partner, accumulate=True), *steps, send(partner, excess)]
+    return [send(excess_ranks, partner, accumulate=True), *steps, send(partner, excess_ranks)]
 
 
 def _bit_reversal_permutation(length: int) -> IntArray:

@@ -76,8 +76,8 @@ def _bruck_blocks(
     _repetition: int, *, sent_distances: IntArray, bit: int, num_ranks: int
 ) -> IntArray:
     distance_covered = sent_distances % (1 << bit)
-    source = (np.arange(num_ranks)[:, None] - distance_covered) % num_ranks
-    return source * num_ranks + (source + sent_distances) % num_ranks
+    source_rank = (np.arange(num_ranks)[:, None] - distance_covered) % num_ranks
+    return source_rank * num_ranks + (source_rank + sent_distances) % num_ranks
 
 
 def direct_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:

@@ -70,15 +70,15 @@ def all_to_all(num_ranks: int, size: float, *, per_node: int) -> list[Collective
 
 
 def _intra_node_blocks(_repetition: int, *, receiver: IntArray, per_node: int) -> IntArray:
-    """Return each sender's blocks for all ranks with its receiver's local rank."""
+    """Return the blocks that each sender passes to a peer for that peer's local rank."""
     num_ranks = len(receiver)
-    target = np.arange(0, num_ranks, per_node) + (receiver % per_node)[:, None]
-    return np.arange(num_ranks)[:, None] * num_ranks + target
+    destination_ranks = np.arange(0, num_ranks, per_node) + (receiver % per_node)[:, None]
+    return np.arange(num_ranks)[:, None] * num_ranks + destination_ranks
 
 
 def _inter_node_blocks(_repetition: int, *, receiver: IntArray, per_node: int) -> IntArray:
     """Return the blocks that each sender's node holds for its receiver."""
     num_ranks = len(receiver)
     first_rank = np.arange(num_ranks) // per_node * per_node
-    source = first_rank[:, None] + np.arange(per_node)
-    return source * num_ranks + receiver[:, None]
+    source_ranks = first_rank[:, None] + np.arange(per_node)
+    return source_ranks * num_ranks + receiver[:, None]

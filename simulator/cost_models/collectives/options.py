@@ -58,7 +58,7 @@ def resolve_options(
 
 
 def _num_columns(num_ranks: Count, options: CollectiveOptions) -> Count:
-    """Return the explicit value, or the largest divisor of n that is at most √n."""
+    """Return the torus columns: as set, or the largest divisor of n that is at most √n."""
     if options.columns is not None:
         return options.columns
     ranks = int(num_ranks)
@@ -69,13 +69,13 @@ def _num_servers(num_ranks: Count, options: CollectiveOptions) -> Count:
     return num_ranks if options.num_servers is None else options.num_servers
 
 
-def _mean_sends(num_ranks: Count, options: CollectiveOptions) -> Count:
+def _mean_sends_per_rank(num_ranks: Count, options: CollectiveOptions) -> Count:
     if options.pairs:
         return len(options.pairs) / num_ranks
     return 2 * (num_ranks > 1)
 
 
-def _max_sends(num_ranks: Count, options: CollectiveOptions) -> Count:
+def _max_sends_per_rank(num_ranks: Count, options: CollectiveOptions) -> Count:
     if not options.pairs:
         return 2 * (num_ranks > 1)
     senders, receivers = zip(*options.pairs, strict=True)
@@ -85,6 +85,6 @@ def _max_sends(num_ranks: Count, options: CollectiveOptions) -> Count:
 _OPTION_RESOLVERS: dict[str, Callable[[Count, CollectiveOptions], Count]] = {
     "columns": _num_columns,
     "num_servers": _num_servers,
-    "mean_sends": _mean_sends,
-    "max_sends": _max_sends,
+    "mean_sends": _mean_sends_per_rank,
+    "max_sends": _max_sends_per_rank,
 }

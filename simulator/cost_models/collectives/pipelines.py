@@ -113,9 +113,13 @@ def _double_tree_steps(groups: IntArray, size: float, num_chunks: int) -> list[C
     delay = np.tile(np.concatenate([level, level]), num_groups)
     tree_offset = np.repeat([0, num_chunks], num_ranks - 1)
     first_block = (2 * num_chunks * np.arange(num_groups)[:, None] + tree_offset).ravel()
-    pipeline = partial(_pipelined_steps, first_block=first_block)
-    reduce_steps = pipeline(children, parents, delay, size / 2, num_chunks, accumulate=True)
-    broadcast_steps = pipeline(parents, children, delay.max() - delay, size / 2, num_chunks)
+    build_pipelined_steps = partial(_pipelined_steps, first_block=first_block)
+    reduce_steps = build_pipelined_steps(
+        children, parents, delay, size / 2, num_chunks, accumulate=True
+    )
+    broadcast_steps = build_pipelined_steps(
+        parents, children, delay.max() - delay, size / 2, num_chunks
+    )
     return [*reduce_steps, *broadcast_steps]
 
 
@@ -165,18 +169,18 @@ def _pipelined_steps(  # noqa: PLR0913 - edges and chunks
     """
     accumulate = np.full(len(sender), accumulate, np.bool_)
     block_offset = np.zeros(len(sender), np.int64) if first_block is None else first_block
-    boundaries = np.unique(np.concatenate([delay, delay + num_chunks]))
+    round_boundaries = np.unique(np.concatenate([delay, delay + num_chunks]))
     steps = []
-    for first_round, end_round in pairwise(boundaries.tolist()):
-        active = (delay <= first_round) & (first_round < delay + num_chunks)
+    for first_round, end_round in pairwise(round_boundaries.tolist()):
+        is_sending = (delay <= first_round) & (first_round < delay + num_chunks)
         steps.append(
             make_step(
-                sender[active],
-                receiver[active],
+                sender[is_sending],
+                receiver[is_sending],
                 size / num_chunks,
-                partial(_pipelined_blocks, (block_offset + first_round - delay)[active]),
+                partial(_pipelined_blocks, (block_offset + first_round - delay)[is_sending]),
                 num_blocks=int(block_offset.max()) + num_chunks,
-                accumulate=accumulate[active],
+                accumulate=accumulate[is_sending],
                 count=end_round - first_round,
             )
         )

@@ -52,13 +52,16 @@ def all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
     return build_ring_pass(ring, size, num_blocks=num_ranks, accumulate=False)
 
 
-def _concurrent_all_reduce(orders: IntArray, size: float) -> list[CollectiveStep]:
+def _concurrent_all_reduce(ring_orders: IntArray, size: float) -> list[CollectiveStep]:
     """Build an all-reduce in which ring i carries the i-th slice of the blocks."""
-    num_rings, num_ranks = orders.shape
+    num_rings, num_ranks = ring_orders.shape
     num_blocks = num_rings * num_ranks
     first_block = np.arange(0, num_blocks, num_ranks)
     ring_pass = partial(build_ring_pass, num_blocks=num_blocks, first_block=first_block)
-    return [*ring_pass(orders, size, accumulate=True), *ring_pass(orders, size, accumulate=False)]
+    return [
+        *ring_pass(ring_orders, size, accumulate=True),
+        *ring_pass(ring_orders, size, accumulate=False),
+    ]
 
 
 def build_ring_pass(  # noqa: PLR0913 - one pass serves seven algorithms

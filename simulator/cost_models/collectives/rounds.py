@@ -61,14 +61,16 @@ def make_step(  # noqa: PLR0913 - one argument per field
     accumulate: bool | BoolArray = False,
     count: int = 1,
 ) -> CollectiveStep:
-    """Build a step; a scalar `size` or `accumulate` applies to all sends."""
+    """Build a `CollectiveStep`; a scalar `size` or `accumulate` applies to all sends."""
     sizes = np.full(len(sender), size, np.float64)
-    flags = np.full(len(sender), accumulate, np.bool_)
-    return CollectiveStep(Round(sender, receiver, sizes, count), flags, blocks, num_blocks)
+    accumulate_flags = np.full(len(sender), accumulate, np.bool_)
+    return CollectiveStep(
+        Round(sender, receiver, sizes, count), accumulate_flags, blocks, num_blocks
+    )
 
 
 def block_ranges(first_block: IntArray, width: int) -> Callable[[int], IntArray]:
-    """Select `width` consecutive blocks per send, the same in every repetition."""
+    """Return a function that gives `width` consecutive block indices for each send."""
     return partial(_block_ranges, first_block=first_block, width=width)
 
 

@@ -19,7 +19,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
 def push(
     num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
 ) -> list[CollectiveStep]:
-    """Build a push: all workers send to all servers at once, and the servers reduce."""
+    """Build a gradient push: all workers send to all servers at once, which reduce."""
     worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
     shard_bytes = size / num_servers
     blocks = block_ranges(shard, 1)
@@ -30,7 +30,7 @@ def push(
 def pull(
     num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
 ) -> list[CollectiveStep]:
-    """Build a pull: all servers send to all workers at once."""
+    """Build a parameter pull: all servers send to all workers at once."""
     worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
     shard_bytes = size / num_servers
     blocks = block_ranges(shard, 1)
@@ -39,12 +39,12 @@ def pull(
 
 
 def central_push(num_ranks: int, size: float, *, is_colocated: bool) -> list[CollectiveStep]:
-    """Build a push to a single server."""
+    """Build a gradient push from all workers to a single parameter server."""
     return push(num_ranks, size, num_servers=1, is_colocated=is_colocated)
 
 
 def central_pull(num_ranks: int, size: float, *, is_colocated: bool) -> list[CollectiveStep]:
-    """Build a pull from a single server."""
+    """Build a parameter pull by all workers from a single parameter server."""
     return pull(num_ranks, size, num_servers=1, is_colocated=is_colocated)
 
 

@@ -93,7 +93,7 @@ def direct_gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveS
 
 
 def _tree_edges(num_ranks: int) -> list[tuple[IntArray, IntArray, int]]:
-    """Return the parents, children and their distance per level, from the root down."""
+    """Return `(parents, children, rank distance)` for each binomial-tree level, root first."""
     distances = [1 << bit for bit in reversed(range((num_ranks - 1).bit_length()))]
     parents = {distance: np.arange(0, num_ranks - distance, 2 * distance) for distance in distances}
     return [(parent, parent + distance, distance) for distance, parent in parents.items()]

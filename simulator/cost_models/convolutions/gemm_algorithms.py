@@ -11,14 +11,14 @@ from rehearsal.simulator.cost_models.convolutions.rates import (
     num_filter_taps,
     num_output_pixels,
 )
-from rehearsal.simulator.cost_models.formulas.compute import (
+from rehearsal.simulator.cost_models.formulas.convolution import im2col_bytes
+from rehearsal.simulator.cost_models.formulas.kernel_time import (
     best_gemm_time,
     memory_time,
     roofline_time,
     tiled_gemm_time,
 )
-from rehearsal.simulator.cost_models.formulas.convolution import im2col_bytes
-from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum, minimum, where
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum, where
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 # Rows, columns and relative efficiency of the tile for few channels. The shape is from the names of
@@ -38,12 +38,12 @@ _TILE_ROWS: Count = 128
 # `small_tiles` that gives its relative rate.
 _TILE_WIDTHS = ((128, 0.0), (64, 0.5), (32, 1.0))
 
-_WGRAD_SPLIT_K = (1, 2, 4, 8, 16, 32, 64, 128)
+_WGRAD_SPLIT_K_FACTORS = (1, 2, 4, 8, 16, 32, 64, 128)
 
 # cuDNN 5 and 6 halve the tiles only if less than this fraction of the SMs has one: on a P100, 26
 # tiles of 128 x 128 take as long as 50, and 16 take less. The best of 0.30, 0.45 and 0.60 on the
 # rows that `ConvEfficiencies` is fitted on.
-_LOW_OCCUPANCY: Ratio = 0.45
+_LOW_OCCUPANCY_THRESHOLD: Ratio = 0.45
 
 
 def _cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
@@ -70,13 +70,13 @@ def _cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates)
         bandwidth=rates.gather_bandwidth,
         small_tiles=rates.efficiencies.small_tiles,
         output_bytes=output_bytes,
-        split_k_factors=_WGRAD_SPLIT_K,
+        split_k_factors=_WGRAD_SPLIT_K_FACTORS,
     )
     return rates.kernel_time + maximum(gemm_time, transfer_time)  # one more kernel zeroes the sums
 
 
 def _dgrad_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
-    """Return the faster dgrad GEMM: summed over the taps, or with separate taps."""
+    """Return the dgrad time: the faster of one GEMM over all filter taps and one per tap."""
     if shape.stride > 1:
         rates = rates._replace(gemm_rate=rates.efficiencies.of_strides * rates.gemm_rate)
     per_tap_time = unsplit_gemm_time(kernel.rows, kernel.columns, kernel.inner, kernel.batch, rates)
@@ -94,7 +94,7 @@ def unsplit_gemm_time(
     rows: Count, columns: Count, inner: Count, batch: Count, rates: ConvRates
 ) -> Seconds:
     """Return the time of a tiled GEMM without split-K."""
-    time_128, time_64, time_32 = (
+    width_128_time, width_64_time, width_32_time = (
         tiled_gemm_time(
             rows,
             columns,
@@ -103,21 +103,23 @@ def unsplit_gemm_time(
             tile_rows=_TILE_ROWS,
             tile_columns=width,
             num_units=rates.tiles_per_wave,
-            rate=rates.gemm_rate * rates.efficiencies.small_tiles**power,
+            rate=rates.gemm_rate * rates.efficiencies.small_tiles**efficiency_exponent,
         )
-        for width, power in _TILE_WIDTHS
+        for width, efficiency_exponent in _TILE_WIDTHS
     )
     if rates.tiles_per_sm > 1:  # there are no fp16 kernels with 32 columns
-        time_32 = time_64
+        width_32_time = width_64_time
     if not rates.is_pre_volta:
-        return minimum(minimum(time_128, time_64), time_32)
+        return minimum(minimum(width_128_time, width_64_time), width_32_time)
     (width_128, _), (width_64, _), (width_32, _) = _TILE_WIDTHS
     is_wide, is_medium = columns > width_64, columns > width_32
-    fitting_tile_time = where(is_wide, time_128, where(is_medium, time_64, time_32))
-    smaller_tile_time = where(is_wide, time_64, time_32)
+    fitting_tile_time = where(
+        is_wide, width_128_time, where(is_medium, width_64_time, width_32_time)
+    )
+    smaller_tile_time = where(is_wide, width_64_time, width_32_time)
     width = where(is_wide, width_128, where(is_medium, width_64, width_32))
     num_tiles = batch * ceil(rows / _TILE_ROWS) * ceil(columns / width)
-    is_underoccupied = num_tiles < _LOW_OCCUPANCY * rates.num_sms
+    is_underoccupied = num_tiles < _LOW_OCCUPANCY_THRESHOLD * rates.num_sms
     return where(is_underoccupied, minimum(fitting_tile_time, smaller_tile_time), fitting_tile_time)
 
 
@@ -187,7 +189,7 @@ def _padded_channels(channels: Count, shape: ConvShape) -> Count:
 def estimate_implicit_gemm(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates
 ) -> Iterator[ConvEstimate]:
-    """Yield the estimate for a GEMM that gathers its operand while reading it."""
+    """Yield the time and traffic of a convolution that runs as an implicit GEMM."""
     needs_alignment = not (rates.has_few_channel_kernels or rates.is_volta_or_turing)
     if needs_alignment and _has_unaligned_channels(shape):
         rates = rates._replace(gemm_rate=rates.fp32_rate, needs_layout_transpose=False)
@@ -240,7 +242,7 @@ def _best_tile_time(kernel: KernelWork, _: ConvShape, rates: ConvRates) -> Secon
 def estimate_im2col_gemm(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates
 ) -> Iterator[ConvEstimate]:
-    """Yield the estimate for im2col (or col2im) and one GEMM per sample."""
+    """Yield the cost of a convolution by im2col (or col2im) and one GEMM per sample."""
     channels = shape.groups * shape.channels_in
     column_bytes = im2col_bytes(
         num_output_pixels(shape), channels, num_filter_taps(shape), shape.dtype_bytes

@@ -1,4 +1,4 @@
-"""The rates that a device achieves on convolutions, and an algorithm's estimate."""
+"""The FLOP rates and bandwidth that a device achieves on convolutions."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ConvEfficiencies(NamedTuple):
 
 
 class ConvRates(NamedTuple):
-    """The rates that a device achieves on convolutions.
+    """The FLOP rates, bandwidth and features of a device that determine convolution time.
 
     Fields:
         gemm_rate: Rate of large GEMMs in the plan's dtype.
@@ -76,7 +76,7 @@ class ConvRates(NamedTuple):
 
     @property
     def gather_bandwidth(self) -> BytesPerSecond:
-        """The memory bandwidth that calibrated convolutions achieve."""
+        """The memory bandwidth that calibrated convolutions achieve when gathering inputs."""
         return self.efficiencies.gathered * self.bandwidth
 
 

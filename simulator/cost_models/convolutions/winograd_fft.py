@@ -19,11 +19,6 @@ from rehearsal.simulator.cost_models.convolutions.rates import (
     num_filter_taps,
     num_output_pixels,
 )
-from rehearsal.simulator.cost_models.formulas.compute import (
-    best_gemm_time,
-    memory_time,
-    tiled_gemm_time,
-)
 from rehearsal.simulator.cost_models.formulas.convolution import (
     COMPLEX64_BYTES,
     fft_outputs_per_side,
@@ -32,12 +27,19 @@ from rehearsal.simulator.cost_models.formulas.convolution import (
     transform_flop_ratio,
     transformed_bytes,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum
+from rehearsal.simulator.cost_models.formulas.kernel_time import (
+    best_gemm_time,
+    memory_time,
+    tiled_gemm_time,
+)
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 # Rate of fused F(2x2, 3x3) relative to a GEMM. Assumed before DeepBench was scored.
-FUSED_EFFICIENCY: Ratio = 0.8
-FUSED_TILE: Count = 32  # rows and columns of a tile with all 16 points, in calibrated profiles
+FUSED_WINOGRAD_EFFICIENCY: Ratio = 0.8
+FUSED_WINOGRAD_TILE_SIZE: Count = (
+    32  # rows and columns of a tile with all 16 points, in calibrated profiles
+)
 # Fraction of a freshly transformed tensor that is read back from DRAM, in calibrated profiles.
 # Assumed; fitting it together with `ConvEfficiencies` hardly does better.
 CACHE_MISS_FRACTION: Ratio = 0.5
@@ -67,7 +69,7 @@ class ConvTransform(NamedTuple):
 def estimate_winograd(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates
 ) -> Iterator[ConvEstimate]:
-    """Yield the estimates for fused F(2x2, 3x3) and four-kernel F(4x4, 3x3)."""
+    """Yield a convolution's cost with Winograd F(2x2, 3x3), fused, and F(4x4, 3x3)."""
     yield from estimate_fused_winograd(kernel, shape, rates)
     num_tiles = num_output_tiles(*shape.output_size, 4)
     transform = ConvTransform(
@@ -79,7 +81,7 @@ def estimate_winograd(
 def estimate_fused_winograd(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates
 ) -> Iterator[ConvEstimate]:
-    """Yield the estimate for F(2x2, 3x3) with its transforms fused into the GEMM."""
+    """Yield a convolution's cost with Winograd F(2x2, 3x3) fused into one kernel."""
     if shape.direction == "weight":
         return
     num_tiles = num_output_tiles(*shape.output_size, 2)
@@ -94,8 +96,8 @@ def estimate_fused_winograd(
             columns,
             inner,
             shape.groups,
-            tile_rows=FUSED_TILE,
-            tile_columns=FUSED_TILE,
+            tile_rows=FUSED_WINOGRAD_TILE_SIZE,
+            tile_columns=FUSED_WINOGRAD_TILE_SIZE,
             num_units=rates.tiles_per_wave,
             rate=rates.efficiencies.fused * rates.fp32_rate / 16,
         )
@@ -108,7 +110,7 @@ def estimate_fused_winograd(
             16 * shape.groups,
             size=kernel.bytes_accessed,
             num_units=rates.num_sms,
-            rate=FUSED_EFFICIENCY * rates.fp32_rate,
+            rate=FUSED_WINOGRAD_EFFICIENCY * rates.fp32_rate,
             bandwidth=rates.bandwidth,
         )
     time += rates.kernel_time
@@ -140,7 +142,7 @@ def estimate_fft(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Iter
 def _estimate_transformed(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates, transform: ConvTransform
 ) -> ConvEstimate:
-    """Estimate the operand transforms, a GEMM per point, and the inverse transform."""
+    """Return the cost of a Winograd or FFT convolution: transforms, GEMMs and inverse."""
     complex_factor = 2 if transform.is_complex else 1
     flop_ratio = transform_flop_ratio(
         transform.num_points,
@@ -185,7 +187,7 @@ def _estimate_transformed(
 
 
 def _gemm_dims(shape: ConvShape, num_tiles: Count) -> tuple[Count, Count, Count]:
-    """Return the rows, columns and inner dimension of the GEMM at one point."""
+    """Return the GEMM dimensions `(m, n, k)` for one point of the transformed tile."""
     total_tiles = shape.samples * num_tiles
     if shape.direction == "forward":
         return total_tiles, shape.channels_out, shape.channels_in

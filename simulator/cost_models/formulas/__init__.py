@@ -1,1 +1,1 @@
-"""Closed-form cost formulas, each with its assumptions and its source."""
+"""Closed-form cost formulas, each with its assumptions and a citation."""

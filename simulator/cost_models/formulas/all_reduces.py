@@ -14,7 +14,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     num_doublings,
     optimal_num_chunks,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import floor, log2, minimum, where
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import floor, log2, minimum, where
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -102,12 +102,12 @@ def double_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Colle
     6
     """
     num_chunks = double_tree_chunks(size, num_ranks, grain)
-    extra_level, rounds = _has_extra_level(num_ranks), num_chunks + floor(log2(num_ranks)) - 1
+    extra_level, num_rounds = _has_extra_level(num_ranks), num_chunks + floor(log2(num_ranks)) - 1
     is_perfect = where(num_ranks + 1 == 2 * _floor_power_of_two(num_ranks), 1, 0)
     has_peers = minimum(num_ranks - 1, 1)  # a single rank sends nothing
     return CollectiveCost(
-        steps=2 * (rounds + extra_level - is_perfect) * has_peers,
-        port_bytes=(2 * rounds - 1 + extra_level) * has_peers * size / num_chunks,
+        steps=2 * (num_rounds + extra_level - is_perfect) * has_peers,
+        port_bytes=(2 * num_rounds - 1 + extra_level) * has_peers * size / num_chunks,
         wire_bytes=2 * (num_ranks - 1) * size,
     )
 
@@ -249,11 +249,13 @@ def doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     12.0
     """
     power_of_two = _floor_power_of_two(num_ranks)
-    excess = num_ranks - power_of_two
-    rounds = floor(log2(num_ranks))
-    steps = rounds + 2 * minimum(excess, 1)
+    num_excess_ranks = num_ranks - power_of_two
+    num_rounds = floor(log2(num_ranks))
+    steps = num_rounds + 2 * minimum(num_excess_ranks, 1)
     return CollectiveCost(
-        steps=steps, port_bytes=steps * size, wire_bytes=(power_of_two * rounds + 2 * excess) * size
+        steps=steps,
+        port_bytes=steps * size,
+        wire_bytes=(power_of_two * num_rounds + 2 * num_excess_ranks) * size,
     )
 
 
@@ -308,5 +310,5 @@ def _floor_power_of_two(num_ranks: Count) -> Count:
 
 
 def _has_extra_level(num_ranks: Count) -> Count:
-    """Return 1 if n ≥ 3/2 · 2^⌊log₂ n⌋, else 0."""
+    """Return 1 if the double binary tree needs an extra level, n ≥ 3/2 · 2^⌊log₂ n⌋."""
     return where(3 * _floor_power_of_two(num_ranks) <= 2 * num_ranks, 1, 0)

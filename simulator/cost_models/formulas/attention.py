@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 
-from rehearsal.simulator.cost_models.formulas.compute import memory_time
-from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import ceil, maximum, minimum
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from sys import float_info
 
-from rehearsal.simulator.cost_models.formulas.elementwise import (
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import (
     ceil,
     is_any_above_one,
     log2,
@@ -27,7 +27,7 @@ _MIN_BANDWIDTH_DELAY_BYTES: Bytes = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveCost:
-    """The rounds and the traffic of a collective.
+    """The number of rounds and the bytes sent by one collective.
 
     Attributes:
         steps: Number of sequential rounds.
@@ -108,12 +108,12 @@ def num_hops(num_ranks: Count) -> Count:
     >>> num_hops(8)
     12
     """
-    total, power = 0 * num_ranks, 1
-    while is_any_above_one(num_ranks / power):
-        half, power = power, 2 * power
-        total = total + half * (num_ranks // power)
-        total = total + maximum(0, num_ranks % power - half)
-    return total
+    total_hops, period = 0 * num_ranks, 1
+    while is_any_above_one(num_ranks / period):
+        half_period, period = period, 2 * period
+        total_hops = total_hops + half_period * (num_ranks // period)
+        total_hops = total_hops + maximum(0, num_ranks % period - half_period)
+    return total_hops
 
 
 def num_doublings(num_ranks: Count) -> Count:

@@ -1,4 +1,4 @@
-"""Rounds and traffic of all-to-all, parameter servers, neighbours and barriers.
+"""Rounds and bytes of all-to-all, push, pull, neighbour exchange and barrier.
 
 In the formulas, S is the buffer `size` per rank, n ≥ 1 is `num_ranks` and g is `per_node`, which
 divides n. See `collectives.py` for the cost model and its limits.
@@ -11,7 +11,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     num_doublings,
     num_hops,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum, where
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum, where
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 
@@ -126,7 +126,7 @@ def server_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> server_all_reduce(800.0, 8).port_bytes
     11200.0
     """
-    return _round_trip(server_exchange(size, num_ranks, 1, is_colocated=True))
+    return _round_trip_cost(server_exchange(size, num_ranks, 1, is_colocated=True))
 
 
 def sharded_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
@@ -141,10 +141,10 @@ def sharded_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> sharded_all_reduce(800.0, 8).port_bytes
     1400.0
     """
-    return _round_trip(server_exchange(size, num_ranks, num_ranks, is_colocated=True))
+    return _round_trip_cost(server_exchange(size, num_ranks, num_ranks, is_colocated=True))
 
 
-def _round_trip(cost: CollectiveCost) -> CollectiveCost:
+def _round_trip_cost(cost: CollectiveCost) -> CollectiveCost:
     return CollectiveCost(
         steps=2 * cost.steps, port_bytes=2 * cost.port_bytes, wire_bytes=2 * cost.wire_bytes
     )

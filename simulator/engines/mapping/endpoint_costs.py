@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from rehearsal.simulator.engines.mapping.mesh import DeviceGroup
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
-from rehearsal.simulator.pricing.link_fits import get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Seconds
@@ -15,7 +15,7 @@ from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndpointCosts:
-    """The costs of a message at its endpoints, in addition to those of its links."""
+    """The latencies, bandwidths and CPU cost of sending within and between nodes."""
 
     devices_per_node: int
     nics_per_node: int
@@ -26,7 +26,7 @@ class EndpointCosts:
 
     @classmethod
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
-        """Build the costs from a profile's fits of the cluster's links."""
+        """Build the endpoint costs from the calibrated constants of a cluster's links."""
         return cls(
             devices_per_node=cluster.devices_per_node,
             nics_per_node=int(cluster.adapters_per_node),
@@ -46,18 +46,18 @@ class EndpointCosts:
         return min(group) // self.devices_per_node != max(group) // self.devices_per_node
 
     def slowest_link_fit(self, groups: Sequence[DeviceGroup]) -> LinkFit:
-        """Return the network's fit if any group spans nodes, else the fabric's."""
+        """Return the calibrated inter-node link if any group spans nodes, else intra-node."""
         return self.network_fit if any(map(self.is_multi_node, groups)) else self.fabric_fit
 
     def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
-        """Return the host CPU cost of these groups' messages."""
+        """Return the host CPU time per byte and per message for sends within `groups`."""
         fit = self.slowest_link_fit(groups)
         return CpuCost(1.0 / fit.core_rate, fit.core_message)
 
     def mean_hop_latency(self, group: DeviceGroup) -> Seconds:
-        """Return the mean hop latency around a group's ring, as on an ideal switch."""
+        """Return the mean hop latency around a group's ring on a non-blocking network."""
         nodes = self.node_indices(group)
-        pairs = zip(nodes, [*nodes[1:], nodes[0]], strict=True)
-        inter_node_fraction = sum(node != successor for node, successor in pairs) / len(nodes)
+        ring_hops = zip(nodes, [*nodes[1:], nodes[0]], strict=True)
+        inter_node_fraction = sum(node != successor for node, successor in ring_hops) / len(nodes)
         inter_node_latency = inter_node_fraction * self.network_fit.hop
         return inter_node_latency + (1 - inter_node_fraction) * self.fabric_fit.hop

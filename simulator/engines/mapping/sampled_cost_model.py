@@ -1,9 +1,9 @@
-"""Estimate message times on a graph by routing a sample of the messages.
+"""Estimate message times on a network topology by routing a sample of the messages.
 
-A message takes its ideal-switch time multiplied by the slowdown of its class. The slowdown comes
-from routing one message of the class with all groups that send it at once, so it includes
-oversubscription, hash collisions and degraded links. The workload then needs no op per message and
-simulates about as fast as on a switch.
+A message takes its time on a non-blocking network multiplied by the slowdown of its class. The
+slowdown comes from routing one message of the class with all groups that send it at once, so it
+includes oversubscription, hash collisions and degraded links. The workload then needs no op per
+message and simulates about as fast as without a topology.
 
 Limits: different messages do not contend for links. All pipeline stages get the slowdown of the
 slowest routed stage.
@@ -16,8 +16,11 @@ from math import log2
 
 from typing_extensions import override
 
-from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, make_traffic_builder
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.mapping.workload_routing import (
+    NetworkPlacement,
+    make_traffic_builder,
+)
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -33,8 +36,8 @@ _OCTAVES_PER_SIZE_CLASS = 2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _GraphSlowdowns:
-    """Uncontended message times on a graph relative to those on an ideal switch."""
+class _TopologySlowdowns:
+    """Uncontended message times on a topology, relative to a non-blocking network."""
 
     builder: TrafficBuilder
     switch_cost_model: CostModel
@@ -42,16 +45,16 @@ class _GraphSlowdowns:
     _cache: dict[tuple[object, ...], Ratio] = field(default_factory=dict)
 
     def get(self, message: Message) -> Ratio:
-        """Return the cached slowdown of a message's class."""
+        """Return the cached slowdown of messages of this pattern, axis and size range."""
         size_class = log2(1 + message.num_bytes) // _OCTAVES_PER_SIZE_CLASS
         routes_every_pair = message.axis == "pipeline" and self.routed_stages.step == 1
         pair = message.pair if routes_every_pair else None
-        key = (message.pattern, message.axis, size_class, pair, message.sends)
-        if key not in self._cache:
-            self._cache[key] = self._measure(message)
-        return self._cache[key]
+        cache_key = (message.pattern, message.axis, size_class, pair, message.sends)
+        if cache_key not in self._cache:
+            self._cache[cache_key] = self._measure_slowdown(message)
+        return self._cache[cache_key]
 
-    def _measure(self, message: Message) -> Ratio:
+    def _measure_slowdown(self, message: Message) -> Ratio:
         ranks_per_stage = int(self.switch_cost_model.dims.ranks_per_stage)
         stage_messages = (
             SentMessage(message, (SimulatedRank(0, stage, 0, ranks_per_stage),))
@@ -62,23 +65,25 @@ class _GraphSlowdowns:
             tuple(self.builder.mesh.groups(message, stage_message.sim_ranks)): stage_message
             for stage_message in stage_messages
         }
-        times = [
+        stage_times = [
             self.builder.build_traffic(stage_message).isolated_time()
             for stage_message in message_by_groups.values()
             if self.builder.shares_links(stage_message, has_switched_nodes=True)
         ]
-        return max(times) / self.switch_cost_model.message_time(message) if times else 1.0
+        return (
+            max(stage_times) / self.switch_cost_model.message_time(message) if stage_times else 1.0
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SampledCostModel(CostModel):
-    """A cost model that scales message times by their slowdown on a graph."""
+    """A cost model that scales message times by their slowdown on a network topology."""
 
-    slowdowns: _GraphSlowdowns
+    slowdowns: _TopologySlowdowns
 
     @override
     def message_time(self, message: Message) -> Seconds:
-        """Return the uncontended time of a message on the graph.
+        """Return the time of a message on the otherwise idle network topology.
 
         Raises:
             Infeasible: Failed links disconnect its group, or its switches cannot reduce.
@@ -95,9 +100,9 @@ class _SampledCostModel(CostModel):
 def build_sampled_cost_model(
     plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
 ) -> CostModel:
-    """Return a copy of `cost_model` with the message times of the plan's graph.
+    """Return a copy of `cost_model` with message times for the plan's network topology.
 
-    The plan must have a graph between its nodes and none within them.
+    The plan must have an explicit topology between its nodes and none within them.
     """
     network, pp = plan.cluster.network, plan.parallelism.pipeline
     assert network is not None, "the plan has a graph between its nodes"
@@ -105,6 +110,8 @@ def build_sampled_cost_model(
     has_bad_links = network.failed or network.degraded  # these can affect any stage
     stages = range(0, pp, 1 if has_bad_links else -(-pp // num_routed_stages))
     builder = make_traffic_builder(plan, cost_model, placement)
-    names = [model_field.name for model_field in fields(cost_model) if model_field.init]
-    init_kwargs = {name: getattr(cost_model, name) for name in names}
-    return _SampledCostModel(**init_kwargs, slowdowns=_GraphSlowdowns(builder, cost_model, stages))
+    field_names = [model_field.name for model_field in fields(cost_model) if model_field.init]
+    init_kwargs = {name: getattr(cost_model, name) for name in field_names}
+    return _SampledCostModel(
+        **init_kwargs, slowdowns=_TopologySlowdowns(builder, cost_model, stages)
+    )

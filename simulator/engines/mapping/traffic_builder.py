@@ -1,13 +1,13 @@
-"""Turn a plan's messages into traffic on the links of a network graph.
+"""Turn a plan's messages into traffic on the links of a network topology.
 
-A collective has the latency of the protocol that it uses on an ideal switch and is never faster
-than there, because that estimate reflects what the library achieves on idle links. Behind switches,
-trees and chains are a steady flow on all their edges at once: NCCL pipelines their chunks and
-overlaps a tree's reduce with its broadcast. The ideal-switch estimate includes the time to fill
+A collective has the latency of the protocol that it uses on a non-blocking network and is never
+faster than there, because that estimate reflects what the library achieves on idle links. Behind
+switches, trees and chains are a steady flow on all their edges at once: NCCL pipelines their chunks
+and overlaps a tree's reduce with its broadcast. The non-blocking estimate includes the time to fill
 that pipeline.
 
-Limits: all groups that a folded op represents start and end together. Links run at the rate of
-their default protocol. Multi-node trees and chains put only their inter-node messages on links.
+Limits: all groups that one op represents start and end together. Links run at the rate of their
+default protocol. Multi-node trees and chains put only their inter-node messages on links.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective, fixed_algorithm
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.usage import Collective, fixed_algorithm
 from rehearsal.simulator.cost_models.formulas.all_reduces import nccl_tree_cost, nvls_tree_cost
 from rehearsal.simulator.cost_models.formulas.collectives import bandwidth_delay_product
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
-from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
-from rehearsal.simulator.engines.mapping.node_links import has_switches
-from rehearsal.simulator.engines.mapping.rings import (
+from rehearsal.simulator.engines.mapping.node_bandwidth import has_switches
+from rehearsal.simulator.engines.mapping.ring_planning import (
     RingPlanner,
     grid_shape,
     iter_grid_layouts,
@@ -40,10 +40,10 @@ from rehearsal.simulator.engines.mapping.rings import (
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.lowering.message_ops import SentMessage
-from rehearsal.simulator.pricing.closed_form import AUTO, CollectiveEstimate
+from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, CollectiveEstimate
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
 from rehearsal.simulator.primitives.workload import Message, Transfer
-from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -57,10 +57,10 @@ _PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
 _MIN_CHECKED_MESSAGES = 100_000
 _NUM_SAMPLED_ROUTES = 16
 # Lower bounds on the time and memory that routing takes per message and per hop.
-_MESSAGE_TIME: Seconds = 0.3e-6
-_MESSAGE_MEMORY: Bytes = 120
-_HOP_TIME: Seconds = 0.05e-6
-_HOP_MEMORY: Bytes = 35
+_ROUTING_TIME_PER_MESSAGE: Seconds = 0.3e-6
+_ROUTING_BYTES_PER_MESSAGE: Bytes = 120
+_ROUTING_TIME_PER_HOP: Seconds = 0.05e-6
+_ROUTING_BYTES_PER_HOP: Bytes = 35
 _ALL_PAIRS_ALGORITHMS = {
     ("all-to-all", "direct"),
     ("all-to-all", "pairwise"),
@@ -78,7 +78,7 @@ def _check_message_count(
     *,
     bundled: bool,
 ) -> None:
-    """Check the cost of routing a collective before its rounds are built.
+    """Refuse a collective whose routing would take too much simulation time or memory.
 
     Args:
         collective: Pattern and algorithm.
@@ -99,19 +99,19 @@ def _check_message_count(
         return
     # From the middle, since the ends of a mesh are farther from others than average.
     middle_endpoint = first_group[num_ranks // 2]
-    sample = first_group[:: max(num_ranks // _NUM_SAMPLED_ROUTES, 1)]
-    sampled_peers = [endpoint for endpoint in sample if endpoint != middle_endpoint]
+    sampled_endpoints = first_group[:: max(num_ranks // _NUM_SAMPLED_ROUTES, 1)]
+    sampled_peers = [endpoint for endpoint in sampled_endpoints if endpoint != middle_endpoint]
     routes = router.routes([(middle_endpoint, peer) for peer in sampled_peers], bundled=bundled)
     mean_hops = len(routes.link) / len(sampled_peers)
     num_concurrent = num_messages / num_ranks if algorithm == "pairwise" else num_messages
-    cost = SimulationCost(
-        num_messages * max(_MESSAGE_TIME, mean_hops * _HOP_TIME),
+    routing_cost = SimulationCost(
+        num_messages * max(_ROUTING_TIME_PER_MESSAGE, mean_hops * _ROUTING_TIME_PER_HOP),
         "cluster.network.topology",
         f"the {pattern} of {num_ranks:,} ranks needs routes for {num_messages:,} messages",
         'use smaller groups, or topology = "switch"',
-        num_concurrent * max(_MESSAGE_MEMORY, mean_hops * _HOP_MEMORY),
+        num_concurrent * max(_ROUTING_BYTES_PER_MESSAGE, mean_hops * _ROUTING_BYTES_PER_HOP),
     )
-    check_limits([cost])
+    check_limits([routing_cost])
 
 
 def build_server_round(
@@ -121,7 +121,7 @@ def build_server_round(
     servers: ParameterServers,
     first_node: int,
 ) -> tuple[DeviceGroup, Round]:
-    """Return the devices that push or pull for their nodes, and their messages.
+    """Return the devices and sends of one push to, or pull from, parameter servers.
 
     A node first reduces across its replicas. It then sends and receives through one device per NIC,
     each with an equal fraction of the bytes.
@@ -167,7 +167,7 @@ class MessageLayout(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class TrafficBuilder:
-    """Builds and caches the `Traffic` of messages.
+    """Turns messages into routed `Traffic` on a network topology, and caches it.
 
     Fields:
         dp_algorithm: Algorithm of the data-parallel all-reduce, or `auto`.
@@ -208,7 +208,7 @@ class TrafficBuilder:
         return not has_switched_nodes or any(map(self.endpoint_costs.is_multi_node, groups))
 
     def build_traffic(self, placed_message: SentMessage) -> Traffic:
-        """Return the traffic of a message."""
+        """Route a message of any pattern and return the traffic that it puts on links."""
         message = placed_message.message
         groups = tuple(self.mesh.groups(message, placed_message.sim_ranks))
         if message.sends:
@@ -226,7 +226,7 @@ class TrafficBuilder:
                 return traffic
 
     def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
-        """Return a message's layout; None for a neighbour exchange of unequal sizes.
+        """Return a message's algorithm and device order; None if it lists its own sends.
 
         A ring shift becomes a neighbour exchange between consecutive ranks.
         """
@@ -256,16 +256,16 @@ class TrafficBuilder:
         self.traffic_by_collective.setdefault(collective, traffic)
 
     def _select_algorithm(self, message: Message) -> str:
-        """Return the algorithm of a collective.
+        """Return the name of the algorithm that a collective uses on this topology.
 
-        Behind switches it is the same as on an ideal switch. On other graphs the plan sets that of
+        Behind switches it is the same as on a non-blocking network. Otherwise the plan sets that of
         the data-parallel all-reduce. If that is `auto`, the library also selects all-gathers and
         reduce-scatters.
         """
-        fixed = fixed_algorithm(message, self.dp_algorithm)
-        if has_switches(self.router) or (fixed or self.dp_algorithm) == AUTO:
+        required_algorithm = fixed_algorithm(message, self.dp_algorithm)
+        if has_switches(self.router) or (required_algorithm or self.dp_algorithm) == AUTO_ALGORITHM:
             return self.library_algorithm(message)
-        return fixed or _DEFAULT_ALGORITHMS.get(message.pattern, "ring")
+        return required_algorithm or _DEFAULT_ALGORITHMS.get(message.pattern, "ring")
 
     def collective_traffic(
         self,
@@ -284,14 +284,14 @@ class TrafficBuilder:
         Raises:
             GraphError: Failed links disconnect a group, or its switches cannot reduce.
         """
-        key = (pattern, size, groups, algorithm, ideal_estimate)
-        if key not in self.traffic_cache:
+        cache_key = (pattern, size, groups, algorithm, ideal_estimate)
+        if cache_key not in self.traffic_cache:
             layout = self.collective_layout(pattern, size, groups, algorithm)
-            self.traffic_cache[key] = self._route_layout(layout, ideal_estimate)
+            self.traffic_cache[cache_key] = self._route_layout(layout, ideal_estimate)
         elif algorithm in _RING_ALGORITHMS | _RING_ORDERED_ALGORITHMS:
             # Reports list ring orders even if the traffic is cached.
             self.ring_planner.order_groups(groups)
-        return self.traffic_cache[key]
+        return self.traffic_cache[cache_key]
 
     def _route_layout(
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
@@ -323,14 +323,15 @@ class TrafficBuilder:
         _check_message_count(
             self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
         )
-        spec = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send
-        rounds = spec.build_rounds(len(groups[0]), size, options)
+        collective_algorithm = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send
+        rounds = collective_algorithm.build_rounds(len(groups[0]), size, options)
         latency = self.endpoint_costs.mean_hop_latency(groups[0])
         total_latency = base_latency + latency * sum(round_.count for round_ in rounds)
         # Adjust the latencies so that they sum to the ideal-switch latency.
         if ideal_estimate and ideal_estimate.latency < total_latency * _TIME_TOLERANCE:
             base_latency, latency = (
-                part * ideal_estimate.latency / total_latency for part in (base_latency, latency)
+                unscaled_latency * ideal_estimate.latency / total_latency
+                for unscaled_latency in (base_latency, latency)
             )
         elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
             base_latency += ideal_estimate.latency - total_latency
@@ -342,25 +343,25 @@ class TrafficBuilder:
         )
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
-        """Return the devices and all inter-node sends of the trees or chains as one round.
+        """Return the devices and inter-node sends of a tree or chain collective as one round.
 
         Each channel has one GPU on every node of its group and an equal shard of the buffer, which
         spreads the traffic over the NICs of all ranks.
         """
         assert layout.pattern != "send"
         algorithm = "chain" if layout.algorithm == "chain" else "double-binary-tree"
-        unchunked = replace(layout.options, grain=inf)
+        unchunked_options = replace(layout.options, grain=inf)
         groups = filter(self.endpoint_costs.is_multi_node, layout.groups)
         devices_per_node = self.endpoint_costs.devices_per_node
-        channel_tables = [_channel_devices(np.array(group), devices_per_node) for group in groups]
+        channel_grids = [_channel_devices(np.array(group), devices_per_node) for group in groups]
         sends_by_shape = {
             (num_nodes, num_channels): _flatten_rounds(
-                layout.pattern, algorithm, num_nodes, layout.size / num_channels, unchunked
+                layout.pattern, algorithm, num_nodes, layout.size / num_channels, unchunked_options
             )
-            for num_nodes, num_channels in {channels.shape for channels in channel_tables}
+            for num_nodes, num_channels in {channels.shape for channels in channel_grids}
         }
         senders, receivers, sizes = [], [], []
-        for channels in channel_tables:
+        for channels in channel_grids:
             num_nodes, num_channels = channels.shape
             sends = sends_by_shape[num_nodes, num_channels]
             senders.append(channels[sends.sender].ravel())
@@ -390,7 +391,7 @@ class TrafficBuilder:
         *,
         is_collective: bool = False,
     ) -> Traffic:
-        """Route rounds on the graph, subject to the host limits."""
+        """Route a collective's rounds of sends over the topology, within the hosts' limits."""
         traffic = Traffic.from_rounds(
             self._collective_router if is_collective else self._p2p_router,
             groups,
@@ -430,19 +431,21 @@ class TrafficBuilder:
         return default_layout
 
     def _torus_layout(self, size: Bytes, groups: tuple[DeviceGroup, ...]) -> MessageLayout:
-        """Lay out a torus-2d all-reduce along the best dimensions of a grid."""
+        """Choose the fastest rows and columns for a torus-2d all-reduce on a mesh or torus."""
         options = self.group_options(groups[0])
         default_layout = MessageLayout("all-reduce", "torus-2d", groups, size, options)
         shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
         grids = iter_grid_layouts(groups, shape, devices_per_node, self.ring_planner.order_subgroup)
         layouts = [
-            default_layout._replace(groups=ordered, options=replace(options, columns=columns))
-            for ordered, columns in grids
+            default_layout._replace(
+                groups=ordered_groups, options=replace(options, columns=columns)
+            )
+            for ordered_groups, columns in grids
         ]
         return self._fastest_layout(layouts or [default_layout])
 
     def _fastest_layout(self, layouts: list[MessageLayout]) -> MessageLayout:
-        """Return the fastest layout, assuming that rounds wait for their busiest link."""
+        """Return the fastest device order, assuming that rounds wait for their busiest link."""
         if len(layouts) == 1:
             return layouts[0]
         return min(layouts, key=lambda layout: self._route_layout(layout).bottleneck_time())
@@ -450,33 +453,33 @@ class TrafficBuilder:
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
         size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
-        key = (message.pattern, size, groups)
-        if key not in self.traffic_cache:
+        cache_key = (message.pattern, size, groups)
+        if cache_key not in self.traffic_cache:
             latency = self.endpoint_costs.slowest_link_fit(groups).transfer
             rounds = [_shift_round(size, len(groups[0]), is_ring=is_ring)]
-            self.traffic_cache[key] = self._route_rounds(
+            self.traffic_cache[cache_key] = self._route_rounds(
                 groups, rounds, latency, is_collective=is_ring
             )
-        return self.traffic_cache[key]
+        return self.traffic_cache[cache_key]
 
     def _exchange_traffic(
         self, sends: tuple[Transfer, ...], groups: tuple[DeviceGroup, ...]
     ) -> Traffic:
         """Return the traffic of a concurrent exchange between neighbours."""
-        key = ("neighbour-exchange", sends, groups)
-        if key not in self.traffic_cache:
+        cache_key = ("neighbour-exchange", sends, groups)
+        if cache_key not in self.traffic_cache:
             latency = self.endpoint_costs.slowest_link_fit(groups).transfer
             sources, targets, sizes = zip(*sends, strict=True)
             endpoints = np.array([sources, targets], np.int64)
             rounds = [Round(endpoints[0], endpoints[1], np.array(sizes, float), 1)]
-            self.traffic_cache[key] = self._route_rounds(groups, rounds, latency)
-        return self.traffic_cache[key]
+            self.traffic_cache[cache_key] = self._route_rounds(groups, rounds, latency)
+        return self.traffic_cache[cache_key]
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
-        """Return the traffic of a push or pull, which starts after its intra-node work."""
+        """Return the inter-node traffic of a parameter-server push or pull."""
         # This depends on the plan's servers, so it must stay out of the shared `traffic_cache`.
-        key = (message.pattern, message.num_bytes, groups)
-        if key not in self._server_traffic_cache:
+        cache_key = (message.pattern, message.num_bytes, groups)
+        if cache_key not in self._server_traffic_cache:
             assert self.servers is not None, "a push or pull needs parameter servers"
             first_node = self.mesh.first_device // self.endpoint_costs.devices_per_node
             devices, round_ = build_server_round(
@@ -488,15 +491,15 @@ class TrafficBuilder:
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Nothing crosses the network if the only server is on the sender's node.
             traffic = self._route_rounds([devices or groups[0]], [round_], 0.0, intra_node_time)
-            self._server_traffic_cache[key] = replace(traffic, cpu_cost=cpu_cost)
-        self._record_collective(message, groups, "sharded", self._server_traffic_cache[key])
-        return self._server_traffic_cache[key]
+            self._server_traffic_cache[cache_key] = replace(traffic, cpu_cost=cpu_cost)
+        self._record_collective(message, groups, "sharded", self._server_traffic_cache[cache_key])
+        return self._server_traffic_cache[cache_key]
 
     def group_options(self, group: DeviceGroup) -> CollectiveOptions:
-        """Return the algorithm options that follow from a group's placement."""
+        """Return the ranks per node and chunk size that follow from a group's placement."""
         costs = self.endpoint_costs
-        counts = set(Counter(costs.node_indices(group)).values())
-        ranks_per_node = counts.pop() if len(counts) == 1 else 1
+        local_rank_counts = set(Counter(costs.node_indices(group)).values())
+        ranks_per_node = local_rank_counts.pop() if len(local_rank_counts) == 1 else 1
         rate = costs.nic_bandwidth if costs.is_multi_node(group) else costs.intra_node_bandwidth
         grain = bandwidth_delay_product(costs.mean_hop_latency(group), rate)
         return replace(self.options, per_node=ranks_per_node, grain=grain)
@@ -520,11 +523,11 @@ def _flatten_rounds(
 
 
 def _channel_devices(group: IntArray, devices_per_node: int) -> IntArray:
-    """Arrange a group with one row per node; shorter rows repeat their devices."""
+    """Arrange a group's devices as nodes by channels; smaller nodes repeat their devices."""
     _, node = factorize(group // devices_per_node)
     members, offsets = group_by_key(node, int(node.max()) + 1)
-    counts = np.diff(offsets)[:, None]
-    indices = offsets[:-1, None] + np.arange(counts.max()) % counts
+    devices_on_node = np.diff(offsets)[:, None]
+    indices = offsets[:-1, None] + np.arange(devices_on_node.max()) % devices_on_node
     return np.asarray(group[members[indices]])
 
 

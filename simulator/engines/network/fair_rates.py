@@ -33,11 +33,11 @@ from rehearsal.topologies.graphs.ragged_arrays import (
 
 _LEVEL_TOLERANCE = 1.0 + 2.0**-44  # closer levels count as equal
 _MAX_EXACT_INTEGER = 2.0**53  # sums of integers below this are exact
-_MAX_PADDING = 2  # split a block that padding would enlarge by more than this factor
+_MAX_PADDING_FACTOR = 2  # split a block that padding would enlarge by more than this factor
 
 
 class Flows(NamedTuple):
-    """A set of flows with their links, in CSR format.
+    """A set of network flows and the links that each crosses, in CSR format.
 
     Fields:
         offsets: Start of each flow's entries in `link` and `fraction`, plus the final end.
@@ -66,39 +66,39 @@ def fair_rates(flows: Flows, bandwidth: FloatArray) -> FloatArray:
 
 
 def progressive_fill(flows: Flows, bandwidth: FloatArray) -> tuple[FloatArray, int]:
-    """Return the fair rates and the number of filling rounds."""
-    level = np.full(len(flows.weight), np.inf)  # at which each flow settles
+    """Return each flow's max-min fair rate and the number of progressive-filling rounds."""
+    settled_level = np.full(len(flows.weight), np.inf)  # at which each flow settles
     if not len(flows.link):
-        return level, 0
+        return settled_level, 0
     # In this unit, demands are often integers, whose sums are exact.
     weight = flows.weight / (flows.weight.min() * flows.fraction.min())
     blocks = list(_iter_blocks(flows._replace(weight=weight), len(bandwidth)))
-    links = _LinkState.from_blocks(blocks, bandwidth)
+    link_state = _LinkState.from_blocks(blocks, bandwidth)
     num_rounds = 0
     # Links without unsettled flows divide by zero, but their levels are never read.
     with np.errstate(divide="ignore", invalid="ignore"):
         while blocks:
             num_rounds += 1
-            levels = links.levels(blocks)
+            levels = link_state.levels(blocks)
             bottlenecks = [_find_bottlenecks(block, levels) for block in blocks]
-            is_saturated = links.saturated(bottlenecks)
+            is_saturated = link_state.saturated(bottlenecks)
             remaining_blocks = []
             for block, bottleneck in zip(blocks, bottlenecks, strict=True):
                 settled, unsettled = _split_settled(block, bottleneck, is_saturated)
                 settled_levels = bottleneck.level.take(settled)
-                level[block.flow.take(settled)] = settled_levels
+                settled_level[block.flow.take(settled)] = settled_levels
                 if len(unsettled):
                     remaining_blocks.append(block.select(unsettled))
                 elif len(blocks) == 1:
                     break
                 if len(settled):
-                    links.settle(block.select(settled), settled_levels)
+                    link_state.settle(block.select(settled), settled_levels)
             blocks = remaining_blocks
-    return level * weight, num_rounds
+    return settled_level * weight, num_rounds
 
 
 class _FlowBlock(NamedTuple):
-    """Unsettled flows, one per column.
+    """Flows whose rates are not yet fixed, as a matrix with one column per flow.
 
     Fields:
         link: Link of each hop, one row per hop, padded with an index past the last link.
@@ -111,22 +111,22 @@ class _FlowBlock(NamedTuple):
 
     def broadcast_to_hops(self, values: FloatArray) -> FloatArray:
         """Broadcast values shaped like `demand` to all hops, flattened like `link`."""
-        rows, columns = self.link.shape
-        if len(values) < rows:
-            values = values.repeat(rows, axis=0)
-        if values.shape[1] < columns:
-            values = values.repeat(columns, axis=1)
+        num_rows, num_flows = self.link.shape
+        if len(values) < num_rows:
+            values = values.repeat(num_rows, axis=0)
+        if values.shape[1] < num_flows:
+            values = values.repeat(num_flows, axis=1)
         return values.ravel()
 
     def select(self, columns: IntArray) -> _FlowBlock:
-        """Return the block of the given columns."""
+        """Return a block with only the flows at the given column indices."""
         is_broadcast = self.demand.shape[1] == 1
         demand = self.demand if is_broadcast else self.demand.take(columns, axis=1)
         return _FlowBlock(self.flow.take(columns), self.link.take(columns, axis=1), demand)
 
 
 class _Bottlenecks(NamedTuple):
-    """The lowest level of each flow, and the hops and links that attain it."""
+    """Each flow's lowest saturation rate per weight, and the hops and links that set it."""
 
     level: FloatArray
     hop: IntArray
@@ -135,7 +135,7 @@ class _Bottlenecks(NamedTuple):
 
 @dataclass(slots=True)
 class _LinkState:
-    """The state of all links during filling, plus one padding link.
+    """The spare bandwidth and remaining flows of each link during progressive filling.
 
     Fields:
         demand: Total demand of the unsettled flows; the same array as `num_unsettled` if all
@@ -150,7 +150,7 @@ class _LinkState:
 
     @classmethod
     def from_blocks(cls, blocks: list[_FlowBlock], bandwidth: FloatArray) -> _LinkState:
-        """Build the initial state, in which no flow has settled."""
+        """Build the initial link state, in which no flow's rate is fixed yet."""
         num_unsettled = _count_hops([block.link for block in blocks], len(bandwidth) + 1)
         num_unsettled[-1] = -1  # so that the padding link never saturates
         spare_bandwidth = np.append(bandwidth, np.inf)
@@ -162,7 +162,7 @@ class _LinkState:
         return cls(spare_bandwidth, num_unsettled, demand, is_exact)
 
     def levels(self, blocks: list[_FlowBlock]) -> FloatArray:
-        """Return the level at which each link would saturate."""
+        """Return the rate per unit of flow weight at which each link would saturate."""
         if not self.is_exact:
             self.demand = _total_demand(blocks, len(self.spare_bandwidth))
         levels: FloatArray = self.spare_bandwidth / self.demand
@@ -170,12 +170,12 @@ class _LinkState:
         return levels
 
     def saturated(self, bottlenecks: list[_Bottlenecks]) -> BoolArray:
-        """Return a mask of the links that are the lowest link of all their flows."""
+        """Return a mask of the links that are the bottleneck of all flows that cross them."""
         links = [bottleneck.link for bottleneck in bottlenecks]
         return np.equal(_count_hops(links, len(self.spare_bandwidth)), self.num_unsettled)
 
     def settle(self, flows: _FlowBlock, level: FloatArray) -> None:
-        """Fix the rates of `flows` at their levels and remove them from their links."""
+        """Fix the rates of `flows` and subtract their load from their links' spare bandwidth."""
         link = flows.link.ravel()
         load = flows.broadcast_to_hops(flows.demand * level)
         self.spare_bandwidth -= np.bincount(link, load, len(self.spare_bandwidth))
@@ -200,31 +200,31 @@ def _total_demand(blocks: list[_FlowBlock], num_links: int) -> FloatArray:
 def _find_bottlenecks(block: _FlowBlock, levels: FloatArray) -> _Bottlenecks:
     hop_levels = levels.take(block.link)
     # Rounding can make the spare bandwidth of a saturated link negative.
-    lowest = np.maximum(hop_levels.min(axis=0), 0.0)
-    hop = (hop_levels <= lowest * _LEVEL_TOLERANCE).ravel().nonzero()[0]
-    return _Bottlenecks(lowest, hop, block.link.ravel().take(hop))
+    lowest_level = np.maximum(hop_levels.min(axis=0), 0.0)
+    hop = (hop_levels <= lowest_level * _LEVEL_TOLERANCE).ravel().nonzero()[0]
+    return _Bottlenecks(lowest_level, hop, block.link.ravel().take(hop))
 
 
 def _split_settled(
     block: _FlowBlock, bottleneck: _Bottlenecks, is_saturated: BoolArray
 ) -> tuple[IntArray, IntArray]:
-    """Return the columns that settle on a saturated link, and the others."""
+    """Return the columns of the flows that a saturated link limits, and of the others."""
     is_on_saturated = np.zeros(block.link.shape, bool)
     saturated_hops = bottleneck.hop.take(is_saturated.take(bottleneck.link).nonzero()[0])
     is_on_saturated.ravel()[saturated_hops] = True
-    settles = np.logical_or.reduce(is_on_saturated, axis=0)
-    return settles.nonzero()[0], (~settles).nonzero()[0]
+    is_settled = np.logical_or.reduce(is_on_saturated, axis=0)
+    return is_settled.nonzero()[0], (~is_settled).nonzero()[0]
 
 
 def _iter_blocks(flows: Flows, padding_link: int) -> Iterator[_FlowBlock]:
     """Yield flows with links in one block, or bucketed by log₂ of their hop count."""
     num_hops = flows.offsets[1:] - flows.offsets[:-1]
-    if len(num_hops) * num_hops.max() <= _MAX_PADDING * len(flows.link) and num_hops.all():
+    if len(num_hops) * num_hops.max() <= _MAX_PADDING_FACTOR * len(flows.link) and num_hops.all():
         yield _build_block(np.arange(len(num_hops)), flows, padding_link)
         return
-    power = np.frexp(num_hops)[1]  # 0 without hops
-    for exponent in range(1, power.max() + 1):
-        flow = (power == exponent).nonzero()[0]
+    hop_count_exponent = np.frexp(num_hops)[1]  # 0 without hops
+    for exponent in range(1, hop_count_exponent.max() + 1):
+        flow = (hop_count_exponent == exponent).nonzero()[0]
         if len(flow):
             _, hop = expand_groups(flows.offsets, flow)
             offsets = np.append(0, num_hops[flow].cumsum())
@@ -248,6 +248,6 @@ def _pad_by_hop(values: NDArray[Any], num_hops: IntArray, padding: float) -> NDA
     max_hops = int(num_hops.max())
     if max_hops * len(num_hops) == len(values):
         return values.reshape(-1, max_hops).T.copy()
-    table = np.full((len(num_hops), max_hops), padding, values.dtype)
-    table[np.arange(max_hops) < num_hops[:, None]] = values
-    return table.T.copy()
+    padded = np.full((len(num_hops), max_hops), padding, values.dtype)
+    padded[np.arange(max_hops) < num_hops[:, None]] = values
+    return padded.T.copy()

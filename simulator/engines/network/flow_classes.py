@@ -24,7 +24,7 @@ _MIN_TIME: Seconds = 1e-300  # lets flows on an unlimited port end at time 0
 
 
 class SharedPort(NamedTuple):
-    """A port that flows of several classes cross.
+    """A network port whose bandwidth is shared by flows of several classes.
 
     Fields:
         per_flow: Fraction of each flow's bytes that crosses the port, by class.
@@ -36,20 +36,22 @@ class SharedPort(NamedTuple):
     per_class: tuple[Ratio, ...]
 
     def restrict_to(self, classes: Sequence[int]) -> SharedPort:
-        """Return the port as seen by some of the classes."""
+        """Return the port with only the traffic fractions of the given flow classes."""
         per_flow, per_class = ([fractions[index] for index in classes] for fractions in self[1:])
         return SharedPort(self.capacity, tuple(per_flow), tuple(per_class))
 
 
 class ClassFlowSolver:
-    """Simulates messages that each belong to one of a few flow classes."""
+    """Simulates messages in a few flow classes, where a class's flows share one route."""
 
     def __init__(self, clock: Clock, ports: Sequence[SharedPort]) -> None:
         """Start without flows; each class must cross at least one of `ports`."""
         self._start_fns: dict[int, Callable[[Bytes], Any]] = {}
         for classes in _connected_classes(ports):
-            restricted = (port.restrict_to(classes) for port in ports)
-            crossed_ports = [port for port in restricted if any(port.per_flow + port.per_class)]
+            restricted_ports = (port.restrict_to(classes) for port in ports)
+            crossed_ports = [
+                port for port in restricted_ports if any(port.per_flow + port.per_class)
+            ]
             solver = CoupledClassSolver(clock, crossed_ports)
             for local_index, flow_class in enumerate(classes):
                 self._start_fns[flow_class] = partial(solver.start, local_index)
@@ -60,7 +62,7 @@ class ClassFlowSolver:
 
 
 class CoupledClassSolver:
-    """Simulates flow classes that share ports with each other but with no others."""
+    """Simulates one connected group of flow classes, which contend for the same ports."""
 
     def __init__(self, clock: Clock, ports: Sequence[SharedPort]) -> None:
         num_classes = len(ports[0].per_flow)
@@ -89,7 +91,7 @@ class CoupledClassSolver:
         return done
 
     def _advance(self) -> None:
-        """Advance the virtual time of all classes to now."""
+        """Add the bytes that a flow of each class has sent since the last update."""
         now = self._clock.now
         elapsed = now - self._last_update
         if elapsed > 0:
@@ -103,18 +105,18 @@ class CoupledClassSolver:
         A timer that fires too early just checks again, so it is reset only to an earlier time.
         """
         self._rate = self._fair_rates(tuple(self._num_flows))
-        wait = _INFINITY
+        time_to_next_end = _INFINITY
         for flow_class in self._classes:
             if end_heap := self._end_heaps[flow_class]:
                 bytes_left = end_heap[0][0] - self._virtual_bytes[flow_class]
                 time_left = bytes_left / self._rate[flow_class]
-                if time_left < wait:  # noqa: PLR1730 - a call of min() costs as much as the rest
-                    wait = time_left
+                if time_left < time_to_next_end:  # noqa: PLR1730 - a call of min() costs as much as the rest
+                    time_to_next_end = time_left
         now = self._last_update
-        end = now + wait
+        end = now + time_to_next_end
         if end < self._timer_time:
             self._timer_time = end
-            self._clock.call_at(end if wait > 0 else now, self._on_timer, end)
+            self._clock.call_at(end if time_to_next_end > 0 else now, self._on_timer, end)
 
     def _on_timer(self, timer_time: Seconds) -> None:
         """End the flows whose last byte has arrived."""
@@ -136,20 +138,20 @@ class CoupledClassSolver:
 
 
 def _connected_classes(ports: Sequence[SharedPort]) -> list[tuple[int, ...]]:
-    """Partition the classes so that no two groups share a port; this aids caching."""
+    """Partition the flow classes into groups that share no port with each other."""
     groups: list[set[int]] = []
     for _, per_flow, per_class in ports:
         pairs = zip(per_flow, per_class, strict=True)
         classes = {flow_class for flow_class, fractions in enumerate(pairs) if any(fractions)}
-        disjoint = [group for group in groups if not group & classes]
-        groups = [*disjoint, classes.union(*(group for group in groups if group & classes))]
+        disjoint_groups = [group for group in groups if not group & classes]
+        groups = [*disjoint_groups, classes.union(*(group for group in groups if group & classes))]
     return [tuple(sorted(group)) for group in groups]
 
 
 def class_fair_rates(
     ports: Sequence[SharedPort], num_flows: Sequence[int]
 ) -> Sequence[BytesPerSecond]:
-    """Return the max-min fair rate of each class, given its number of active flows.
+    """Return the max-min fair rate of each flow class, given its number of active flows.
 
     All rates rise together until a port saturates. The classes that cross it keep their rate, and
     the others continue.
@@ -157,21 +159,24 @@ def class_fair_rates(
     Source: Bertsekas and Gallager, Data Networks, 2nd edition, section 6.5.2.
     """
     rates = [0.0] * len(num_flows)
-    unsaturated = [index for index, count in enumerate(num_flows) if count]
+    unsaturated_classes = [index for index, count in enumerate(num_flows) if count]
     port_states = []  # per port: its unused capacity, then the weight of each class
     for capacity, per_flow, per_class in ports:
-        weights = [n * per_flow[i] + per_class[i] if n else 0.0 for i, n in enumerate(num_flows)]
+        weights = [
+            class_flows * per_flow[i] + per_class[i] if class_flows else 0.0
+            for i, class_flows in enumerate(num_flows)
+        ]
         port_states.append([capacity, *weights])
-    while unsaturated:
+    while unsaturated_classes:
         level, bottleneck = _INFINITY, port_states[0]
         for port in port_states:
             weight = 0.0
-            for index in unsaturated:
+            for index in unsaturated_classes:
                 weight += port[index + 1]
             if weight and port[0] < level * weight:
                 level, bottleneck = port[0] / weight, port
-        for index in [index for index in unsaturated if bottleneck[index + 1]]:
-            unsaturated.remove(index)
+        for index in [index for index in unsaturated_classes if bottleneck[index + 1]]:
+            unsaturated_classes.remove(index)
             rates[index] = level
             for port in port_states:
                 port[0] -= level * port[index + 1]

@@ -1,4 +1,4 @@
-"""The active flows of the vector solver, as arrays in order of arrival.
+"""The active flows of the NumPy-based rate solver, as arrays in order of arrival.
 
 A flow's progress is stored as a point and a slope, so no rounding error accumulates between rate
 changes.
@@ -20,7 +20,7 @@ from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPe
 
 
 class FlowTable:
-    """The active flows, with one array entry per flow.
+    """The sizes, rates and progress of the active network flows, as parallel arrays.
 
     Fields:
         size: Bytes on a link with a fraction of 1; infinite if the flow never ends.
@@ -52,12 +52,14 @@ class FlowTable:
         cpu_per_byte: SecondsPerByte | FloatArray = 0.0,
     ) -> None:
         """Add flows with a rate of zero."""
-        num_flows, existing = len(size), self.flows
+        num_flows, existing_flows = len(size), self.flows
         self.flows = Flows(
-            np.concatenate([existing.offsets, flows.offsets[1:] + existing.offsets[-1]]),
-            np.concatenate([existing.link, flows.link]),
-            np.concatenate([existing.fraction, flows.fraction]),
-            np.concatenate([existing.weight, flows.weight]),
+            np.concatenate(
+                [existing_flows.offsets, flows.offsets[1:] + existing_flows.offsets[-1]]
+            ),
+            np.concatenate([existing_flows.link, flows.link]),
+            np.concatenate([existing_flows.fraction, flows.fraction]),
+            np.concatenate([existing_flows.weight, flows.weight]),
         )
         zeros = np.zeros(num_flows)
         self.size = np.concatenate([self.size, size])
@@ -87,7 +89,7 @@ class FlowTable:
         return ends
 
     def bytes_sent(self, now: Seconds) -> FloatArray:
-        """Return the bytes that each flow has sent on a link with a fraction of 1."""
+        """Return the bytes that each flow has sent on its busiest link until `now`."""
         sent_since = np.zeros(len(self)) + self.rate * (now - self.last_update)
         return np.minimum(self.sent + sent_since, self.size)
 
@@ -115,7 +117,7 @@ class FlowTable:
 def build_single_flow(
     links: IntArray, sizes: FloatArray, weight: Count
 ) -> tuple[Flows, FloatArray]:
-    """Build one flow from its bytes per link; also return those of its busiest link."""
+    """Build one flow from its bytes per link; also return the bytes on its busiest link."""
     if _has_duplicates(links):
         raise ValueError("a link appears twice in one job; sum its bytes")
     link, size = links[sizes > 0], sizes[sizes > 0]
@@ -128,9 +130,9 @@ def build_single_flow(
 def _has_duplicates(links: IntArray) -> bool:
     """Return whether a link appears twice, without sorting a possibly long array."""
     positions = np.arange(len(links))
-    last = np.empty(links.max(initial=-1) + 1, np.int64)
-    last[links] = positions
-    return bool((last[links] != positions).any())
+    last_position = np.empty(links.max(initial=-1) + 1, np.int64)
+    last_position[links] = positions
+    return bool((last_position[links] != positions).any())
 
 
 def select_flows(flows: Flows, indices: IntArray) -> Flows:
@@ -142,17 +144,19 @@ def select_flows(flows: Flows, indices: IntArray) -> Flows:
 
 
 def connected_flows(flows: Flows, links: BoolArray) -> BoolArray:
-    """Return a mask of the flows connected to a mask of links through shared links."""
+    """Return a mask of the flows that reach the masked `links` through shared links."""
     is_connected: BoolArray = np.zeros(len(flows.weight), bool)
     is_reached = links.copy()
-    counts = np.diff(flows.offsets)
+    hops_per_flow = np.diff(flows.offsets)
     while True:
         # `reduceat` is wrong for empty segments, so every flow must have a link.
-        updated: BoolArray = np.logical_or.reduceat(is_reached[flows.link], flows.offsets[:-1])
-        if updated.all() or np.array_equal(updated, is_connected):
-            return updated
-        is_connected = updated
-        is_reached[flows.link[np.repeat(is_connected, counts)]] = True
+        new_is_connected: BoolArray = np.logical_or.reduceat(
+            is_reached[flows.link], flows.offsets[:-1]
+        )
+        if new_is_connected.all() or np.array_equal(new_is_connected, is_connected):
+            return new_is_connected
+        is_connected = new_is_connected
+        is_reached[flows.link[np.repeat(is_connected, hops_per_flow)]] = True
 
 
 def capped_fair_rates(flows: Flows, max_rate: FloatArray, bandwidth: FloatArray) -> FloatArray:

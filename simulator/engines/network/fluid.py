@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.binding_links import BindingLinks
+from rehearsal.simulator.engines.network.bottleneck_links import BottleneckLinks
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.flow_table import build_single_flow
 from rehearsal.simulator.engines.network.scalar_solver import (
@@ -41,7 +41,7 @@ MAX_SCALAR_LINKS = 128  # per flow
 
 
 class _PreparedFlow(NamedTuple):
-    """A flow in the forms that the solvers need.
+    """A network flow, converted once for both the scalar and the vector rate solver.
 
     Fields:
         original: The caller's flow, kept alive because its id is the cache key.
@@ -56,14 +56,14 @@ class _PreparedFlow(NamedTuple):
 
 
 class FluidNetwork:
-    """A set of links and the flows that currently share them.
+    """A flow-level network simulation: links, and flows that share them max-min fairly.
 
     Fields:
         on_cpu_demand: Called at each change with the CPU cores that flows keep busy.
     """
 
     def __init__(
-        self, clock: Clock, bandwidth: ArrayLike, binding: BindingLinks | None = None
+        self, clock: Clock, bandwidth: ArrayLike, binding: BottleneckLinks | None = None
     ) -> None:
         """Start with idle links of positive `bandwidth` [B/s].
 
@@ -127,7 +127,7 @@ class FluidNetwork:
         uncontended_time: Seconds = 0.0,
         cpu_per_byte: SecondsPerByte = 0.0,
     ) -> Any:
-        """Like `start`, for a result of `build_single_flow` that is sent repeatedly.
+        """Start a flow from `build_single_flow` that recurs, and return its end event.
 
         The flow is cached by identity, so `max_rate` must be the same in every call.
         """
@@ -228,7 +228,7 @@ class FluidNetwork:
     def _start_in_either_solver(
         self, flow: Flow, uncontended_time: Seconds, latency: Seconds
     ) -> None:
-        """Start a flow that may meet vectorized flows or must delay its CPU demand."""
+        """Start a flow in the rate solver that holds its links, or retry after its latency."""
         links = flow.route.links
         meets_vector_flows = self._vector_solver.uses_any(links)
         if latency and (meets_vector_flows or flow.cpu_per_byte):
@@ -248,15 +248,15 @@ class FluidNetwork:
         timer.callbacks.append(lambda _: self.start_scalar_flow(flow, uncontended_time))
 
     def rates(self) -> list[BytesPerSecond]:
-        """Return the rate of every active flow, except uncontended vectorized ones."""
+        """Return the current rate of every active flow, except uncontended ones in arrays."""
         scalar_rates = [flow.rate for flow in self._scalar_solver.active_flows()]
         return scalar_rates + self._vector_solver.rates()
 
     def bytes_carried(self) -> FloatArray:
         """Return the bytes that each link has carried so far."""
-        total = self._vector_solver.bytes_carried()
-        self._scalar_solver.add_bytes_carried(total)
-        return total
+        bytes_per_link = self._vector_solver.bytes_carried()
+        self._scalar_solver.add_bytes_carried(bytes_per_link)
+        return bytes_per_link
 
     def _move_to_vector_solver(self, links: IntArray) -> None:
         """Hand the scalar flows connected to `links` over to the vector solver."""

@@ -22,7 +22,7 @@ from rehearsal.topologies.units import BytesPerSecond
 
 
 class HostLimits(NamedTuple):
-    """The rate at which a node can send or receive; infinite if its links are slower.
+    """The bandwidth limits that a node's host imposes; infinite if its links are slower.
 
     Fields:
         total: Limit for all messages.
@@ -45,7 +45,7 @@ NO_LIMITS = HostLimits()
 
 @dataclass(frozen=True, eq=False)
 class _HostLimitedRouter:
-    """A router with the virtual links of `HostLimits`."""
+    """A router that adds virtual links to enforce each host's bandwidth limits."""
 
     graph: Router
     limits: HostLimits

@@ -26,7 +26,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
-from rehearsal.topologies.graphs.layouts import ClosLayout
+from rehearsal.topologies.graphs.closed_form_routing import ClosRouting
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.ragged_arrays import (
     FloatArray,
@@ -49,13 +49,13 @@ _MAX_BATCH_ELEMENTS = 1 << 22  # orders × links at once, to bound memory
 
 
 class RingCosts(NamedTuple):
-    """The time per byte of each order: on its busiest link, and over all links."""
+    """The time per byte of each ring order: on its busiest link, and summed over links."""
 
     busiest: FloatArray
     total: FloatArray
 
     def argmin(self) -> int:
-        """Return the index of the first cheapest order."""
+        """Return the index of the cheapest ring order; ties go to the first."""
         scale = max(float(self.busiest.max(initial=0.0)), np.finfo(float).tiny)
         rounded = [np.round(cost / scale, _COST_DIGITS) for cost in self]
         # `lexsort` sorts by its last key first.
@@ -63,7 +63,7 @@ class RingCosts(NamedTuple):
 
 
 class RingHops:
-    """The routes of candidate ring hops, from which orders are costed."""
+    """The routes between pairs of hosts, from which ring orders' link loads are computed."""
 
     def __init__(self, router: Router, endpoint_pairs: IntArray) -> None:
         routes = router.routes(endpoint_pairs, bundled=True)
@@ -77,24 +77,28 @@ class RingHops:
         self.bundle_size = bundle_sizes[used_links] if len(used_links) else np.ones(1)
 
     def costs(self, orders: IntArray) -> RingCosts:
-        """Return the cost of each order, given as a row of hop indices."""
+        """Return the time per byte of each ring order, given as a row of host-pair indices."""
         batch_size = max(_MAX_BATCH_ELEMENTS // self.num_links, 1)
         batch_costs = [
-            self._batch_costs(orders[first : first + batch_size])
-            for first in range(0, len(orders), batch_size)
+            self._batch_costs(orders[batch_start : batch_start + batch_size])
+            for batch_start in range(0, len(orders), batch_size)
         ]
-        return RingCosts(*(np.concatenate(column) for column in zip(*batch_costs, strict=True)))
+        return RingCosts(
+            *(np.concatenate(cost_arrays) for cost_arrays in zip(*batch_costs, strict=True))
+        )
 
     def _batch_costs(self, orders: IntArray) -> RingCosts:
         shape = len(orders), self.num_links
         hop_index, positions = expand_groups(self.offsets, orders.reshape(-1))
-        row = hop_index // orders.shape[1]
-        key = row * self.num_links + self.link[positions]
-        load = segment_sum(key, self.time_per_byte[positions], shape[0] * shape[1]).reshape(shape)
+        order_index = hop_index // orders.shape[1]
+        order_link_index = order_index * self.num_links + self.link[positions]
+        load = segment_sum(
+            order_link_index, self.time_per_byte[positions], shape[0] * shape[1]
+        ).reshape(shape)
         return RingCosts(load.max(1), (load * self.bundle_size).sum(1))
 
     def single_hop_costs(self) -> RingCosts:
-        """Return the cost of each hop by itself."""
+        """Return the time per byte of each host pair's route when it is used alone."""
         hop = np.repeat(np.arange(self.num_hops), np.diff(self.offsets))
         busiest = np.zeros(self.num_hops)
         np.maximum.at(busiest, hop, self.time_per_byte)
@@ -103,9 +107,9 @@ class RingHops:
 
     @property
     def digest(self) -> bytes:
-        """A hash that is equal for hop sets with equal costs."""
-        columns = (self.offsets, self.link, self.time_per_byte, self.bundle_size)
-        return hashlib.sha256(b"".join(column.tobytes() for column in columns)).digest()
+        """A hash of the routes that is equal whenever all ring orders cost the same."""
+        arrays = (self.offsets, self.link, self.time_per_byte, self.bundle_size)
+        return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).digest()
 
 
 class RingSearch:
@@ -132,20 +136,20 @@ class RingSearch:
         return isinstance(other, RingSearch) and self._digest == other._digest
 
     def costs(self, orders: IntArray) -> RingCosts:
-        """Return the cost of each order, given as a row of host indices."""
+        """Return the time per byte of each ring order, given as a row of host indices."""
         return self.hops.costs(orders * self.num_hosts + np.roll(orders, -1, axis=1))
 
     def exhaustive(self) -> IntArray:
-        """Return the best of all orders that start at index 0."""
+        """Return the cheapest ring order by trying all that start at host 0."""
         return self._best(_all_orders(self.num_hosts))
 
     def greedy_orders(self) -> IntArray:
         """Return the nearest-neighbour tour from each host."""
-        walks = nearest_neighbour_tours(self.hop_costs.total, np.arange(self.num_hosts))
-        return np.array([rotate_to_zero(walk) for walk in walks])
+        tours = nearest_neighbour_tours(self.hop_costs.total, np.arange(self.num_hosts))
+        return np.array([rotate_to_zero(tour) for tour in tours])
 
     def two_opt(self, orders: IntArray) -> IntArray:
-        """Take the best of `orders` and reverse segments while that helps."""
+        """Improve the cheapest of `orders` by 2-opt, reversing stretches while that helps."""
         order = self._best(orders)
         for _ in range(_MAX_TWO_OPT_ROUNDS):
             if self._meets_lower_bound(order):
@@ -157,7 +161,7 @@ class RingSearch:
         return order
 
     def _best(self, orders: IntArray) -> IntArray:
-        """Return the first cheapest order.
+        """Return the cheapest of the ring orders; ties go to the first.
 
         The single-hop costs give an order's total and a lower bound for its busiest link, so link
         loads are summed only for orders that may beat the most promising one.
@@ -176,8 +180,8 @@ class RingSearch:
         is_candidate &= lower_bounds.busiest <= busiest + slack
         is_candidate |= lower_bounds.busiest < busiest - slack
         is_candidate[most_promising] = True
-        best: IntArray = orders[is_candidate][self.costs(orders[is_candidate]).argmin()]
-        return best
+        best_order: IntArray = orders[is_candidate][self.costs(orders[is_candidate]).argmin()]
+        return best_order
 
     def _meets_lower_bound(self, order: IntArray) -> bool:
         """Return whether every host sends to its nearest, which is optimal."""
@@ -190,19 +194,19 @@ class RingSearch:
 
 @cache
 def _all_orders(num_hosts: int) -> IntArray:
-    """Return all orders that start at index 0."""
+    """Return all permutations of the hosts that start with host 0, one per row."""
     return np.array([(0, *rest) for rest in permutations(range(1, num_hosts))], np.int64)
 
 
 def nearest_neighbour_tours(distance: FloatArray | IntArray, starts: IntArray) -> IntArray:
-    """Return one greedy tour per start; ties go to the lowest index."""
+    """Return a nearest-neighbour tour from each start host; ties go to the lowest index."""
     costs = np.asarray(distance, np.float64)
     if distance.dtype.kind == "f":
         costs = (costs / (float(costs.max()) or 1.0)).round(_COST_DIGITS)
-    walk, order = np.arange(len(starts)), [starts]
+    tour_index, order = np.arange(len(starts)), [starts]
     visited = np.zeros((len(starts), len(distance)))
     for _ in range(len(distance) - 1):
-        visited[walk, order[-1]] = np.inf
+        visited[tour_index, order[-1]] = np.inf
         order.append((costs[order[-1]] + visited).argmin(1))
     return np.stack(order, 1)
 
@@ -213,12 +217,14 @@ def rotate_to_zero(order: IntArray) -> IntArray:
 
 
 def _two_opt_moves(order: IntArray) -> IntArray:
-    """Return all orders with one segment reversed; the first entry stays."""
-    first, last = np.triu_indices(len(order) - 1, 1)
-    first, last = first[:, None] + 1, last[:, None] + 1
+    """Return all ring orders with one stretch of hosts reversed; the first host stays."""
+    reversal_start, reversal_end = np.triu_indices(len(order) - 1, 1)
+    reversal_start, reversal_end = reversal_start[:, None] + 1, reversal_end[:, None] + 1
     position = np.arange(len(order))
-    is_in_segment = (position >= first) & (position <= last)
-    neighbours: IntArray = order[np.where(is_in_segment, first + last - position, position)]
+    is_reversed = (position >= reversal_start) & (position <= reversal_end)
+    neighbours: IntArray = order[
+        np.where(is_reversed, reversal_start + reversal_end - position, position)
+    ]
     return neighbours
 
 
@@ -257,7 +263,7 @@ def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
 
 @lru_cache(maxsize=256)
 def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
-    """Search once for all plans on the same graph, such as the layouts of a search."""
+    """Search for the best ring order, cached for all plans on the same network topology."""
     ring = np.array(hosts, np.int64)
     if len(ring) <= MAX_EXHAUSTIVE_HOSTS:
         order = _run_search(RingSearch(router, hosts), ())
@@ -283,29 +289,35 @@ def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> lis
     All rings take the first's permutation unless their initial order is better. Loads are those of
     all rings at once.
     """
-    initial = np.array(rings, np.int64)
+    initial_orders = np.array(rings, np.int64)
     index_by_host = {host: index for index, host in enumerate(rings[0])}
     best_hosts = _cached_best_order(router, rings[0]).hosts
-    reordered = initial[:, [index_by_host[host] for host in best_hosts]]
-    orders = initial[None] if np.array_equal(reordered, initial) else np.stack([initial, reordered])
+    reordered = initial_orders[:, [index_by_host[host] for host in best_hosts]]
+    orders = (
+        initial_orders[None]
+        if np.array_equal(reordered, initial_orders)
+        else np.stack([initial_orders, reordered])
+    )
     costs = _order_costs(router, orders)
-    best = costs.argmin()
-    load, initial_load = (_round_load(costs.busiest[order_index]) for order_index in (best, 0))
+    best_index = costs.argmin()
+    load, initial_load = (
+        _round_load(costs.busiest[order_index]) for order_index in (best_index, 0)
+    )
     return [
         RingOrder(hosts=tuple(hosts), load=load, initial_load=initial_load, is_optimal=False)
-        for hosts in orders[best].tolist()
+        for hosts in orders[best_index].tolist()
     ]
 
 
 def _is_healthy_clos(router: Router) -> bool:
-    """Return whether the graph acts as a tree of switches, within and across nodes."""
+    """Return whether the topology is an intact tree of switches within and across nodes."""
     if isinstance(router, ClusterGraph):
         node = router.node.network
         is_star = node.num_switches == 1 and node.num_links == 2 * node.num_hosts
         return is_star and _is_healthy_clos(router.inter_node)
     return (
         isinstance(router, RoutedNetwork)
-        and isinstance(router.network.layout, ClosLayout)
+        and isinstance(router.network.layout, ClosRouting)
         and router.spread == "split"
         and not (router.failed or router.network.degraded_links)
     )
@@ -313,7 +325,7 @@ def _is_healthy_clos(router: Router) -> bool:
 
 @lru_cache(maxsize=16)
 def _run_search(search: RingSearch, initial_orders: tuple[tuple[int, ...], ...]) -> IntArray:
-    """Try all orders, or improve the `initial_orders` if there are any."""
+    """Return the best ring order: exhaustively, or by 2-opt from `initial_orders`."""
     if not initial_orders:
         return search.exhaustive()
     return search.two_opt(np.concatenate([np.array(initial_orders), search.greedy_orders()]))
@@ -329,14 +341,14 @@ def _round_load(load: float) -> float:
 
 
 def _order_costs(router: Router, orders: IntArray) -> RingCosts:
-    """Return the cost of each order: a row of hosts, or one row per concurrent ring."""
+    """Return the time per byte of each ring order, for one ring or several at once."""
     endpoint_pairs = np.stack([orders, np.roll(orders, -1, axis=-1)], -1)
     hop_indices = np.arange(orders.size).reshape(len(orders), -1)
     return RingHops(router, endpoint_pairs.reshape(-1, 2)).costs(hop_indices)
 
 
 def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]:
-    """Yield orders that suit the kind of network, each starting at index 0."""
+    """Yield candidate ring orders that suit the kind of topology, starting at host 0."""
     yield rotate_to_zero(np.argsort(ring, kind="stable"))
     if isinstance(router, ClusterGraph):
         yield from _iter_node_by_node_orders(router, ring)
@@ -375,15 +387,15 @@ def snake_positions(network: Network) -> IntArray:
     return position
 
 
-def _iter_node_by_node_orders(machine: ClusterGraph, ring: IntArray) -> Iterator[IntArray]:
-    """Yield orders that visit each node once, with every possible entry device.
+def _iter_node_by_node_orders(topology: ClusterGraph, ring: IntArray) -> Iterator[IntArray]:
+    """Yield ring orders that visit each node once, with every possible entry device.
 
     Nodes are in the best order for the network, and devices in the best for their node.
     """
-    node, device = np.divmod(ring, machine.node.num_devices)
+    node, device = np.divmod(ring, topology.node.num_devices)
     node_ids, first_index, node_index = np.unique(node, return_index=True, return_inverse=True)
-    nodes = best_ring_order(machine.inter_node, node[np.sort(first_index)].tolist()).hosts
-    single_node = ClusterGraph(inter_node=single_node_network(), node=machine.node)
+    nodes = best_ring_order(topology.inter_node, node[np.sort(first_index)].tolist()).hosts
+    single_node = ClusterGraph(inter_node=single_node_network(), node=topology.node)
     local_rings: dict[tuple[int, ...], tuple[int, ...]] = {}
     local_position = np.zeros(len(ring), np.int64)
     members, offsets = group_by_key(node_index, len(node_ids))

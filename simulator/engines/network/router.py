@@ -24,7 +24,7 @@ class Router(Hashable, Protocol):
 
     @property
     def representative(self) -> IntArray:
-        """For each link, the representative of its bundle of equally loaded links."""
+        """For each link, the link that is simulated in place of all equally loaded ones."""
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         """Return the route of each `(sender, receiver)` row of `pairs`.

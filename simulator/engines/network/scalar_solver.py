@@ -1,4 +1,4 @@
-"""The scalar solver of the fluid network, for flows that meet few others.
+"""A pure-Python solver of max-min fair rates, for flows that share links with few others.
 
 NumPy's call overhead exceeds the work for a single message, so this solver uses Python numbers. A
 flow that slows no other gets its rate at once, and a timer for its end. Any other change updates
@@ -29,7 +29,7 @@ OnEnd = Callable[[Any], None]  # gets a list or array of the indices of flows th
 _FAIRNESS_TOLERANCE = 1.0 - 2.0**-42  # for comparing rates, and loads with bandwidths
 
 _MAX_CACHED_FLOWS = 64  # per set
-_MAX_CACHED_SETS = 10_000
+_MAX_CACHED_FLOW_SETS = 10_000
 
 # Rate and bottleneck link by route id. Holding the route keeps its id from being reused.
 _CachedRates = Mapping[int, tuple[BytesPerSecond, int, "FlowRoute"]]
@@ -37,7 +37,7 @@ FlowsByLink = Mapping[int, Mapping["Flow", Ratio]]  # with the fraction of each 
 
 
 class FlowRoute(NamedTuple):
-    """The links of one flow.
+    """The links that one network flow crosses, and its rate without contention.
 
     Fields:
         links: Distinct link indices; at least one.
@@ -53,7 +53,7 @@ class FlowRoute(NamedTuple):
 def build_flow_routes(
     flows: Flows, bandwidth: FloatArray, max_rate: BytesPerSecond | FloatArray
 ) -> list[FlowRoute]:
-    """Convert flows from arrays to routes; `max_rate` is per flow or for all."""
+    """Convert CSR flows to one `FlowRoute` each; `max_rate` is per flow or for all."""
     bottleneck_rates = np.full(len(flows.weight), np.inf)
     flow_index = np.repeat(np.arange(len(bottleneck_rates)), np.diff(flows.offsets))
     np.minimum.at(bottleneck_rates, flow_index, bandwidth[flows.link] / flows.fraction)
@@ -61,13 +61,13 @@ def build_flow_routes(
     hops = list(zip(link, flows.fraction.tolist(), strict=True))
     rates = np.minimum(bottleneck_rates, max_rate).tolist()
     return [
-        FlowRoute(tuple(link[first:last]), tuple(hops[first:last]), rate)
-        for (first, last), rate in zip(pairwise(flows.offsets.tolist()), rates, strict=True)
+        FlowRoute(tuple(link[start:end]), tuple(hops[start:end]), rate)
+        for (start, end), rate in zip(pairwise(flows.offsets.tolist()), rates, strict=True)
     ]
 
 
 class Flow:
-    """One active flow, whose progress is linear between rate changes.
+    """One active network flow, whose progress is linear between rate changes.
 
     Fields:
         size: Bytes to send; infinite for a flow that never ends.
@@ -126,7 +126,7 @@ class Flow:
         return self
 
     def bytes_sent(self, now: Seconds) -> Bytes:
-        """Return the bytes sent so far on a link with a fraction of 1."""
+        """Return the bytes that the flow has sent on its busiest link until `now`."""
         sent_since = self.rate * max(now - self.last_update, 0.0)
         return min(self.sent_before + sent_since, self.size)
 
@@ -138,7 +138,7 @@ class Flow:
 
 
 class ScalarSolver:
-    """Simulates flows on the links that `VectorSolver` does not use.
+    """Simulates network flows one by one in pure Python, where few of them share links.
 
     Fields:
         num_solved: Number of flow rates computed, summed over all changes.
@@ -177,7 +177,7 @@ class ScalarSolver:
         return bool(flows_by_link) and not flows_by_link.keys().isdisjoint(links.tolist())
 
     def start(self, flow: Flow, uncontended_time: Seconds = 0.0, latency: Seconds = 0.0) -> None:
-        """Start a flow; see `FluidNetwork.start_scalar_flow`.
+        """Start a flow after `latency`, taking `uncontended_time` if given and it stays alone.
 
         A flow on idle links reserves them even during its latency, so its end is known at once.
         Another flow that arrives in the meantime cancels the reservation.
@@ -195,24 +195,24 @@ class ScalarSolver:
 
     def release(self, links: IntArray) -> list[Flow]:
         """Remove and return the flows connected to `links`, with their remaining sizes."""
-        connected: dict[Flow, None] = {}
-        stack = links.tolist()
-        seen: set[int] = set()
-        while stack:
-            link = stack.pop()
-            if link not in seen:
-                seen.add(link)
+        connected_flow_set: dict[Flow, None] = {}
+        pending_links = links.tolist()
+        seen_links: set[int] = set()
+        while pending_links:
+            link = pending_links.pop()
+            if link not in seen_links:
+                seen_links.add(link)
                 self._cancel_reservation(link)
                 for flow in self._flows_by_link.get(link, ()):
-                    if flow not in connected:
-                        connected[flow] = None
-                        stack += flow.route.links
+                    if flow not in connected_flow_set:
+                        connected_flow_set[flow] = None
+                        pending_links += flow.route.links
         now = self.clock.now
-        for flow in connected:
+        for flow in connected_flow_set:
             bytes_sent = flow.bytes_sent(now)
             self._remove(flow, bytes_sent)
             flow.size -= bytes_sent
-        return list(connected)
+        return list(connected_flow_set)
 
     def active_flows(self) -> list[Flow]:
         """Return the flows whose latency has passed."""
@@ -280,13 +280,13 @@ class ScalarSolver:
     def _cancel_reservation(self, link: int) -> None:
         """Remove a flow that has reserved the link but not started, and retry it later."""
         for flow in self._flows_by_link.get(link, ()):
-            wait = flow.last_update - self.clock.now
-            if wait > 0:
+            time_until_start = flow.last_update - self.clock.now
+            if time_until_start > 0:
                 self._remove(flow, 0.0)
                 is_at_max_rate = flow.rate == flow.route.max_rate
                 uncontended_time = 0.0 if is_at_max_rate else flow.size / flow.rate
                 flow.rate = 0.0
-                self._start_later(flow, uncontended_time, wait)
+                self._start_later(flow, uncontended_time, time_until_start)
             # A reserving flow is alone on its link, so checking the first is enough.
             return
 
@@ -325,10 +325,10 @@ class ScalarSolver:
         """Update the rates of the flows that the changes affect."""
         self._is_solve_pending = False
         now = self.clock.now
-        affected = self._rate_cache.update(self._changed_links)
+        affected_flows = self._rate_cache.update(self._changed_links)
         self._changed_links.clear()
-        self.num_solved += len(affected)
-        for flow in affected:
+        self.num_solved += len(affected_flows)
+        for flow in affected_flows:
             if abs(flow.new_rate - flow.rate) <= flow.rate * _RATE_TOLERANCE:
                 flow.new_rate = flow.rate
             elif flow.last_update <= now:
@@ -363,15 +363,15 @@ class ScalarSolver:
         # Timers cannot be cancelled, so a superseded one still fires.
         if timer_time != self._timer_time:
             return
-        latest = max(self.clock.now * (1.0 + TIME_TOLERANCE), self._timer_time)
+        latest_end = max(self.clock.now * (1.0 + TIME_TOLERANCE), self._timer_time)
         self._timer_time = _INFINITY
         ended_by_callback: dict[OnEnd, list[int]] = {}
         end_heap = self._end_heap
-        while end_heap and end_heap[0][0] <= latest:
+        while end_heap and end_heap[0][0] <= latest_end:
             check_time, _, flow = heapq.heappop(end_heap)
             if flow.scheduled_check != check_time:
                 continue
-            if flow.end > latest:
+            if flow.end > latest_end:
                 self._schedule_check(flow)
             else:
                 self._remove(flow, flow.size)
@@ -401,7 +401,7 @@ class RateCache:
         self._cache: dict[tuple[int, ...], _CachedRates] = {}  # by route ids
 
     def update(self, changed_links: Collection[int]) -> Collection[Flow]:
-        """Return the flows that a change may affect, with `new_rate` set.
+        """Set `new_rate` of the flows that the changed links may affect, and return them.
 
         `changed_links` are those that flows have joined or left since the last call.
         """
@@ -409,63 +409,63 @@ class RateCache:
         connected = _connected_flows(flows_by_link, changed_links)
         if connected is None:
             return update_affected_rates(flows_by_link, self._bandwidth, changed_links)
-        key = tuple(sorted([id(flow.route) for flow in connected]))
-        cached = self._cache.get(key)
-        if cached is None:
+        route_ids = tuple(sorted([id(flow.route) for flow in connected]))
+        cached_rates = self._cache.get(route_ids)
+        if cached_rates is None:
             _redistribute(flows_by_link, self._bandwidth, connected)
-            if len(self._cache) == _MAX_CACHED_SETS:
+            if len(self._cache) == _MAX_CACHED_FLOW_SETS:
                 self._cache.clear()
-            self._cache[key] = {
+            self._cache[route_ids] = {
                 id(flow.route): (flow.new_rate, flow.bottleneck_link, flow.route)
                 for flow in connected
             }
         else:
             for flow in connected:
-                flow.new_rate, flow.bottleneck_link, _ = cached[id(flow.route)]
+                flow.new_rate, flow.bottleneck_link, _ = cached_rates[id(flow.route)]
         return connected
 
 
 def _connected_flows(flows_by_link: FlowsByLink, links: Iterable[int]) -> Collection[Flow] | None:
     """Return the flows connected to `links`, or None if there are too many to cache."""
     connected: dict[Flow, None] = {}  # an ordered set, so that results are reproducible
-    queue = list(links)
-    seen = set(queue)
-    for link in queue:  # the list grows during the iteration
+    pending_links = list(links)
+    seen_links = set(pending_links)
+    for link in pending_links:  # the list grows during the iteration
         for flow in flows_by_link.get(link, ()):
             if flow not in connected:
                 connected[flow] = None
                 if len(connected) > _MAX_CACHED_FLOWS:
                     return None
                 for next_link in flow.route.links:
-                    if next_link not in seen:
-                        seen.add(next_link)
-                        queue.append(next_link)
+                    if next_link not in seen_links:
+                        seen_links.add(next_link)
+                        pending_links.append(next_link)
     return connected
 
 
 def update_affected_rates(
     flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond], changed_links: Iterable[int]
 ) -> Collection[Flow]:
-    """Return the flows that a change affects, with `new_rate` set.
+    """Set `new_rate` of the flows that the changed links affect, and return them.
 
     Rates are fair if each flow has a saturated link on which no flow has a higher rate per weight.
     The flows on changed links first redistribute the bandwidth that all others leave. Wherever the
     condition then fails, the link's other flows join, until it holds everywhere.
     """
-    affected: dict[Flow, Ratio] = {}
+    affected_flows: dict[Flow, Ratio] = {}
     for link in changed_links:
-        affected.update(flows_by_link.get(link, ()))
-    joining = affected
-    while joining:
-        shared_links = _redistribute(flows_by_link, bandwidth, affected)
-        joining = {}
+        affected_flows.update(flows_by_link.get(link, ()))
+    joining_flows = affected_flows
+    while joining_flows:
+        shared_links = _redistribute(flows_by_link, bandwidth, affected_flows)
+        joining_flows = {}
         for link in shared_links:
             link_flows = flows_by_link[link]
-            is_covered = link_flows.keys() <= affected.keys()
+            is_covered = link_flows.keys() <= affected_flows.keys()
             if not (is_covered or _is_fair(link, link_flows, bandwidth[link])):
-                joining.update(link_flows)
-        affected.update(joining)
-    return affected
+                joining_flows.update(link_flows)
+        affected_flows.update(joining_flows)
+    return affected_flows
 
 
 def _redistribute(
@@ -489,7 +489,7 @@ def _redistribute(
 def _progressive_fill(
     flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond], shared_links: Iterable[int]
 ) -> None:
-    """Raise the rates together until links saturate, lowest level first.
+    """Raise flow rates together until links saturate, giving max-min fair rates.
 
     A flow that reaches its maximum rate first leaves the rest to the others. A level that was
     computed before more flows settled is too low and is recomputed.
@@ -506,21 +506,21 @@ def _progressive_fill(
             level = _saturation_level(link_flows, bandwidth[link])
             heapq.heapreplace(levels, (level, num_settled, link))
             continue
-        rising = [flow for flow in link_flows if flow.new_rate < 0.0]
-        capped = [flow for flow in rising if flow.route.max_rate <= level * flow.weight]
-        for flow in capped:
+        rising_flows = [flow for flow in link_flows if flow.new_rate < 0.0]
+        capped_flows = [flow for flow in rising_flows if flow.route.max_rate <= level * flow.weight]
+        for flow in capped_flows:
             flow.new_rate = flow.route.max_rate
-        if not capped:
-            for flow in rising:
+        if not capped_flows:
+            for flow in rising_flows:
                 flow.new_rate, flow.bottleneck_link = level * flow.weight, link
             heapq.heappop(levels)
-        num_settled += len(capped or rising)
+        num_settled += len(capped_flows or rising_flows)
 
 
 def _saturation_level(
     link_flows: Mapping[Flow, Ratio], bandwidth: BytesPerSecond
 ) -> BytesPerSecond:
-    """Return the rate per weight that saturates a link; infinite if none rises."""
+    """Return the rate per flow weight that saturates a link; infinite if all are fixed."""
     demand = 0.0
     for flow, fraction in link_flows.items():
         if flow.new_rate < 0.0:

@@ -12,7 +12,8 @@ Traffic is simulated in one of four forms:
 
 * rounds: replaces expanded beyond `MAX_EXPANDED_MESSAGES`. Each round is simulated once in
   isolation and becomes a flow of that duration, with a barrier after it. No rank can run ahead. If
-  a single repeated round is exact as a flow (`lockstep_phase`), as any ring is, this form starts
+  a single repeated round is exact as a flow (`build_lockstep_phase`), as any ring is, this form
+  starts
   beyond `MAX_LOCKSTEP_MESSAGES`.
 
 * whole: on request, for steps with very many collectives. The traffic is one flow with the same
@@ -31,23 +32,23 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.expanded import ExpandedSimulation
-from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.simulator.engines.network.phases import (
+from rehearsal.simulator.engines.network.collective_phases import (
     FlowPhase,
     bottleneck_round_time,
+    build_even_phase,
+    build_lockstep_phase,
+    build_timed_phase,
+    build_uniform_phase,
     collapse_phases,
-    even_phase,
-    lockstep_phase,
     merge_similar_phases,
     messages_end_together,
     staggered_time,
     sum_link_loads,
-    timed_phase,
-    uniform_phase,
 )
-from rehearsal.simulator.engines.network.routed_messages import RoutedRound, RoutedRounds
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.fluid import FluidNetwork
+from rehearsal.simulator.engines.network.per_message_simulation import PerMessageSimulation
+from rehearsal.simulator.engines.network.routed_rounds import RoutedRound, RoutedRounds
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, SecondsPerByte
@@ -58,7 +59,7 @@ MAX_LOCKSTEP_MESSAGES = 2_000
 
 @dataclass(frozen=True, slots=True)
 class IsolatedRounds:
-    """Rounds on a private network; equal if they differ only in link numbers.
+    """A collective's rounds on a copy of only their links, hashable to cache their time.
 
     Only the links in use are kept, renumbered in order of appearance. Equal collectives on equal
     parts of a network, such as those of different pipeline stages, are thus simulated once.
@@ -85,7 +86,7 @@ class IsolatedRounds:
         start_delays: FloatArray,
         max_rate: BytesPerSecond,
     ) -> IsolatedRounds:
-        """Extract rounds from a network whose links have the given bandwidths."""
+        """Copy rounds onto a private network that has only the links that they use."""
         links = [round_.flows.link for round_ in rounds]
         used_links, link = factorize(np.concatenate(links))
         links_by_round = np.split(link, np.cumsum(list(map(len, links[:-1])), dtype=int))
@@ -96,8 +97,8 @@ class IsolatedRounds:
         digest = hashlib.sha256(bandwidth[used_links].tobytes() + start_delays.tobytes())
         for round_ in renumbered_rounds:
             digest.update(repr((round_.count, len(round_.size))).encode())
-            columns = (round_.sender, round_.receiver, round_.size, round_.latency, *round_.flows)
-            digest.update(b"".join(column.tobytes() for column in columns))
+            arrays = (round_.sender, round_.receiver, round_.size, round_.latency, *round_.flows)
+            digest.update(b"".join(array.tobytes() for array in arrays))
         used_bandwidth = bandwidth[used_links]
         return cls(
             digest.digest(), renumbered_rounds, used_links, used_bandwidth, start_delays, max_rate
@@ -105,11 +106,13 @@ class IsolatedRounds:
 
 
 @lru_cache(maxsize=32)
-def simulate_isolated(isolated: IsolatedRounds) -> Seconds:
-    """Return the arrival time of the last message."""
+def simulate_isolated(isolated_rounds: IsolatedRounds) -> Seconds:
+    """Simulate rounds message by message on idle links; return when the last arrives."""
     clock = Clock()
-    network = FluidNetwork(clock, isolated.bandwidth)
-    ExpandedSimulation(network, isolated.rounds, isolated.start_delays, isolated.max_rate)
+    network = FluidNetwork(clock, isolated_rounds.bandwidth)
+    PerMessageSimulation(
+        network, isolated_rounds.rounds, isolated_rounds.start_delays, isolated_rounds.max_rate
+    )
     clock.run()
     return clock.now
 
@@ -145,7 +148,7 @@ SimulationForm = Literal["fluid", "expanded", "rounds", "whole"]
 
 @dataclass(frozen=True, eq=False)
 class Traffic:
-    """Routed rounds of messages, with their latencies and rate limits.
+    """The network traffic of a collective or send: routed rounds, latencies and rate caps.
 
     Fields:
         bandwidth: Bandwidth of every link [B/s].
@@ -204,12 +207,12 @@ class Traffic:
 
     @property
     def is_even(self) -> bool:
-        """Whether the fluid form is exact on an otherwise idle network."""
+        """Whether one fluid flow per round gives the exact time on an otherwise idle network."""
         return self._even_phases is not None
 
     @property
     def form(self) -> SimulationForm:
-        """The form in which `run` simulates the traffic."""
+        """The level of detail at which the traffic is simulated, from one flow to messages."""
         if self.single_flow:
             return "whole"
         if self.is_even:
@@ -220,14 +223,14 @@ class Traffic:
 
     @property
     def is_exact(self) -> bool:
-        """Whether an uncontended `run` ends when a message-by-message one would."""
+        """Whether the simulated time on an idle network equals the message-by-message time."""
         if self.form != "rounds" or self._lockstep_phase is not None:
             return True
         return len(self.rounds) == 1 and self.rounds[0].count == 1
 
     @cached_property
     def num_events(self) -> int:
-        """The number of messages or flows that one `run` starts."""
+        """The number of messages or flows that simulating this traffic once starts."""
         return len(self._phases) if self.is_sequential() else self.rounds.num_messages
 
     @cached_property
@@ -242,14 +245,14 @@ class Traffic:
         isolated = self._isolated_rounds
         bandwidth = isolated.bandwidth
         phases = [
-            timed_phase(round_, bandwidth, bottleneck_round_time(round_, bandwidth))
+            build_timed_phase(round_, bandwidth, bottleneck_round_time(round_, bandwidth))
             for round_ in isolated.rounds
         ]
         phase = collapse_phases(phases, bandwidth, time)
         return replace(self, single_flow=replace(phase, link=isolated.original_links[phase.link]))
 
     def repeated(self, num_calls: int) -> Traffic:
-        """Return `num_calls` back-to-back calls as a single flow."""
+        """Return the traffic of `num_calls` back-to-back calls, as a single flow."""
         one_call = self.as_one_flow
         if num_calls == 1:
             return one_call
@@ -274,7 +277,7 @@ class Traffic:
         return max(self._isolated_time, self.min_time)
 
     def bottleneck_time(self) -> Seconds:
-        """Return a quick estimate, for comparing layouts of one collective.
+        """Estimate the time from each round's busiest link, to compare device orders quickly.
 
         T = base latency + Σ over rounds (largest α + largest bytes / bandwidth of a link)
 
@@ -289,13 +292,13 @@ class Traffic:
         return total_link_bytes([(self, 1)])
 
     def flows(self, *, expanded: bool = False) -> Iterable[Flows]:
-        """Return each distinct set of flows that `run` starts."""
+        """Return each distinct set of flows that simulating this traffic starts."""
         if self.is_sequential(expanded=expanded):
             return [phase.flow[0] for phase in self._phases]
         return [round_.flows for round_ in self.rounds]
 
     def is_sequential(self, *, expanded: bool = False) -> bool:
-        """Return whether one run has only one of these flow sets active at a time."""
+        """Return whether the traffic runs as consecutive flows rather than message by message."""
         return not (expanded or self.form == "expanded") or not self.rounds
 
     def shifted(self, offset: int) -> Traffic:
@@ -303,18 +306,20 @@ class Traffic:
         return replace(self, rounds=self.rounds.shifted(offset), single_flow=None)
 
     def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
-        """Send everything and return an event that triggers with the end time.
+        """Start the traffic on `network` and return an event that triggers with its end time.
 
         `expanded` forces a message-by-message simulation.
         """
         clock = network.clock
         done, earliest_end = clock.event(), clock.now + self.min_time
         if self.is_sequential(expanded=expanded):
-            runner = _PhaseRunner(network, self._phases, self._cpu_per_byte, done, earliest_end)
-            runner.start_next(self._start_time)
+            phase_runner = _PhaseRunner(
+                network, self._phases, self._cpu_per_byte, done, earliest_end
+            )
+            phase_runner.start_next(self._start_time)
             return done
         start_delays, rounds = self.start_delays + self.base_latency, self.rounds[:]
-        arrived = ExpandedSimulation(
+        arrived = PerMessageSimulation(
             network, rounds, start_delays, self.max_flow_rate, self._cpu_per_byte
         ).done
         if not self.min_time:
@@ -341,12 +346,12 @@ class Traffic:
 
     @cached_property
     def _even_phases(self) -> tuple[FlowPhase, ...] | None:
-        """One phase per round if all rounds are even, else None."""
+        """One flow per round if each round's messages start and end together; else None."""
         if self.start_delays.any() or not self.rounds.is_chained:
             return None
         phases = []
         for round_ in self.rounds:
-            phase = even_phase(round_, self.bandwidth, self.max_flow_rate)
+            phase = build_even_phase(round_, self.bandwidth, self.max_flow_rate)
             if phase is None:
                 break
             phases.append(phase)
@@ -359,14 +364,14 @@ class Traffic:
 
     @cached_property
     def _lockstep_phase(self) -> FlowPhase | None:
-        """The only round as one phase timed by its slowest message, if that is exact."""
+        """The single repeated round as one flow timed by its slowest message, if exact."""
         if len(self.rounds) != 1:
             return None
-        return lockstep_phase(self.rounds[0], self.bandwidth, self.max_flow_rate)
+        return build_lockstep_phase(self.rounds[0], self.bandwidth, self.max_flow_rate)
 
     @cached_property
     def _phases(self) -> tuple[FlowPhase, ...]:
-        """One phase per round, whether even or not."""
+        """The consecutive fluid flows that stand for the rounds, exactly or approximately."""
         if self.single_flow:
             return (self.single_flow,)
         if self._even_phases is not None:
@@ -394,18 +399,20 @@ class Traffic:
 
     def _simulate_round(self, round_: RoutedRound) -> FlowPhase:
         """Collapse a round into a phase that lasts as long as its messages in isolation."""
-        if uniform := uniform_phase(round_, self.bandwidth, self.max_flow_rate):
-            return uniform
+        if uniform_flow := build_uniform_phase(round_, self.bandwidth, self.max_flow_rate):
+            return uniform_flow
         time = staggered_time(round_, self.bandwidth, self.max_flow_rate)
         if time is None:
-            once, no_delay = [replace(round_, count=1)], self.start_delays * 0
-            local = IsolatedRounds.from_rounds(once, self.bandwidth, no_delay, self.max_flow_rate)
-            time = simulate_isolated(local)
-        return timed_phase(round_, self.bandwidth, time)
+            single_round, no_delay = [replace(round_, count=1)], self.start_delays * 0
+            isolated_rounds = IsolatedRounds.from_rounds(
+                single_round, self.bandwidth, no_delay, self.max_flow_rate
+            )
+            time = simulate_isolated(isolated_rounds)
+        return build_timed_phase(round_, self.bandwidth, time)
 
     @property
     def _isolated_rounds(self) -> IsolatedRounds:
-        """All messages on a private network."""
+        """The traffic's rounds on a private network of only the links that they use."""
         start_delays = self.start_delays + self.base_latency
         return IsolatedRounds.from_rounds(
             self.rounds[:], self.bandwidth, start_delays, self.max_flow_rate
@@ -413,18 +420,18 @@ class Traffic:
 
 
 def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:
-    """Sum the bytes per link over `(traffic, call count)` pairs of one builder."""
-    first = calls[0][0]
-    total = np.zeros(len(first.bandwidth))
-    for traffic, count in calls:
+    """Sum the bytes per link over `(traffic, call count)` pairs on the same network."""
+    first_traffic = calls[0][0]
+    bytes_per_link = np.zeros(len(first_traffic.bandwidth))
+    for traffic, num_calls in calls:
         link, size = traffic._link_bytes  # noqa: SLF001 - same module
-        total[link] += count * size
-    return first.rounds.expand_bundles(total)[: first.num_physical_links]
+        bytes_per_link[link] += num_calls * size
+    return first_traffic.rounds.expand_bundles(bytes_per_link)[: first_traffic.num_physical_links]
 
 
 @dataclass(slots=True)
 class _PhaseRunner:
-    """Runs phases in order, then triggers `done`, but not before `earliest_end`."""
+    """Runs a collective's flows in order, then triggers `done` at `earliest_end` or later."""
 
     network: FluidNetwork
     phases: Sequence[FlowPhase]
@@ -450,9 +457,9 @@ class _PhaseRunner:
         ).callbacks.append(lambda _: self.start_next())
 
 
-def _trigger_not_before(clock: Clock, done: Any, earliest: Seconds) -> None:
-    """Trigger an event with the time, now or at `earliest` if that is later."""
-    if clock.now >= earliest:
+def _trigger_not_before(clock: Clock, done: Any, earliest_time: Seconds) -> None:
+    """Trigger `done` now or at `earliest_time`, whichever is later, with that time."""
+    if clock.now >= earliest_time:
         done.succeed(clock.now)
     else:
-        clock.call_at(earliest, done.succeed, earliest)
+        clock.call_at(earliest_time, done.succeed, earliest_time)

@@ -1,4 +1,4 @@
-"""The vector solver of the fluid network, for thousands of flows or links.
+"""A NumPy solver of max-min fair rates, for thousands of flows or links.
 
 A few NumPy calls solve all changes of one instant, for all flows connected to them through shared
 links. A flow that has its links to itself needs no solving.
@@ -55,7 +55,7 @@ class UncontendedFlow:
 
     @property
     def link(self) -> IntArray:
-        """The links that it crosses."""
+        """The indices of the links that the flow crosses."""
         return self.flow.link
 
     @property
@@ -65,11 +65,11 @@ class UncontendedFlow:
 
     @property
     def cpu_demand(self) -> Count:
-        """The number of CPU cores that it keeps busy."""
+        """The number of CPU cores that the flow keeps busy."""
         return float(self.cpu_per_byte * self.size * self.fraction.sum() / (self.end - self.start))
 
     def progress(self, now: Seconds) -> Ratio:
-        """Return the fraction of its bytes that has been sent."""
+        """Return the fraction of the flow's bytes that has been sent by `now`."""
         return (now - self.start) / (self.end - self.start)
 
 
@@ -114,7 +114,7 @@ class UncontendedFlows:
 
 
 class VectorSolver:
-    """Simulates flows on the links that `ScalarSolver` does not use.
+    """Simulates network flows in NumPy arrays, where many of them share links.
 
     Fields:
         num_solved: Number of flow rates computed, summed over all changes.
@@ -200,7 +200,7 @@ class VectorSolver:
             )
 
     def release(self, links: Sequence[int]) -> list[Flow]:
-        """Remove the flows connected to `links` and return them in scalar form.
+        """Remove the flows connected to `links` and return them as `Flow` objects.
 
         If they have too many hops, they stay and the result is empty.
         """
@@ -208,9 +208,9 @@ class VectorSolver:
             self._make_contended(flow_id)
         is_reached = np.zeros(len(self.bandwidth), bool)
         is_reached[list(links)] = True
-        table = self._table
-        is_selected = connected_flows(table.flows, is_reached)
-        if np.diff(table.flows.offsets)[is_selected].sum() > MAX_SCALAR_SOLVER_HOPS:
+        flow_table = self._table
+        is_selected = connected_flows(flow_table.flows, is_reached)
+        if np.diff(flow_table.flows.offsets)[is_selected].sum() > MAX_SCALAR_SOLVER_HOPS:
             return []
         return self._extract(is_selected)
 
@@ -221,8 +221,10 @@ class VectorSolver:
 
     def bytes_carried(self) -> FloatArray:
         """Return the bytes that each link has carried so far."""
-        table, now = self._table, self.clock.now
-        total = self._finished_bytes + table.sum_by_link(table.bytes_sent(now), len(self.bandwidth))
+        flow_table, now = self._table, self.clock.now
+        total = self._finished_bytes + flow_table.sum_by_link(
+            flow_table.bytes_sent(now), len(self.bandwidth)
+        )
         self._uncontended.add_bytes_carried(total, now)
         return total
 
@@ -241,26 +243,26 @@ class VectorSolver:
         self.num_hops -= len(links)
 
     def _extract(self, is_selected: BoolArray) -> list[Flow]:
-        """Remove the selected flows and return them in scalar form."""
-        table = self._table
-        bytes_sent = table.bytes_sent(self.clock.now)[is_selected]
-        stopped = self._to_scalar_flows(np.flatnonzero(is_selected), bytes_sent)
-        for batch_id in table.batch_id[is_selected].tolist():
+        """Remove the selected flows from the arrays and return them as `Flow` objects."""
+        flow_table = self._table
+        bytes_sent = flow_table.bytes_sent(self.clock.now)[is_selected]
+        scalar_flows = self._to_scalar_flows(np.flatnonzero(is_selected), bytes_sent)
+        for batch_id in flow_table.batch_id[is_selected].tolist():
             self._leave_batch(batch_id, 1)
         self._remove(is_selected, bytes_sent)
         self._set_timer()
-        return stopped
+        return scalar_flows
 
     def _to_scalar_flows(self, indices: IntArray, bytes_sent: FloatArray) -> list[Flow]:
-        """Return the unsent remainder of some flows in scalar form."""
-        table = self._table
-        flows = select_flows(table.flows, indices)
-        columns = (
-            table.size[indices] - bytes_sent,
-            table.batch_id[indices],
-            table.batch_index[indices],
+        """Return the unsent remainder of the flows at `indices` as `Flow` objects."""
+        flow_table = self._table
+        flows = select_flows(flow_table.flows, indices)
+        flow_arrays = (
+            flow_table.size[indices] - bytes_sent,
+            flow_table.batch_id[indices],
+            flow_table.batch_index[indices],
             flows.weight,
-            table.cpu_per_byte[indices],
+            flow_table.cpu_per_byte[indices],
         )
         return [
             Flow(
@@ -272,8 +274,8 @@ class VectorSolver:
                 cpu_per_byte=cpu_per_byte,
             )
             for route, size, batch_id, index, weight, cpu_per_byte in zip(
-                build_flow_routes(flows, self.bandwidth, table.max_rate[indices]),
-                *(column.tolist() for column in columns),
+                build_flow_routes(flows, self.bandwidth, flow_table.max_rate[indices]),
+                *(array.tolist() for array in flow_arrays),
                 strict=True,
             )
         ]
@@ -297,10 +299,14 @@ class VectorSolver:
         if bytes_sent == flow.size:
             flow.done.succeed(self.clock.now)
             return
-        remaining = np.array([flow.size - bytes_sent])
+        remaining_bytes = np.array([flow.size - bytes_sent])
         finish = partial(trigger_done, flow.done, self.clock)
         self.start(
-            flow.flow, remaining, finish, max_rate=flow.max_rate, cpu_per_byte=flow.cpu_per_byte
+            flow.flow,
+            remaining_bytes,
+            finish,
+            max_rate=flow.max_rate,
+            cpu_per_byte=flow.cpu_per_byte,
         )
 
     def _mark_changed(self, links: IntArray) -> None:
@@ -313,15 +319,15 @@ class VectorSolver:
     def _solve(self, _: Any) -> None:
         """Update the rates of all flows connected to a changed link."""
         self._is_solve_pending = False
-        table = self._table
-        if len(table):
-            affected = np.flatnonzero(connected_flows(table.flows, self._is_link_changed))
+        flow_table = self._table
+        if len(flow_table):
+            affected = np.flatnonzero(connected_flows(flow_table.flows, self._is_link_changed))
             if len(affected):
-                is_all = len(affected) == len(table)
-                flows = table.flows if is_all else select_flows(table.flows, affected)
+                is_all = len(affected) == len(flow_table)
+                flows = flow_table.flows if is_all else select_flows(flow_table.flows, affected)
                 self.num_solved += len(affected)
-                rates = capped_fair_rates(flows, table.max_rate[affected], self.bandwidth)
-                table.set_rates(affected, rates, self.clock.now)
+                rates = capped_fair_rates(flows, flow_table.max_rate[affected], self.bandwidth)
+                flow_table.set_rates(affected, rates, self.clock.now)
         self._is_link_changed[:] = False
         self._set_timer()
         self._report_cpu_demand()
@@ -337,14 +343,14 @@ class VectorSolver:
     def _on_timer(self, timer: Any) -> None:
         if timer.value != self._timer_id:
             return
-        table, ends = self._table, self._table.end_times()
+        flow_table, end_times = self._table, self._table.end_times()
         # At least the first flow ends, even if rounding made the timer fire early.
-        is_finished = ends <= max(self.clock.now * (1.0 + TIME_TOLERANCE), ends.min())
-        batch_ids, indices = table.batch_id[is_finished], table.batch_index[is_finished]
-        links = self._remove(is_finished, table.size[is_finished])
+        is_finished = end_times <= max(self.clock.now * (1.0 + TIME_TOLERANCE), end_times.min())
+        batch_ids, indices = flow_table.batch_id[is_finished], flow_table.batch_index[is_finished]
+        links = self._remove(is_finished, flow_table.size[is_finished])
         # The few flows that remain are cheaper in the scalar solver.
-        if 0 < len(table.flows.link) <= MAX_SCALAR_SOLVER_HOPS:
-            for flow in self._extract(np.ones(len(table), bool)):
+        if 0 < len(flow_table.flows.link) <= MAX_SCALAR_SOLVER_HOPS:
+            for flow in self._extract(np.ones(len(flow_table), bool)):
                 self._start_scalar(flow)
         # Defer solving until after the callbacks and their events, so that it includes the flows
         # that they start.
@@ -382,7 +388,7 @@ class _FlowBatch:
 
 
 def _notify_remapped(on_end: OnEnd, original_indices: IntArray, indices: IntArray) -> None:
-    """Report ended flows by the indices that they had before a handover."""
+    """Call `on_end` with the indices that the ended flows had in their previous solver."""
     on_end(original_indices[indices])
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option
 from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS
-from rehearsal.simulator.planning.libraries.supported import HF_DDP, HF_FSDP
+from rehearsal.simulator.planning.libraries.supported_layouts import HF_DDP, HF_FSDP
 from rehearsal.topologies.units import parse_quantity
 
 SUPPORTED_KEYS = (
@@ -30,7 +30,7 @@ _MIB = parse_quantity("1 MiB", "B")
 
 
 def render(job: ExportJob) -> str:
-    """Return the YAML text, whose leading comment holds the launch command."""
+    """Return the accelerate YAML config, with the launch command in a leading comment."""
     if job.plan.training.library in {"ddp", "fsdp"}:
         # Plain PyTorch allows more than accelerate can configure.
         support = HF_DDP if job.plan.training.library == "ddp" else HF_FSDP
@@ -46,8 +46,8 @@ def render(job: ExportJob) -> str:
     return "\n".join([*lines, *_yaml_lines(config), ""])
 
 
-def _yaml_lines(table: Mapping[str, Any], indent: str = "") -> Iterator[str]:
-    for name, value in table.items():
+def _yaml_lines(config: Mapping[str, Any], indent: str = "") -> Iterator[str]:
+    for name, value in config.items():
         if isinstance(value, Mapping):
             yield f"{indent}{name}:"
             yield from _yaml_lines(value, f"{indent}  ")
@@ -78,8 +78,10 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
     if plan.training.offload_activations:
         job.add_note("Offload activations in your code: activation_offloading in TRL.")
     if mesh_settings := dict(_mesh_settings(job)):
-        prefixed = {f"parallelism_config_{name}": mesh_settings[name] for name in mesh_settings}
-        yield "parallelism_config", prefixed
+        prefixed_mesh_settings = {
+            f"parallelism_config_{name}": mesh_settings[name] for name in mesh_settings
+        }
+        yield "parallelism_config", prefixed_mesh_settings
 
 
 def _fsdp_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:

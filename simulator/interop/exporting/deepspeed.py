@@ -8,7 +8,7 @@ from typing import Any
 
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.option_names import (
-    DEEPSPEED_COMMENT,
+    DEEPSPEED_COMMENT_KEY,
     DEEPSPEED_OPTIMIZERS,
     DEEPSPEED_OPTIONS,
 )
@@ -22,7 +22,7 @@ _Settings = Iterator[tuple[str, Any]]
 
 
 def render(job: ExportJob) -> str:
-    """Return the JSON text."""
+    """Return the text of the DeepSpeed JSON config for the exported plan."""
     job.add_note(
         f"Launch with: deepspeed --num_nodes {job.num_nodes} --num_gpus {job.gpus_per_node}"
         " train.py --deepspeed_config THIS_FILE. Set the learning rate."
@@ -37,13 +37,13 @@ def render(job: ExportJob) -> str:
         _checkpointing_settings,
     ):
         for path, value in generate_settings(job):
-            *tables, name = path.split(".")
-            table = config
-            for table_name in tables:
-                table = table.setdefault(table_name, {})
-            table[name] = value
+            *section_path, name = path.split(".")
+            section = config
+            for section_name in section_path:
+                section = section.setdefault(section_name, {})
+            section[name] = value
     # The generators add notes, so the comments are read only after they have run.
-    return json.dumps({DEEPSPEED_COMMENT: job.comments(), **config}, indent=2) + "\n"
+    return json.dumps({DEEPSPEED_COMMENT_KEY: job.comments(), **config}, indent=2) + "\n"
 
 
 def _batch_settings(job: ExportJob) -> _Settings:
@@ -64,8 +64,8 @@ def _precision_settings(job: ExportJob) -> _Settings:
 
 def _optimizer_settings(job: ExportJob) -> _Settings:
     key, optimizer = "training.optimizer", job.plan.training.optimizer
-    names = {**DEEPSPEED_OPTIMIZERS, "sgd": DEEPSPEED_OPTIMIZERS["momentum"]}
-    yield DEEPSPEED_OPTIONS[key], job.library_value(key, names)
+    optimizer_names = {**DEEPSPEED_OPTIMIZERS, "sgd": DEEPSPEED_OPTIMIZERS["momentum"]}
+    yield DEEPSPEED_OPTIONS[key], job.library_value(key, optimizer_names)
     yield "optimizer.params.lr", 0.0001
     if optimizer == "momentum":
         yield "optimizer.params.momentum", 0.9

@@ -1,4 +1,4 @@
-"""A fully resolved plan, and the issues and notes collected while exporting it."""
+"""The state of one export to a training library: the plan, its errors and user notes."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.prediction.budget.cost import count_run_steps
+from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 
-_TRIAL_STEPS = 100
+_DEFAULT_TRAIN_STEPS = 100
 _COMMENT_WIDTH = 86
 
 
 @dataclass(frozen=True, slots=True)
 class ExportJob:
-    """The plan being exported, with the issues and notes that the writer adds.
+    """The plan being exported to a training library, with collected errors and notes.
 
     Fields:
         plan: Has the target's library and no automatic values left.
@@ -40,7 +40,7 @@ class ExportJob:
 
     @property
     def model(self) -> Model:
-        """The plan's model."""
+        """The model, with its layers and operators, that the exported plan trains."""
         return self.plan.built_model
 
     @property
@@ -55,47 +55,47 @@ class ExportJob:
 
     @property
     def train_steps(self) -> int:
-        """Optimizer steps of `[run]`, or of a short trial without that table."""
-        return count_run_steps(self.plan) if self.plan.run else _TRIAL_STEPS
+        """Optimizer steps that the plan's `[run]` section sets, or 100 if it has none."""
+        return count_run_steps(self.plan) if self.plan.run else _DEFAULT_TRAIN_STEPS
 
     @property
     def bucket_elements(self) -> int:
-        """Number of gradient elements in a bucket."""
+        """Number of gradient elements in one all-reduce bucket."""
         dtype_bytes = 4 if self.plan.training.gradient_precision == "fp32" else 2
         return max(1, round(self.plan.synchronization.bucket / dtype_bytes))
 
     def add_note(self, *lines: str) -> None:
-        """Add comments for the user."""
+        """Add comment lines for the user to the exported file."""
         self.notes.extend(lines)
 
     def get_value(self, key: str) -> Any:
-        """Return the value of a dotted key."""
+        """Return the value of a dotted key, such as `batch.micro`, in the exported plan."""
         return get_plan_value(self.plan, key)
 
     def reject(self, key: str, hint: str = "remove the key") -> None:
-        """Record that the format cannot express the value of a key."""
+        """Record an error: the export format cannot express the value of this plan key."""
         problem = f"cannot export {toml_value(self.get_value(key))} to {self.target}"
         self.issues.append(PlanIssue(key, problem, hint))
 
     def reject_model(self, reason: str) -> None:
-        """Record that the format cannot express the model."""
+        """Record an error: the export format cannot express the plan's model."""
         key = next(name for name in ("file", "name", "family") if getattr(self.plan.model, name))
         problem = f"cannot export {self.model.name} to {self.target}: {reason}"
         hint = "export to deepspeed or accelerate, which take any model"
         self.issues.append(PlanIssue(f"model.{key}", problem, hint))
 
     def require(self, key: str, *allowed: object) -> None:
-        """Record an issue unless a key has one of the allowed values."""
+        """Record an export error unless a plan key has one of the allowed values."""
         if self.get_value(key) not in allowed:
             self.reject(key, f"use {' or '.join(map(toml_value, allowed))}")
 
     def library_value(self, key: str, names: Mapping[Any, tuple[str, ...]]) -> str:
-        """Return the library's name for a key's value, or record an issue."""
+        """Return the target library's name for a plan key's value, or record an export error."""
         self.require(key, *names)
         return names.get(self.get_value(key), ("",))[0]
 
     def comments(self) -> list[str]:
-        """Return single-line comments that describe the job."""
+        """Return the exported file's header comments: title, model, cluster and notes."""
         plan, device = self.plan, self.plan.built_cluster.device.name
         title = plan.source.title
         lines = [

@@ -12,8 +12,8 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting import accelerate, deepspeed, megatron, torchtitan
 from rehearsal.simulator.interop.exporting.export_job import ExportJob, get_plan_value
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
-from rehearsal.simulator.planning.libraries.support import FEATURES
-from rehearsal.simulator.planning.libraries.supported import MEGATRON
+from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
+from rehearsal.simulator.planning.libraries.supported_layouts import MEGATRON
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -66,7 +66,7 @@ _FORMATS: Mapping[str, _ExportFormat] = {
 }
 _FORMAT_ALIASES = {"megatron": "megatron-lm"}
 _COMMON_KEYS = {
-    *(f"parallelism.{name}" for name in FEATURES),
+    *(f"parallelism.{name}" for name in LAYOUT_FEATURES),
     *("parallelism.data", "parallelism.zero", "parallelism.schedule"),
     *("parallelism.virtual_stages", "parallelism.context_method"),
     *("parallelism.recompute", "parallelism.layers", "training.library"),
@@ -130,7 +130,7 @@ def export_plan(
 
 
 def _model_notes(plan: ResolvedPlan) -> Iterator[str]:
-    """Yield notes on settings that belong in the user's code, not in the launcher."""
+    """Yield export notes on model settings that the user's training code must apply."""
     model = plan.model
     if rank := model.adapter_rank:
         yield f"Add LoRA adapters of rank {rank} to the model in your code."
@@ -191,7 +191,7 @@ def _layers_per_stage(plan: ResolvedPlan) -> tuple[int, ...]:
 
 
 def _unsupported_keys(plan: ResolvedPlan, export_format: _ExportFormat) -> list[str]:
-    """Return the keys that change the prediction but that the format cannot set."""
+    """Return the plan keys that affect the prediction but that the export format lacks."""
     handled_keys = {*_COMMON_KEYS, *_NON_LAUNCH_KEYS, *export_format.supported_keys}
     keys = [
         key
@@ -205,15 +205,15 @@ def _unsupported_keys(plan: ResolvedPlan, export_format: _ExportFormat) -> list[
 
 
 def _iter_explicit_keys(plan: ResolvedPlan) -> Iterator[str]:
-    for table in ("parallelism", "training", "synchronization"):
-        section = getattr(plan, table)
+    for section_name in ("parallelism", "training", "synchronization"):
+        section = getattr(plan, section_name)
         names = type(section).model_fields
-        yield from (f"{table}.{name}" for name in names if name in section.model_fields_set)
+        yield from (f"{section_name}.{name}" for name in names if name in section.model_fields_set)
     yield from (f"model.{name}" for name in _MODEL_OPTIONS if name in plan.model.model_fields_set)
 
 
 def _differs_from_default(plan: Plan, key: str) -> bool:
-    """Return whether an explicit key differs from the library's default."""
+    """Return whether a user-set plan key differs from the training library's default."""
     try:
         return bool(get_plan_value(plan, key) != get_plan_value(plan.replace({key: None}), key))
     except PlanError:  # other keys depend on it

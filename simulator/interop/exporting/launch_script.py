@@ -35,7 +35,7 @@ def build_launch_script(
         environment: Variables to export.
     """
     # Writers add notes while they yield options, so these come before the comments.
-    arrays = {name: list(options) for name, options in argument_groups.items()}
+    bash_arrays = {name: list(options) for name, options in argument_groups.items()}
     lines = ["#!/bin/bash", *_slurm_header(job)]
     lines += [f"# {comment}" for comment in job.comments()]
     lines += ["# Arguments of this script are appended to the training command."]
@@ -43,14 +43,14 @@ def build_launch_script(
     variables = dict(environment) | dict(_nccl_variables(job))
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
     lines += _master_addr_lines(job)
-    for name, options in arrays.items():
+    for name, options in bash_arrays.items():
         lines += ["", f"{name}=(", *(f"    {argument}" for argument in options), ")"]
     launcher = "srun torchrun" if job.has_slurm else "torchrun"
     command = [
         f"{launcher} --nnodes {job.num_nodes} --nproc-per-node {job.gpus_per_node}",
         *_rendezvous_options(job),
         program,
-        *(f'"${{{name}[@]}}"' for name in arrays),
+        *(f'"${{{name}[@]}}"' for name in bash_arrays),
         '"$@"',
     ]
     text = "\n".join([*lines, "", " \\\n    ".join(command), ""])

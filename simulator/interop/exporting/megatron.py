@@ -15,9 +15,9 @@ from rehearsal.simulator.interop.option_names import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
-    MEGATRON_SHARDING,
+    MEGATRON_SHARDING_BY_ZERO_STAGE,
 )
-from rehearsal.simulator.planning.libraries.supported import checkpointed_blocks_per_stage
+from rehearsal.simulator.planning.libraries.supported_layouts import checkpointed_blocks_per_stage
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 
@@ -30,18 +30,18 @@ SUPPORTED_KEYS = (
 """Keys that this format expresses, in addition to the layout."""
 
 # Any other field must have its default, so a field added later is never lost silently.
-_SHAPE_FIELDS = {
+_EXPORTED_SHAPE_FIELDS = {
     "modeling",  # only transformers reads it
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),
     *("feed_forward", "kv_heads", "positions", "tied", "attention", "kernels"),
     *("fused_loss", "loss_chunks", "loss_metrics", "head_width", "experts", "latent"),
     *("variant", "window"),
 }
-_TRAIT_FIELDS = {
+_EXPORTED_TRAIT_FIELDS = {
     *("label", "norm", "is_gated", "is_rotary", "has_dropout", "has_head_norms"),
     *("qkv_bias", "projection_bias", "feed_forward_bias", "has_padding_mask"),
 }
-_EXPERT_FIELDS = {
+_EXPORTED_MOE_FIELDS = {
     *("experts", "top_k", "expert_feed_forward", "shared_experts", "dense_layers"),
     *("capacity_factor", "shared_width", "has_shared_gate"),
 }
@@ -57,13 +57,13 @@ _FEATURE_NAMES = {
 }
 
 
-def _key_option(key: str, *values: object) -> str:
+def _format_key_option(key: str, *values: object) -> str:
     """Format the Megatron-LM option that corresponds to a plan key."""
     return format_option(MEGATRON_OPTIONS[key][0], *values)
 
 
 def _model_options(job: ExportJob) -> Iterator[str]:
-    """Yield the architecture options, or record that they cannot describe the model."""
+    """Yield Megatron-LM's architecture options, or record that the model is unsupported."""
     shape = job.model.shape
     if shape is None:
         job.reject_model("it is not a transformer")
@@ -72,40 +72,46 @@ def _model_options(job: ExportJob) -> Iterator[str]:
         job.reject_model(f"export has no options for its {', '.join(features)}")
         return
     for name in ("layers", "hidden", "feed_forward", "heads", "sequence_length"):
-        yield _key_option(f"model.{name}", getattr(shape, name))
+        yield _format_key_option(f"model.{name}", getattr(shape, name))
     yield format_option("max-position-embeddings", shape.positions or shape.sequence_length)
     # The plan's vocabulary is already padded.
-    yield _key_option("model.vocabulary", shape.vocabulary)
+    yield _format_key_option("model.vocabulary", shape.vocabulary)
     yield format_option("make-vocab-size-divisible-by", 1)
     yield from _attention_options(shape)
     yield from _block_options(shape)
     if num_mtp_layers := job.plan.model.mtp_layers:
         if shape.positions:
             job.reject("model.mtp_layers", "MTP needs rotary position embeddings")
-        yield _key_option("model.mtp_layers", num_mtp_layers)
+        yield _format_key_option("model.mtp_layers", num_mtp_layers)
     if shape.experts:
         yield from _expert_options(shape.experts, shape.layers)
 
 
 def _unsupported_features(shape: TransformerShape) -> list[str]:
-    """Return the names of the model's features that have no exported option."""
+    """Return the names of the model's features that cannot be exported to Megatron-LM."""
     traits, family_traits = shape.traits, TRAITS_BY_FAMILY[shape.family]
-    names = [
+    feature_names = [
         field.name
-        for record, exported_fields in ((shape, _SHAPE_FIELDS), (shape.experts, _EXPERT_FIELDS))
-        if record is not None
-        for field in fields(record)
-        if field.name not in exported_fields and getattr(record, field.name) != field.default
+        for shape_record, exported_fields in (
+            (shape, _EXPORTED_SHAPE_FIELDS),
+            (shape.experts, _EXPORTED_MOE_FIELDS),
+        )
+        if shape_record is not None
+        for field in fields(shape_record)
+        if field.name not in exported_fields and getattr(shape_record, field.name) != field.default
     ]
-    names += [
+    feature_names += [
         field.name
         for field in fields(traits)
-        if field.name not in _TRAIT_FIELDS
+        if field.name not in _EXPORTED_TRAIT_FIELDS
         and getattr(traits, field.name) != getattr(family_traits, field.name)
     ]
     if traits.projection_bias != traits.feed_forward_bias:
-        names.append("mixed biases")
-    return [_FEATURE_NAMES.get(name, name.removeprefix("has_").replace("_", " ")) for name in names]
+        feature_names.append("mixed biases")
+    return [
+        _FEATURE_NAMES.get(name, name.removeprefix("has_").replace("_", " "))
+        for name in feature_names
+    ]
 
 
 def _attention_options(shape: TransformerShape) -> Iterator[str]:
@@ -113,13 +119,13 @@ def _attention_options(shape: TransformerShape) -> Iterator[str]:
         yield format_option("multi-latent-attention")
         for name in ("query_rank", "kv_rank", "plain_width", "value_width"):
             if getattr(latent, name):
-                yield _key_option(f"model.{name}", getattr(latent, name))
-        yield _key_option("model.rotary_width", latent.rotary_width)
+                yield _format_key_option(f"model.{name}", getattr(latent, name))
+        yield _format_key_option("model.rotary_width", latent.rotary_width)
     else:
-        yield _key_option("model.head_width", shape.head_dim)
+        yield _format_key_option("model.head_width", shape.head_dim)
     if shape.kv_heads != shape.heads:
         yield format_option("group-query-attention")
-        yield _key_option("model.kv_heads", shape.kv_heads)
+        yield _format_key_option("model.kv_heads", shape.kv_heads)
     if shape.latent or shape.traits.has_head_norms:
         yield format_option("qk-layernorm")
     if 0 < shape.window < shape.sequence_length:
@@ -152,24 +158,24 @@ def _block_options(shape: TransformerShape) -> Iterator[str]:
 
 def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
     for name in ("experts", "top_k", "expert_feed_forward"):
-        yield _key_option(f"model.{name}", getattr(experts, name))
+        yield _format_key_option(f"model.{name}", getattr(experts, name))
     if experts.top_k == 1:
         yield format_option("moe-router-pre-softmax")  # a softmax of one logit has no gradient
     if experts.shared_ffn_hidden:
-        yield _key_option("model.shared_experts", experts.shared_ffn_hidden)
+        yield _format_key_option("model.shared_experts", experts.shared_ffn_hidden)
     if experts.has_shared_gate:
         yield format_option("moe-shared-expert-gate")
     if num_dense_layers := experts.dense_layers:
         pattern = f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
-        yield _key_option("model.dense_layers", pattern)
+        yield _format_key_option("model.dense_layers", pattern)
     if experts.capacity_factor != 1:
-        yield _key_option("model.capacity_factor", experts.capacity_factor)
+        yield _format_key_option("model.capacity_factor", experts.capacity_factor)
         yield format_option("moe-pad-expert-input-to-capacity")
     yield format_option("moe-grouped-gemm")
 
 
 def render(job: ExportJob) -> str:
-    """Return the text of the script."""
+    """Return the text of the Megatron-LM launch script for the exported plan."""
     shape, parallelism = job.model.shape, job.plan.parallelism
     is_bert = shape is not None and shape.family == "bert"
     job.add_note("Run it from a Megatron-LM checkout, with your own learning rate.")
@@ -196,29 +202,29 @@ def render(job: ExportJob) -> str:
     }
     # One hardware queue keeps tensor-parallel collectives ahead of the GEMMs. FSDP and
     # the overlap of expert all-to-alls need several.
-    needs_queues = parallelism.zero > 1 or parallelism.overlap_passes
-    environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "32" if needs_queues else "1"}
+    needs_multiple_cuda_queues = parallelism.zero > 1 or parallelism.overlap_passes
+    environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "32" if needs_multiple_cuda_queues else "1"}
     program = "examples/bert/pretrain_bert.py" if is_bert else "pretrain_gpt.py"
     return build_launch_script(job, program, argument_groups, environment)
 
 
 def _boolean_options(job: ExportJob, *keys: str) -> Iterator[str]:
-    return (_key_option(key) for key in keys if job.get_value(key))
+    return (_format_key_option(key) for key in keys if job.get_value(key))
 
 
 def _parallel_size_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     for name in ("tensor", "pipeline", "context", "expert"):
         if getattr(parallelism, name) > 1 or name in {"tensor", "pipeline"}:
-            yield _key_option(f"parallelism.{name}", getattr(parallelism, name))
+            yield _format_key_option(f"parallelism.{name}", getattr(parallelism, name))
     if parallelism.has_unsharded_experts:
-        yield _key_option("parallelism.expert_tensor", 1)
+        yield _format_key_option("parallelism.expert_tensor", 1)
     yield from _boolean_options(job, "parallelism.sequence", "parallelism.async_tensor")
     if parallelism.context > 1:
         key = "parallelism.context_method"
-        yield _key_option(key, job.library_value(key, MEGATRON_CP_METHODS))
+        yield _format_key_option(key, job.library_value(key, MEGATRON_CP_METHODS))
     if parallelism.order == "tensor-pipeline-data":
-        yield _key_option("parallelism.order")
+        yield _format_key_option("parallelism.order")
 
 
 def _pipeline_options(job: ExportJob) -> Iterator[str]:
@@ -229,24 +235,25 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
         job.reject("model.mtp_layers", "put all MTP layers on the last stage")
     elif len({*earlier_stages, last_stage - num_mtp_layers}) > 1:
         layout = _pipeline_layout((*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers)
-        yield _key_option("parallelism.stages", layout)
+        yield _format_key_option("parallelism.stages", layout)
     elif parallelism.virtual_stages > 1:
-        yield _key_option("parallelism.virtual_stages", parallelism.virtual_stages)
+        yield _format_key_option("parallelism.virtual_stages", parallelism.virtual_stages)
     if parallelism.virtual_stages > 1 and parallelism.overlap_sends is False:
-        yield _key_option("parallelism.overlap_sends")
+        yield _format_key_option("parallelism.overlap_sends")
     yield from _boolean_options(job, "parallelism.overlap_passes")
 
 
 def _pipeline_layout(layers_per_stage: tuple[int, ...], num_mtp_layers: int = 0) -> str:
-    """Write Megatron's layout: E embedding, t layer, m MTP layer, L loss, | boundary.
+    """Format Megatron's pipeline layout: E embedding, t layer, m MTP, L loss, | stage end.
 
     >>> _pipeline_layout((3, 4, 4, 0))
     'Et*3|(t*4|)*2L'
     """
     *earlier_stages, last_stage = (f"t*{count}" if count else "" for count in layers_per_stage)
-    runs = [(stage, len(list(group))) for stage, group in groupby(earlier_stages)]
+    equal_stage_runs = [(stage, len(list(group))) for stage, group in groupby(earlier_stages)]
     text = "".join(
-        f"({stage}|)*{repeats}" if repeats > 1 else f"{stage}|" for stage, repeats in runs
+        f"({stage}|)*{repeats}" if repeats > 1 else f"{stage}|"
+        for stage, repeats in equal_stage_runs
     )
     return f"E{text}{last_stage}{'m' * num_mtp_layers}L"
 
@@ -258,7 +265,7 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     has_deepep = parallelism.expert_neighbours > 1
     yield format_option("moe-token-dispatcher-type", "flex" if has_deepep else "alltoall")
     if has_deepep:
-        yield _key_option("parallelism.expert_neighbours", "deepep")
+        yield _format_key_option("parallelism.expert_neighbours", "deepep")
         yield format_option("moe-router-dtype", "fp32")  # DeepEP sends fp32 probabilities
     num_groups = parallelism.expert // parallelism.expert_neighbours
     if parallelism.expert_nodes is not None and parallelism.expert_nodes < num_groups:
@@ -272,24 +279,28 @@ def _data_parallel_options(job: ExportJob) -> Iterator[str]:
         yield format_option("use-distributed-optimizer")
     if parallelism.zero > 1:
         yield format_option("use-megatron-fsdp")
-        yield _key_option("parallelism.zero", MEGATRON_SHARDING[parallelism.zero][0])
+        yield _format_key_option(
+            "parallelism.zero", MEGATRON_SHARDING_BY_ZERO_STAGE[parallelism.zero][0]
+        )
         yield format_option("ckpt-format", "fsdp_dtensor")
     if parallelism.zero and parallelism.shard < parallelism.num_replicas:
-        yield _key_option("parallelism.shard", parallelism.num_replicas // parallelism.shard)
+        yield _format_key_option("parallelism.shard", parallelism.num_replicas // parallelism.shard)
     yield from _boolean_options(job, "parallelism.overlap_gather", "synchronization.overlap")
     if job.plan.synchronization.overlap:
-        yield _key_option("synchronization.bucket", job.bucket_elements)
+        yield _format_key_option("synchronization.bucket", job.bucket_elements)
 
 
 def _recompute_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     num_checkpointed_blocks = checkpointed_blocks_per_stage(parallelism)
     if parallelism.recompute == "selective":
-        yield _key_option("parallelism.recompute", "selective")
+        yield _format_key_option("parallelism.recompute", "selective")
         if parallelism.recompute_modules:
-            yield _key_option("parallelism.recompute_modules", *parallelism.recompute_modules)
+            yield _format_key_option(
+                "parallelism.recompute_modules", *parallelism.recompute_modules
+            )
     elif num_checkpointed_blocks or parallelism.recompute == "full":
-        yield _key_option("parallelism.recompute", "full")
+        yield _format_key_option("parallelism.recompute", "full")
         yield format_option("recompute-method", "block" if num_checkpointed_blocks else "uniform")
         yield format_option("recompute-num-layers", num_checkpointed_blocks or 1)
         if parallelism.tensor > 1:
@@ -299,11 +310,13 @@ def _recompute_options(job: ExportJob) -> Iterator[str]:
 def _training_options(job: ExportJob) -> Iterator[str]:
     training, zero_stage = job.plan.training, job.plan.parallelism.zero
     for key in ("batch.global", "batch.micro"):
-        yield _key_option(key, job.get_value(key))
-    yield _key_option("run.steps", job.train_steps)
+        yield _format_key_option(key, job.get_value(key))
+    yield _format_key_option("run.steps", job.train_steps)
     # Plain SGD is exported as the momentum optimizer with a momentum of 0.
-    names = {**MEGATRON_OPTIMIZERS, "sgd": MEGATRON_OPTIMIZERS["momentum"]}
-    yield _key_option("training.optimizer", job.library_value("training.optimizer", names))
+    optimizer_names = {**MEGATRON_OPTIMIZERS, "sgd": MEGATRON_OPTIMIZERS["momentum"]}
+    yield _format_key_option(
+        "training.optimizer", job.library_value("training.optimizer", optimizer_names)
+    )
     if training.optimizer == "sgd":
         yield format_option("sgd-momentum", 0)
     if training.optimizer == "muon" and zero_stage > 1:
@@ -311,7 +324,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     if training.offload:
         if not zero_stage or training.optimizer != "adam":
             job.reject("training.offload", "it needs Adam and parallelism.zero >= 1")
-        yield _key_option("training.offload")
+        yield _format_key_option("training.offload")
         yield format_option("use-precision-aware-optimizer")
     yield format_option("lr", 0.0001)
     yield format_option("eval-iters", 0)
@@ -344,12 +357,12 @@ def _precision_options(job: ExportJob) -> Iterator[str]:
 def _kernel_options(job: ExportJob) -> Iterator[str]:
     training = job.plan.training
     if not training.fused_accumulation:
-        yield _key_option("training.fused_accumulation")
+        yield _format_key_option("training.fused_accumulation")
     if training.attention_kernel and not materializes_attention_scores(job.model):
         is_fused = training.attention_kernel in {"cudnn", "ck"}
         yield format_option("attention-backend", "fused" if is_fused else "flash")
     if training.cuda_graph:
-        yield _key_option("training.cuda_graph", "full_iteration")
+        yield _format_key_option("training.cuda_graph", "full_iteration")
         yield format_option("no-check-for-nan-in-loss-and-grad")  # reads back to the host
     if job.plan.model.fused_loss:
         yield format_option("cross-entropy-loss-fusion")

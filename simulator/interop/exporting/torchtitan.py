@@ -13,8 +13,8 @@ from rehearsal.simulator.interop.option_names import (
     TORCHTITAN_SCHEDULES,
 )
 from rehearsal.simulator.interop.torchtitan_models import find_flavor
-from rehearsal.simulator.planning.libraries.supported import checkpoint_interval
-from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.planning.libraries.supported_layouts import checkpoint_interval
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 
 SUPPORTED_KEYS = (
     *("parallelism.recompute_stops", "training.offload", "training.quantized"),
@@ -25,7 +25,7 @@ _QUANTIZATION_RECIPES = {"fp8": "float8", "mxfp8": "mx"}
 
 
 def render(job: ExportJob) -> str:
-    """Return the text of the script."""
+    """Return the text of the torchtitan launch script for the exported plan."""
     overrides = (
         *_model_options(job),
         *_training_options(job),
@@ -36,7 +36,7 @@ def render(job: ExportJob) -> str:
     return build_launch_script(job, "-m torchtitan.train", {"OVERRIDES": overrides}, {})
 
 
-def _key_option(key: str, *values: object) -> str:
+def _format_key_option(key: str, *values: object) -> str:
     return format_option(TORCHTITAN_OPTIONS[key], *values)
 
 
@@ -57,7 +57,7 @@ def _model_options(job: ExportJob) -> Iterator[str]:
             f"torchtitan has no built-in {job.model.name}: register it, and set"
             " model.name and model.flavor in CONFIG_FILE."
         )
-    yield _key_option("model.sequence_length", job.model.tokens_per_sample)
+    yield _format_key_option("model.sequence_length", job.model.tokens_per_sample)
 
 
 def _training_options(job: ExportJob) -> Iterator[str]:
@@ -68,16 +68,16 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     job.require("training.optimizer", "adam")
     # A pipeline splits the local batch into micro-batches itself.
     local_batch_size = plan.batch.micro * (plan.num_microbatches if parallelism.pipeline > 1 else 1)
-    yield _key_option("batch.global", plan.batch.global_)
+    yield _format_key_option("batch.global", plan.batch.global_)
     yield format_option("training.local_batch_size", local_batch_size)
-    yield _key_option("run.steps", job.train_steps)
-    yield _key_option("training.precision", "float32" if precision == "fp32" else "bfloat16")
+    yield _format_key_option("run.steps", job.train_steps)
+    yield _format_key_option("training.precision", "float32" if precision == "fp32" else "bfloat16")
     if precision in _QUANTIZATION_RECIPES:
         yield from _quantization_options(job, _QUANTIZATION_RECIPES[precision])
     if plan.training.has_cpu_optimizer:
         if parallelism.zero != 3:
             job.reject("training.offload", "it needs parallelism.zero = 3")
-        yield _key_option("training.offload")
+        yield _format_key_option("training.offload")
     is_compiled = plan.training.library == "torchtitan-compiled"
     yield format_option("compile.enable" if is_compiled else "compile.no_enable")
     if is_compiled:
@@ -85,10 +85,10 @@ def _training_options(job: ExportJob) -> Iterator[str]:
 
 
 def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
-    scope, converters = job.plan.training.quantized, []
-    if scope != "experts":
+    quantized_gemms, converters = job.plan.training.quantized, []
+    if quantized_gemms != "experts":
         converters.append(f"quantize.linear.{recipe}")
-    if scope != "dense" and num_experts(job.model):
+    if quantized_gemms != "dense" and num_experts(job.model):
         converters.append(f"quantize.grouped_mm.{recipe}")
         yield format_option(f"quantize.grouped_mm.{recipe}.fqns", "experts")
     if converters:
@@ -96,29 +96,29 @@ def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
 
 
 def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
-    """Yield every degree, even those of 1, so that none comes from the TOML file."""
+    """Yield all parallel degrees, even those of 1, to override torchtitan's TOML config."""
     parallelism = job.plan.parallelism
     # torchtitan's shard degree does not count the context-parallel ranks.
     dp_shard_degree = parallelism.shard // parallelism.context if parallelism.zero == 3 else 1
-    yield _key_option("parallelism.data", parallelism.data // dp_shard_degree)
-    yield _key_option("parallelism.shard", dp_shard_degree)
+    yield _format_key_option("parallelism.data", parallelism.data // dp_shard_degree)
+    yield _format_key_option("parallelism.shard", dp_shard_degree)
     for name in ("tensor", "pipeline", "context", "expert"):
-        yield _key_option(f"parallelism.{name}", getattr(parallelism, name))
+        yield _format_key_option(f"parallelism.{name}", getattr(parallelism, name))
     if parallelism.expert > 1:
         etp_degree = 1 if parallelism.has_unsharded_experts else parallelism.tensor
         backend = "deepep" if parallelism.expert_neighbours > 1 else "standard"
-        yield _key_option("parallelism.expert_tensor", etp_degree)
+        yield _format_key_option("parallelism.expert_tensor", etp_degree)
         yield format_option("parallelism.expert_parallel_comm_backend", backend)
     if parallelism.zero == 3:
         # With a pipeline, torchtitan's default keeps the parameters gathered.
         policy = "always" if parallelism.pipeline > 1 else "default"
-        yield _key_option("parallelism.reshard", policy if parallelism.reshard else "never")
+        yield _format_key_option("parallelism.reshard", policy if parallelism.reshard else "never")
     if parallelism.async_tensor:
-        yield _key_option("parallelism.async_tensor")
+        yield _format_key_option("parallelism.async_tensor")
     if parallelism.context > 1:
         key = "parallelism.context_method"
         balancer = "headtail" if parallelism.context_balanced else "None"
-        yield _key_option(key, job.library_value(key, TORCH_CP_METHODS))
+        yield _format_key_option(key, job.library_value(key, TORCH_CP_METHODS))
         yield format_option("parallelism.context_parallel_load_balancer", balancer)
 
 
@@ -126,25 +126,25 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
     if job.plan.parallelism.pipeline == 1:
         return
     key = "parallelism.schedule"
-    yield _key_option(key, job.library_value(key, TORCHTITAN_SCHEDULES))
-    yield _key_option("batch.micro", job.plan.batch.micro)
-    modules = [
+    yield _format_key_option(key, job.library_value(key, TORCHTITAN_SCHEDULES))
+    yield _format_key_option("batch.micro", job.plan.batch.micro)
+    module_names_by_stage = [
         [f"layers.{index}" for index in range(start, end)]
         for start, end in pairwise([0, *accumulate(job.layers_per_stage)])
     ]
-    modules[0].insert(0, "tok_embeddings")
-    modules[-1] += ["norm", "output"]
+    module_names_by_stage[0].insert(0, "tok_embeddings")
+    module_names_by_stage[-1] += ["norm", "output"]
     yield format_option("parallelism.module_fqns_per_model_part")
-    yield from (f"    {','.join(names)}" for names in modules)
+    yield from (f"    {','.join(names)}" for names in module_names_by_stage)
 
 
 def _checkpointing_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     interval = checkpoint_interval(parallelism)
     if interval or parallelism.recompute in {"operators", "compiled-operators"}:
-        yield _key_option("parallelism.recompute", "selective")
-        yield _key_option("parallelism.layers", interval or "op")
+        yield _format_key_option("parallelism.recompute", "selective")
+        yield _format_key_option("parallelism.layers", interval or "op")
     else:
-        yield _key_option("parallelism.recompute", parallelism.recompute)
+        yield _format_key_option("parallelism.recompute", parallelism.recompute)
     if parallelism.recompute_stops:
         yield format_option("activation_checkpoint.early_stop")

@@ -18,7 +18,7 @@ _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4
 
 
 class TypicalNode(NamedTuple):
-    """A GPU type and the network that its nodes typically have."""
+    """A GPU type with the network link and NIC count that its nodes typically have."""
 
     device: str
     link: str
@@ -49,7 +49,7 @@ class ClusterSize(NamedTuple):
 
     @classmethod
     def from_gpu_count(cls, num_gpus: int, gpus_per_node: int = 0) -> ClusterSize:
-        """Split GPUs into equal nodes, of at most 8 GPUs unless stated."""
+        """Split `num_gpus` into equal nodes, of at most 8 GPUs unless `gpus_per_node` is given."""
         if not num_gpus:
             return cls(0, gpus_per_node)
         if not gpus_per_node or num_gpus % gpus_per_node:
@@ -87,10 +87,10 @@ def infer_cluster(
 
 
 def guess_device(builder: PlanBuilder) -> None:
-    """Guess the GPU: the one that the files mention, if it supports the precision."""
+    """Set the plan's GPU to the one that the imported files mention, or else a default."""
     required_dtype = _REQUIRED_PEAK_DTYPE.get(str(builder.values.get("training.precision")))
     text = builder.source_text.lower()
-    names = [
+    mentioned_gpus = [
         name
         for name, node in _TYPICAL_NODES.items()
         # The lookarounds keep "b200" from matching in "gb200", and "a100" in "a1000".
@@ -99,8 +99,8 @@ def guess_device(builder: PlanBuilder) -> None:
     ]
     # Files that mention several GPUs are ambiguous, so they get the default too.
     name, remark = "b200" if required_dtype == "fp4" else "h100", "the job names no single GPU"
-    if len(names) == 1:
-        name, remark = names[0], f"the job mentions {names[0].upper()}"
+    if len(mentioned_gpus) == 1:
+        name, remark = mentioned_gpus[0], f"the job mentions {mentioned_gpus[0].upper()}"
     builder.guess("cluster.device", _TYPICAL_NODES[name].device, remark)
 
 
@@ -177,5 +177,5 @@ def _is_valid_gpu_count(builder: PlanBuilder, num_gpus: int) -> bool:
     dp_size, remainder = divmod(num_gpus, _gpus_per_replica(builder))
     if remainder or not dp_size or dp_size % _min_dp_size(builder):
         return False
-    samples_per_round = dp_size * max(1, builder.get_int("batch.micro"))
-    return builder.get_int("batch.global", samples_per_round) % samples_per_round == 0
+    samples_per_micro_step = dp_size * max(1, builder.get_int("batch.micro"))
+    return builder.get_int("batch.global", samples_per_micro_step) % samples_per_micro_step == 0

@@ -20,13 +20,13 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_UNRECOGNIZED,
     PlanBuilder,
 )
-from rehearsal.simulator.interop.importing.settings import abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import (
-    DEEPSPEED_COMMENT,
+    DEEPSPEED_COMMENT_KEY,
     DEEPSPEED_OPTIMIZERS,
     DEEPSPEED_OPTIONS,
-    plan_value,
+    to_plan_value,
 )
 from rehearsal.topologies.units import format_quantity
 
@@ -89,48 +89,52 @@ _UNMODELLED_REASONS: Mapping[str, str] = {
 
 
 def read_deepspeed(config: InputFile, stated_size: ClusterSize, builder: PlanBuilder) -> None:
-    """Fill in a plan from a config alone and the GPU count that a launcher states."""
-    content = config.content
+    """Fill in a plan from a DeepSpeed config and the cluster size that its launcher states."""
+    config_json = config.content
     builder.set("training.library", "deepspeed")
     _guess_model(builder, str(config.path))
-    precision = configured_precision(content)
+    precision = configured_precision(config_json)
     builder.set("training.precision", precision)
     for name in ("bf16", "fp16"):
-        enabled = _get_table(content, name).get("enabled")
+        enabled = _get_section(config_json, name).get("enabled")
         if isinstance(enabled, str) and parse_bool(enabled) is None:
             remark = f'{name}.enabled is "{abbreviate(enabled)}"'
             builder.guess("training.precision", name, remark)
     builder.set_default("training.precision", "fp32", "")
-    used_keys = _read_parallel_sizes(content, builder) | _read_recomputation(content, builder)
-    _read_engine_settings(content, builder, used_keys | _read_batch(content, stated_size, builder))
+    used_keys = _read_parallel_sizes(config_json, builder) | _read_recomputation(
+        config_json, builder
+    )
+    _read_engine_settings(
+        config_json, builder, used_keys | _read_batch(config_json, stated_size, builder)
+    )
 
 
 def apply_deepspeed_config(config: InputFile, builder: PlanBuilder) -> None:
-    """Apply a config to a job whose model and batch size come from elsewhere."""
-    content = config.content
-    global_batch_size, micro_batch_size, _ = configured_batch(content)
+    """Apply a DeepSpeed config to a plan whose model and batch size come from other files."""
+    config_json = config.content
+    global_batch_size, micro_batch_size, _ = configured_batch_sizes(config_json)
     if "batch.micro" in builder.values:  # Megatron-DeepSpeed has both
         for key, size in (("batch.global", global_batch_size), ("batch.micro", micro_batch_size)):
             if size and size != builder.get_int(key, size):
-                line = f"{DEEPSPEED_OPTIONS[key]} = {size}"
-                builder.warn(line, "the command line has another value")
+                setting_text = f"{DEEPSPEED_OPTIONS[key]} = {size}"
+                builder.warn(setting_text, "the command line has another value")
             builder.set_default(key, size or None, "")
-    _read_engine_settings(content, builder, _read_parallel_sizes(content, builder))
+    _read_engine_settings(config_json, builder, _read_parallel_sizes(config_json, builder))
 
 
 def configured_precision(content: Mapping[str, Any]) -> str | None:
-    """Return the 16-bit dtype that a config enables, if any."""
-    for name, table in (("bf16", "bf16"), ("bf16", "bfloat16"), ("fp16", "fp16")):
-        if parse_bool(_get_table(content, table).get("enabled")):
+    """Return the 16-bit dtype that a DeepSpeed config enables, if any."""
+    for name, section_name in (("bf16", "bf16"), ("bf16", "bfloat16"), ("fp16", "fp16")):
+        if parse_bool(_get_section(content, section_name).get("enabled")):
             return name
-    autocast = _get_table(content, "torch_autocast")
+    autocast = _get_section(content, "torch_autocast")
     if parse_bool(autocast.get("enabled")):
         return "bf16" if "bf" in str(autocast.get("dtype")) else "fp16"
-    return "fp16" if parse_bool(_get_table(content, "amp").get("enabled")) else None
+    return "fp16" if parse_bool(_get_section(content, "amp").get("enabled")) else None
 
 
-def configured_batch(content: Mapping[str, Any]) -> tuple[int, int, int]:
-    """Return the global batch, micro-batch and accumulation steps; 0 if not fixed."""
+def configured_batch_sizes(content: Mapping[str, Any]) -> tuple[int, int, int]:
+    """Return a DeepSpeed config's global batch, micro-batch and accumulation steps, or 0s."""
     global_batch_size, micro_batch_size, accumulation_steps = (
         _positive_int_or_zero(content.get(name)) for name in (*_BATCH_KEYS, _ACCUMULATION_KEY)
     )
@@ -138,42 +142,44 @@ def configured_batch(content: Mapping[str, Any]) -> tuple[int, int, int]:
 
 
 def _read_engine_settings(
-    content: Mapping[str, Any], builder: PlanBuilder, used_keys: set[str]
+    config_json: Mapping[str, Any], builder: PlanBuilder, used_keys: set[str]
 ) -> None:
     """Read the gradient dtype, ZeRO and the optimizer, then report unused keys."""
-    used_keys = used_keys | {DEEPSPEED_COMMENT} | _read_dtypes(content, builder)
-    used_keys |= _read_zero(content, builder) | _read_optimizer(content, builder)
-    for key, value in _iter_leaves(content):
-        table = key.partition(".")[0]
+    used_keys = used_keys | {DEEPSPEED_COMMENT_KEY} | _read_dtypes(config_json, builder)
+    used_keys |= _read_zero(config_json, builder) | _read_optimizer(config_json, builder)
+    for key, value in _iter_leaves(config_json):
+        section_name = key.partition(".")[0]
         is_off = value.lower() in {"false", "0", "1", "none", "{}"} or (
-            parse_bool(_get_table(content, table).get("enabled")) is False
+            parse_bool(_get_section(config_json, section_name).get("enabled")) is False
         )
-        unmodelled_reason = _UNMODELLED_REASONS.get(key) or _UNMODELLED_REASONS.get(table)
-        line = f"{key} = {value}"
+        unmodelled_reason = _UNMODELLED_REASONS.get(key) or _UNMODELLED_REASONS.get(section_name)
+        setting_text = f"{key} = {value}"
         if key in used_keys or (key.endswith(".enabled") and is_off):
             continue
         if unmodelled_reason and not is_off:
-            builder.warn(line, unmodelled_reason)
-        elif table in _IGNORED_REASONS or is_off:
-            builder.ignore(line, _IGNORED_REASONS.get(table, "switched off"))
+            builder.warn(setting_text, unmodelled_reason)
+        elif section_name in _IGNORED_REASONS or is_off:
+            builder.ignore(setting_text, _IGNORED_REASONS.get(section_name, "switched off"))
         else:
-            builder.warn(line, REASON_UNRECOGNIZED)
+            builder.warn(setting_text, REASON_UNRECOGNIZED)
 
 
-def _get_table(content: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    value = content.get(name)
+def _get_section(config_json: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    value = config_json.get(name)
     return value if isinstance(value, Mapping) else {}
 
 
-def _get_setting(content: Mapping[str, Any], key: str) -> Any:
-    """Return the config value that corresponds to a plan key, or None."""
-    table, _, name = DEEPSPEED_OPTIONS[key].partition(".")
-    return _get_table(content, table).get(name) if name else content.get(table)
+def _get_setting(config_json: Mapping[str, Any], key: str) -> Any:
+    """Return the DeepSpeed config value that corresponds to a plan key, or None."""
+    section_name, _, name = DEEPSPEED_OPTIONS[key].partition(".")
+    return (
+        _get_section(config_json, section_name).get(name) if name else config_json.get(section_name)
+    )
 
 
-def _iter_leaves(content: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
-    """Yield dotted keys and their values as text, flattening `depth` levels."""
-    for name, value in content.items():
+def _iter_leaves(config_json: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
+    """Yield a nested config's dotted keys and values as text, flattening `depth` levels."""
+    for name, value in config_json.items():
         if isinstance(value, Mapping) and value and depth > 1:
             for key, leaf_value in _iter_leaves(value, depth - 1):
                 yield f"{name}.{key}", leaf_value
@@ -190,11 +196,11 @@ def _guess_model(builder: PlanBuilder, file_name: str) -> None:
     builder.guess("model.name", model, "a DeepSpeed config names no model")
 
 
-def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     """Read the ZeRO stage, offloading and bucket size; return the keys used."""
-    zero_config = _get_table(content, "zero_optimization")
+    zero_config = _get_section(config_json, "zero_optimization")
     used_keys = {DEEPSPEED_OPTIONS["parallelism.zero"]}
-    raw_stage = _get_setting(content, "parallelism.zero") or 0
+    raw_stage = _get_setting(config_json, "parallelism.zero") or 0
     stage = parse_int(raw_stage)
     if stage not in range(4):
         stage = builder.get_int("parallelism.zero", 0)
@@ -207,13 +213,13 @@ def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     if stage == 3 and (shard_size := _positive_int_or_zero(zero_config.get("mics_shard_size"))):
         builder.set("parallelism.shard", shard_size, "MiCS")
         used_keys.add("zero_optimization.mics_shard_size")
-    overlap_comm = parse_bool(_get_setting(content, "synchronization.overlap"))
+    overlap_comm = parse_bool(_get_setting(config_json, "synchronization.overlap"))
     if stage and overlap_comm is not None:
         # Stage 3 overlaps by default, and stages 1 and 2 do not.
         if overlap_comm != (stage == 3):
             builder.set("synchronization.overlap", overlap_comm)
         used_keys.add(DEEPSPEED_OPTIONS["synchronization.overlap"])
-    bucket_numel = _positive_int_or_zero(_get_setting(content, "synchronization.bucket"))
+    bucket_numel = _positive_int_or_zero(_get_setting(config_json, "synchronization.bucket"))
     if stage in {1, 2} and bucket_numel:
         # DeepSpeed sizes buckets in elements, and plans in bytes.
         dtype_bytes = 4 if builder.values.get("training.gradient_precision") == "fp32" else 2
@@ -224,22 +230,22 @@ def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
 
 
 def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuilder) -> set[str]:
-    """Read optimizer offloading, and parameter offloading under stage 3."""
+    """Read optimizer and ZeRO-3 parameter offloading; return the config keys used."""
     used_keys = set()
     # The slice keeps parameter offloading only under ZeRO-3.
     for key, name, legacy_name in (
         ("training.offload", "offload_optimizer", "cpu_offload"),
         ("training.offload_parameters", "offload_param", "cpu_offload_params"),
     )[: 1 + (stage == 3)]:
-        table = _get_table(zero_config, name)
-        device = str(table.get("device")).lower()
-        line = f"zero_optimization.{name} = {abbreviate(table)}"
+        offload_config = _get_section(zero_config, name)
+        device = str(offload_config.get("device")).lower()
+        setting_text = f"zero_optimization.{name} = {abbreviate(offload_config)}"
         if device in {"cpu", "nvme"} or parse_bool(zero_config.get(legacy_name)):
             builder.set(key, True)
-        if device == "nvme" or table.get("ratio", 1) != 1:
-            builder.warn(line, "modelled as full offload to host RAM")
+        if device == "nvme" or offload_config.get("ratio", 1) != 1:
+            builder.warn(setting_text, "modelled as full offload to host RAM")
         elif device not in {"cpu", "none"}:
-            builder.warn(line, "not a device (cpu, nvme or none), so nothing is offloaded")
+            builder.warn(setting_text, "not a device (cpu, nvme or none), so nothing is offloaded")
         used_keys |= {f"zero_optimization.{name}", f"zero_optimization.{legacy_name}"}
     values = builder.values
     if values.get("training.offload_parameters") and not values.get("training.offload"):
@@ -247,31 +253,31 @@ def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuild
     return used_keys
 
 
-def _read_parallel_sizes(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+def _read_parallel_sizes(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     """Read AutoTP, AutoEP, Ulysses and the pipeline size; return the keys used."""
     used_keys = {"expert_parallel.enabled"}
-    has_experts = parse_bool(_get_table(content, "expert_parallel").get("enabled"))
+    has_experts = parse_bool(_get_section(config_json, "expert_parallel").get("enabled"))
     for name in ("tensor", "pipeline", "context", *["expert"] * bool(has_experts)):
         key = f"parallelism.{name}"
-        if size := _positive_int_or_zero(_get_setting(content, key)):
+        if size := _positive_int_or_zero(_get_setting(config_json, key)):
             used_keys.add(DEEPSPEED_OPTIONS[key])
         if size > 1:
             builder.set_default(key, size, "")
-    if _positive_int_or_zero(_get_setting(content, "parallelism.context")) > 1:
+    if _positive_int_or_zero(_get_setting(config_json, "parallelism.context")) > 1:
         builder.set("parallelism.context_method", "ulysses")
     return used_keys
 
 
-def _read_recomputation(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+def _read_recomputation(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     key, partition_key = "parallelism.recompute", "parallelism.recompute_divided"
-    interval, used_keys = parse_int(_get_setting(content, key)), set()
-    is_sharded = parse_bool(_get_setting(content, partition_key))
+    interval, used_keys = parse_int(_get_setting(config_json, key)), set()
+    is_sharded = parse_bool(_get_setting(config_json, partition_key))
     if interval is not None and builder.get_int("parallelism.pipeline") > 1:
         builder.set(key, "full" if interval > 0 else "none")
         used_keys.add(DEEPSPEED_OPTIONS[key])
     elif is_sharded is not None:
         builder.guess(key, "full", "the file configures checkpointing")
-    elif _positive_int_or_zero(_get_setting(content, "parallelism.tensor")) > 1:
+    elif _positive_int_or_zero(_get_setting(config_json, "parallelism.tensor")) > 1:
         builder.guess(key, "none", "the file configures no checkpointing")
     if is_sharded is not None and builder.values.get(key) == "full":
         used_keys.add(DEEPSPEED_OPTIONS[partition_key])
@@ -280,29 +286,31 @@ def _read_recomputation(content: Mapping[str, Any], builder: PlanBuilder) -> set
     return used_keys
 
 
-def _read_dtypes(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+def _read_dtypes(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     precision = builder.values.get("training.precision")
     used_keys = {f"{name}.enabled" for name in ("fp16", "bf16", "bfloat16", "amp")}
-    if parse_bool(_get_table(content, "torch_autocast").get("enabled")):
+    if parse_bool(_get_section(config_json, "torch_autocast").get("enabled")):
         used_keys |= {"torch_autocast.enabled", "torch_autocast.dtype"}
-        enabled_flags = (_get_table(content, name).get("enabled") for name in ("bf16", "fp16"))
+        enabled_flags = (
+            _get_section(config_json, name).get("enabled") for name in ("bf16", "fp16")
+        )
         if not any(map(parse_bool, enabled_flags)):
             builder.set("training.autocast", True)
             builder.set("training.parameter_precision", "fp32")
             builder.set("training.gradient_precision", "fp32")
-    gradient_dtype = _get_setting(content, "training.gradient_precision")
+    gradient_dtype = _get_setting(config_json, "training.gradient_precision")
     if gradient_dtype in (precision, "fp32"):
         builder.set("training.gradient_precision", gradient_dtype)
         used_keys.add(DEEPSPEED_OPTIONS["training.gradient_precision"])
     return used_keys
 
 
-def _read_optimizer(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
-    name = _get_setting(content, "training.optimizer")
+def _read_optimizer(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    name = _get_setting(config_json, "training.optimizer")
     if not isinstance(name, str):
         return set()
     normalized = name.lower().replace("_", "")
-    optimizer = plan_value(DEEPSPEED_OPTIMIZERS, normalized)
+    optimizer = to_plan_value(DEEPSPEED_OPTIMIZERS, normalized)
     if optimizer is None and normalized not in _ONE_BIT_OPTIMIZERS:
         builder.warn(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
     builder.set("training.optimizer", optimizer or "adam")
@@ -313,15 +321,15 @@ def _read_optimizer(content: Mapping[str, Any], builder: PlanBuilder) -> set[str
 
 
 def _read_batch(
-    content: Mapping[str, Any], stated_size: ClusterSize, builder: PlanBuilder
+    config_json: Mapping[str, Any], stated_size: ClusterSize, builder: PlanBuilder
 ) -> set[str]:
     """Read the batch sizes and infer the number of GPUs; return the keys used."""
-    global_batch_size, micro_batch_size, accumulation_steps = configured_batch(content)
+    global_batch_size, micro_batch_size, accumulation_steps = configured_batch_sizes(config_json)
     dp_size = 0
     if global_batch_size and micro_batch_size and global_batch_size % micro_batch_size == 0:
         total_microbatches = global_batch_size // micro_batch_size
         # A missing key means one step; a present one without a number ("auto") means unknown.
-        steps_per_rank = accumulation_steps or int(_ACCUMULATION_KEY not in content)
+        steps_per_rank = accumulation_steps or int(_ACCUMULATION_KEY not in config_json)
         if steps_per_rank and total_microbatches % steps_per_rank == 0:
             dp_size = total_microbatches // steps_per_rank
         else:
@@ -351,13 +359,13 @@ def _read_batch(
     builder.is_batch_local = "batch.global" not in builder.values
     derived_global_batch = builder.get_int("batch.micro") * (accumulation_steps or 1) * dp_size
     note = "micro-batch size x accumulation steps x replicas"
-    if global_batch_size or (_ACCUMULATION_KEY in content and not accumulation_steps):
+    if global_batch_size or (_ACCUMULATION_KEY in config_json and not accumulation_steps):
         builder.guess("batch.global", derived_global_batch, note)
     # The same value without a warning, when the config determines it.
     builder.set_default("batch.global", derived_global_batch, note)
     infer_cluster(builder, stated_size, [ClusterSize(num_nodes, gpus_per_node)])
     names = (*_BATCH_KEYS, _ACCUMULATION_KEY)
-    return {name for name in names if _positive_int_or_zero(content.get(name))}
+    return {name for name in names if _positive_int_or_zero(config_json.get(name))}
 
 
 def _positive_int_or_zero(value: object) -> int:

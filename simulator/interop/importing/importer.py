@@ -35,16 +35,16 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
-from rehearsal.simulator.interop.importing.megatron.log import parse_log
+from rehearsal.simulator.interop.importing.megatron.log_parser import parse_log
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.settings import abbreviate
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 
-_ESSENTIAL_PREFIXES = ("model.", "batch.", "cluster.")
+_REQUIRED_KEY_PREFIXES = ("model.", "batch.", "cluster.")
 _PARALLEL_SIZE_KEYS = {
     f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")
 }
@@ -53,18 +53,17 @@ _MAX_DROPPED_KEYS = 12
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
-_MAX_DOUBLINGS = 7
+_MAX_NODE_COUNT_DOUBLINGS = 7
 
 
 def resize_to_fit(builder: PlanBuilder) -> PlanBuilder:
-    """Return the plan if it fits in memory, or else the first variant that does.
+    """Add guessed nodes or shrink a guessed model until the imported plan fits in memory."""
+    return next(
+        filter(_plan_fits_in_memory, (builder, *_iter_lower_memory_variants(builder))), builder
+    )
 
-    A guessed node count is doubled, and a guessed model is replaced by a smaller one.
-    """
-    return next(filter(_builder_fits, (builder, *_iter_variants(builder))), builder)
 
-
-def _builder_fits(builder: PlanBuilder) -> bool:
+def _plan_fits_in_memory(builder: PlanBuilder) -> bool:
     try:
         # The job's files made the choices: it must fit without automatic recomputation.
         return fits_in_memory(freeze_plan(Plan.from_mapping(builder.to_mapping())))
@@ -72,7 +71,7 @@ def _builder_fits(builder: PlanBuilder) -> bool:
         return False
 
 
-def _iter_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
+def _iter_lower_memory_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
     is_deepspeed = builder.values.get("training.library") == "deepspeed"
     if is_deepspeed and "parallelism.recompute" not in builder.values:
         # Without keys this is a copy, which leaves the original unchanged.
@@ -82,20 +81,20 @@ def _iter_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
     if builder.is_guess("cluster.nodes"):
         num_nodes = builder.get_int("cluster.nodes")
         global_batch_size = builder.get_int("batch.global")
-        for power in range(1, _MAX_DOUBLINGS + 1):
-            larger = builder.copy_without("cluster.nodes")
+        for power in range(1, _MAX_NODE_COUNT_DOUBLINGS + 1):
+            more_nodes_builder = builder.copy_without("cluster.nodes")
             remark = "doubled until the job fits in memory"
-            larger.guess("cluster.nodes", num_nodes * 2**power, remark)
+            more_nodes_builder.guess("cluster.nodes", num_nodes * 2**power, remark)
             if builder.is_batch_local:
                 note = builder.notes.get("batch.global", "")
-                larger.set("batch.global", global_batch_size * 2**power, note)
-            add_default_network(larger)
-            yield larger
+                more_nodes_builder.set("batch.global", global_batch_size * 2**power, note)
+            add_default_network(more_nodes_builder)
+            yield more_nodes_builder
     if builder.is_guess("model.name"):
         for name in _FALLBACK_MODELS:
-            smaller = builder.copy_without()
-            smaller.values["model.name"] = name
-            yield smaller
+            smaller_model_builder = builder.copy_without()
+            smaller_model_builder.values["model.name"] = name
+            yield smaller_model_builder
 
 
 def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -> None:
@@ -108,19 +107,19 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     launch = None
     if script:
         launch = parse_launch_script(script, arguments, files.read_sourced_script, builder)
-    missing = _add_referenced_configs(launch, files) if launch else []
+    missing_configs = _add_referenced_configs(launch, files) if launch else []
     builder.source_text = "\n".join(f"{file.path.name}\n{file.text}" for file in files)
     used_kinds = _dispatch_reader(files, launch, builder)
     if not used_kinds and script:
-        if missing:
-            problem = f"names the config {abbreviate(missing[-1])}, which was not found"
+        if missing_configs:
+            problem = f"names the config {abbreviate(missing_configs[-1])}, which was not found"
             raise file_error(script.path, problem, _PASS_FILE_HINT)
         problem = (
             "contains no training command with arguments such as --num-layers or"
             " --per_device_train_batch_size"
         )
         raise file_error(script.path, problem, SUPPORTED_FORMATS_HINT)
-    for name in missing:
+    for name in missing_configs:
         builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
     for input_file in files:
         if input_file.kind not in {*used_kinds, "script"}:
@@ -132,7 +131,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
 def _dispatch_reader(
     files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> tuple[FileKind, ...]:
-    """Call the reader for the job's library; return the kinds of files it used."""
+    """Import the job with its training library's reader; return the file kinds it used."""
     options = launch.options if launch else CommandOptions([])
 
     def launch_size() -> ClusterSize:
@@ -177,25 +176,25 @@ def _add_inline_config(launch: LaunchCommand, files: JobFiles) -> None:
 
 
 def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]:
-    """Load the configs that a command names; return those that are missing."""
-    unreferenced = [file for file in files if file.kind not in {"script", "deepspeed"}]
+    """Load the config files that a launch command names; return the names not found."""
+    unreferenced_files = [file for file in files if file.kind not in {"script", "deepspeed"}]
     names = launch.configs
     if not names and (name := launch.environment.get("CONFIG_FILE")):
         names = [name]  # torchtitan's run_train.sh reads it
-    missing = []
+    missing_configs = []
     for name in names:
         config = files.add(name) if name.endswith(CONFIG_SUFFIXES) else None
         if config is None:
-            missing.append(name)
-        elif config in unreferenced:
-            unreferenced.remove(config)
+            missing_configs.append(name)
+        elif config in unreferenced_files:
+            unreferenced_files.remove(config)
     # A file that the user passed stands in for one of another name.
-    return [] if len(unreferenced) >= len(missing) else missing
+    return [] if len(unreferenced_files) >= len(missing_configs) else missing_configs
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """Result of `import_plan`.
+    """The result of `import_plan`: the plan's TOML text, its errors and its warnings.
 
     Fields:
         text: the plan as TOML, with comments on assumptions and ignored settings.
@@ -299,10 +298,10 @@ def _validate(mapping: dict[str, Any]) -> tuple[PlanIssue, ...]:
 
 
 def _droppable_keys(issue: PlanIssue, builder: PlanBuilder) -> list[str]:
-    """Return the keys of an issue that can be dropped without changing the job."""
+    """Return the optional plan keys that are involved in a validation error."""
     return [
         key
         for key in (issue.key, *issue.related_keys)
         if key in builder.values.keys() - builder.user_keys - _PARALLEL_SIZE_KEYS
-        and not key.startswith(_ESSENTIAL_PREFIXES)
+        and not key.startswith(_REQUIRED_KEY_PREFIXES)
     ]

@@ -1,4 +1,4 @@
-"""Find and parse the files of a job, and detect which library's format each has."""
+"""Find and parse a training job's scripts, configs and logs, and detect their formats."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 import yaml
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.importing.megatron.log import read_log_head
+from rehearsal.simulator.interop.importing.megatron.log_parser import read_log_head
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
 from rehearsal.simulator.planning.text.file_reader import read_text
 
@@ -45,16 +45,16 @@ _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
 """Top-level keys that identify a format."""
 _DEEPSPEED_JSON_KEYS = {"gradient_accumulation_steps", "fp16", "bf16", "optimizer", "pipeline"}
 
-_MAX_CHARACTERS = 200_000
-_PLACEHOLDER = re.compile(r"\{\{ *([\w.]+) *\}\}")
-_MAX_VALUES = 50_000
+_MAX_YAML_CHARACTERS = 200_000
+_TEMPLATE_PLACEHOLDER = re.compile(r"\{\{ *([\w.]+) *\}\}")
+_MAX_YAML_VALUES = 50_000
 
 CONFIG_SUFFIXES = (".json", ".yaml", ".yml", ".toml")
 _MAX_PARENT_DIRS = 5  # configs name files relative to the root of their repository
 
 
 class JobFiles:
-    """The files of a job: at most one of each kind, and any number of scripts.
+    """The scripts, configs and logs of an imported training job, indexed by format.
 
     Args:
         paths: The files that the user passed; the first script is the entry point.
@@ -67,9 +67,9 @@ class JobFiles:
         self._user_files = [load_input_file(path) for path in dict.fromkeys(paths)]
         self._by_kind: dict[FileKind, InputFile] = {}
         for input_file in self._user_files:
-            first = self._by_kind.setdefault(input_file.kind, input_file)
-            if first is not input_file and input_file.kind != "script":
-                problem = f"has the same format as {first.path.name}"
+            first_of_kind = self._by_kind.setdefault(input_file.kind, input_file)
+            if first_of_kind is not input_file and input_file.kind != "script":
+                problem = f"has the same format as {first_of_kind.path.name}"
                 raise file_error(input_file.path, problem, "import one job at a time")
 
     def __iter__(self) -> Iterator[InputFile]:
@@ -77,11 +77,11 @@ class JobFiles:
         return iter(self._by_kind.values())
 
     def get(self, kind: FileKind) -> InputFile | None:
-        """Return the job's file of a kind, if it has one."""
+        """Return the job's file of one format, such as its DeepSpeed config, if it has one."""
         return self._by_kind.get(kind)
 
     def add(self, name: str, kind: FileKind | None = None) -> InputFile | None:
-        """Load a config that another file names, unless the job has its kind.
+        """Load a config that another file names, unless one of that format is already loaded.
 
         Args:
             name: The config's path, or its text if it is inline JSON.
@@ -93,8 +93,8 @@ class JobFiles:
         if kind in self._by_kind:
             return self._by_kind[kind]
         if name.lstrip().startswith("{"):
-            label = Path(f"the inline {kind} config")
-            input_file = parse_input_file(display_text(name), label, kind)
+            display_path = Path(f"the inline {kind} config")
+            input_file = parse_input_file(display_text(name), display_path, kind)
         elif (path := self.find(name)) and os.path.isfile(path):  # noqa: PTH113
             input_file = load_input_file(path, kind)
         else:
@@ -134,7 +134,7 @@ def read_yaml(text: str, source: str) -> Any:
         PlanError: If it is invalid, has a tag that constructs objects, or is too large.
     """
     try:
-        return _load(text)
+        return _parse_yaml_template(text)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
@@ -146,19 +146,19 @@ def read_yaml(text: str, source: str) -> Any:
     raise PlanError([issue], source)
 
 
-def _load(text: str) -> Any:
-    if len(text) > _MAX_CHARACTERS:
-        raise ValueError(f"it has more than {_MAX_CHARACTERS:,} characters")
+def _parse_yaml_template(text: str) -> Any:
+    if len(text) > _MAX_YAML_CHARACTERS:
+        raise ValueError(f"it has more than {_MAX_YAML_CHARACTERS:,} characters")
     try:
-        return _parse(text)
+        return _parse_yaml(text)
     except yaml.MarkedYAMLError:
         if "{{" not in text:
             raise
     # A template: the importer warns of each unfilled value that it needs.
-    return _parse(_PLACEHOLDER.sub(r"<\1>", text))
+    return _parse_yaml(_TEMPLATE_PLACEHOLDER.sub(r"<\1>", text))
 
 
-def _parse(text: str) -> Any:
+def _parse_yaml(text: str) -> Any:
     loader = yaml.SafeLoader(text)
     try:
         root = loader.get_single_node()
@@ -171,9 +171,9 @@ def _parse(text: str) -> Any:
 
 
 def _expanded_size(node: yaml.Node, size_by_id: dict[int, int]) -> int:
-    """Return the number of values under a node if every alias were expanded."""
+    """Return the number of values under a YAML node if every alias were expanded."""
     if id(node) not in size_by_id:
-        size_by_id[id(node)] = _MAX_VALUES  # a node that contains itself exceeds the limit
+        size_by_id[id(node)] = _MAX_YAML_VALUES  # a node that contains itself exceeds the limit
         children: list[yaml.Node] = []
         if isinstance(node, yaml.MappingNode):
             children = [child for pair in node.value for child in pair]
@@ -182,13 +182,13 @@ def _expanded_size(node: yaml.Node, size_by_id: dict[int, int]) -> int:
         node_size = 1 if children else 1 + len(node.value) // 100
         child_sizes = (_expanded_size(child, size_by_id) for child in children)
         size_by_id[id(node)] = node_size + sum(child_sizes)
-    if size_by_id[id(node)] > _MAX_VALUES:
-        raise ValueError(f"its aliases expand to more than {_MAX_VALUES:,} values")
+    if size_by_id[id(node)] > _MAX_YAML_VALUES:
+        raise ValueError(f"its aliases expand to more than {_MAX_YAML_VALUES:,} values")
     return size_by_id[id(node)]
 
 
 class InputFile(NamedTuple):
-    """One of the files that describe a job.
+    """A launch script, config or log of an imported training job, with its format.
 
     Fields:
         content: the parsed config; empty for a script or a log.
@@ -225,7 +225,7 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         if not isinstance(content, dict):
             raise file_error(path, "has no keys and values", SUPPORTED_FORMATS_HINT)
         content = {str(key): value for key, value in content.items()}
-        kind = kind or _detect_kind(content, path, is_json=is_json)
+        kind = kind or _detect_config_format(content, path, is_json=is_json)
         return InputFile(kind, path, text, content)
     if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
         hint = (
@@ -233,15 +233,15 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
             " their settings into a plan (`simulate init` writes an example)"
         )
         raise file_error(path, "is a Python file, and the importer never executes code", hint)
-    tables = _parse_toml_tables(text, path)
-    if tables is None:
+    toml_content = _parse_toml_tables(text, path)
+    if toml_content is None:
         return InputFile("script", path, text, {})
-    if {"model", "batch", "cluster"} <= tables.keys():
+    if {"model", "batch", "cluster"} <= toml_content.keys():
         hint = f"run `simulate {path}` to predict it"
         raise file_error(path, "is already a Rehearsal plan", hint)
-    if not {"training", "job", "parallelism"} & tables.keys():
+    if not {"training", "job", "parallelism"} & toml_content.keys():
         raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
-    return InputFile("torchtitan", path, text, tables)
+    return InputFile("torchtitan", path, text, toml_content)
 
 
 def file_error(path: Path, problem: str, hint: str = "") -> PlanError:
@@ -255,7 +255,7 @@ def is_torchtune(content: Mapping[str, Any]) -> bool:
     return isinstance(model, Mapping) and "_component_" in model
 
 
-def _detect_kind(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:
+def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:
     # The order of these checks matters, because the formats share keys.
     if is_torchtune(content):
         return "fine-tuning"
@@ -277,15 +277,15 @@ def _detect_kind(content: Mapping[str, Any], path: Path, *, is_json: bool) -> Fi
 
 
 def _parse_toml_tables(text: str, path: Path) -> Mapping[str, Any] | None:
-    """Return the tables of a TOML text, or None if it is not TOML."""
+    """Parse TOML text, or return None if it is invalid or has no `[section]` headers."""
     try:
-        tables = tomllib.loads(text)
+        toml_content = tomllib.loads(text)
     except ValueError as error:
         if path.suffix == ".toml":
             raise file_error(path, f"is not valid TOML: {error}") from None
         return None
     # A script of plain assignments is valid TOML too, but has no tables.
-    return tables if any(isinstance(v, dict) for v in tables.values()) else None
+    return toml_content if any(isinstance(v, dict) for v in toml_content.values()) else None
 
 
 def _parse_json(text: str, path: Path) -> Any:
@@ -299,7 +299,7 @@ def _parse_json(text: str, path: Path) -> Any:
 
 
 def _repair_json_token(match: re.Match[str]) -> str:
-    """Quote a bare name, and remove comments and trailing commas."""
+    """Turn a JSON template token into valid JSON: quote names, drop comments and commas."""
     if literal := match[1] or match[2]:
         return literal
     word = match[3] or ""

@@ -28,7 +28,7 @@ TRAINER_MARKER_OPTIONS = (
     *("per-device-train-batch-size", "model-name-or-path", "finetuning-type"),
     *("base-model", "train-type", "tuner-type"),
 )
-_LAUNCHERS = re.compile(
+_LAUNCHER_PATTERN = re.compile(
     r"torchrun|torch\.distributed\.(run|launch)|accelerate(\.commands\.launch)?"
     r"|deepspeed|llamafactory-cli|lmf|axolotl|tune|swift|trl|mpirun|mpiexec|horovodrun"
 )
@@ -40,14 +40,14 @@ _NON_TRAINING_SUBCOMMANDS = {
     *("export", "chat", "eval", "infer", "preprocess", "download", "merge-lora")
 }
 _NPROC_OPTIONS = ("nproc-per-node", "num-gpus", "nproc")
-_OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
+_KEY_VALUE_OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
 _CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"}
 
 _SBATCH_LINE = re.compile(r"^#SBATCH[ \t]+([^#\r\n]*)", re.MULTILINE)
 
 
 class SlurmAllocation(NamedTuple):
-    """Requested resources; 0 where the script does not say.
+    """The nodes, GPUs and tasks that a Slurm script requests; 0 where it does not say.
 
     Fields:
         segment: The number of nodes that share an NVLink domain.
@@ -60,7 +60,7 @@ class SlurmAllocation(NamedTuple):
 
     @property
     def variables(self) -> ShellVariables:
-        """The environment that Slurm gives to the script."""
+        """The `SLURM_*` environment variables that Slurm sets for this allocation."""
         values = {
             "SLURM_NNODES": self.num_nodes,
             "SLURM_JOB_NUM_NODES": self.num_nodes,
@@ -75,8 +75,10 @@ class SlurmAllocation(NamedTuple):
     def with_step(self, command: Sequence[str]) -> SlurmAllocation:
         """Return the resources of an `srun` command within this allocation."""
         srun_options = takewhile(lambda word: word[:1] == "-" or word[:1].isdigit(), command[1:])
-        step = _parse_slurm_options(" ".join(srun_options), self.num_nodes)
-        return SlurmAllocation(*(new or old for new, old in zip(step, self, strict=True)))
+        srun_allocation = _parse_slurm_options(" ".join(srun_options), self.num_nodes)
+        return SlurmAllocation(
+            *(new or old for new, old in zip(srun_allocation, self, strict=True))
+        )
 
 
 def parse_sbatch_header(script: str) -> SlurmAllocation:
@@ -87,16 +89,19 @@ def parse_sbatch_header(script: str) -> SlurmAllocation:
 
 
 def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
-    def int_option(name: str, short_name: str = "") -> int:
+    def parse_int_option(name: str, short_name: str = "") -> int:
         option_pattern = rf"--{name}(?:=|\s+)" + (rf"|-{short_name}\s*" if short_name else "")
         pattern = rf"(?<!\S)(?:{option_pattern})[\"']?(?:[\w.-]+:)*(\d{{1,6}})(?![\w.])"
         matches = re.findall(pattern, options)
         # The last occurrence of an option wins, as in Slurm.
         return int(matches[-1]) if matches else 0
 
-    num_tasks, tasks_per_node = int_option("ntasks", "n"), int_option("n?tasks-per-node")
+    num_tasks, tasks_per_node = (
+        parse_int_option("ntasks", "n"),
+        parse_int_option("n?tasks-per-node"),
+    )
     num_nodes = (
-        int_option("nodes", "N")
+        parse_int_option("nodes", "N")
         or num_nodes
         or (num_tasks // tasks_per_node if tasks_per_node else 0)
     )
@@ -104,11 +109,11 @@ def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
     gres_counts = re.findall(r"--gres[= ]\S*?gpu(?::[\w.-]+)?:(\d{1,3})\b", options)
     gpus_per_node = (
         (int(gres_counts[-1]) if gres_counts else 0)
-        or int_option("gpus-per-node")
-        or int_option("gpus", "G") // (num_nodes or 1)
-        or int_option("gpus-per-task") * tasks_per_node
+        or parse_int_option("gpus-per-node")
+        or parse_int_option("gpus", "G") // (num_nodes or 1)
+        or parse_int_option("gpus-per-task") * tasks_per_node
     )
-    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, int_option("segment"))
+    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, parse_int_option("segment"))
 
 
 class LaunchCommand(NamedTuple):
@@ -133,7 +138,7 @@ class LaunchCommand(NamedTuple):
     @property
     def overrides(self) -> dict[str, str]:
         """The `key=value` words that override a YAML config."""
-        matches = (_OVERRIDE.fullmatch(word) for word in self.words)
+        matches = (_KEY_VALUE_OVERRIDE.fullmatch(word) for word in self.words)
         return {match[1]: match[2] for match in matches if match}
 
 
@@ -161,24 +166,35 @@ def parse_launch_script(
     commands = [
         list(_split_option_words(command)) for command in trace.commands if _may_train(command)
     ]
-    best = max(commands, key=_training_score, default=[])
-    if not _training_score(best)[0]:
-        best = max(best, _options_in_variables(trace), key=_training_score)
-    options = CommandOptions(best)
+    training_command = max(commands, key=_training_command_score, default=[])
+    if not _training_command_score(training_command)[0]:
+        training_command = max(
+            training_command, _options_in_variables(trace), key=_training_command_score
+        )
+    options = CommandOptions(training_command)
     for candidate in commands:
-        is_equally_likely = _training_score(candidate)[0] == _training_score(best)[0] > 0
+        is_equally_likely = (
+            _training_command_score(candidate)[0]
+            == _training_command_score(training_command)[0]
+            > 0
+        )
         if is_equally_likely and (
             options.contradicts(CommandOptions(candidate))
-            or _name_different_configs(best, candidate)
+            or _use_different_configs(training_command, candidate)
         ):
             reason = "only the one with the most options is imported"
             builder.warn("the script has several training commands", reason)
     for line, reason in trace.warnings:
         builder.warn(line, reason)
     for command in trace.commands:
-        if command[:1] == ["srun"] and _training_score(list(_split_option_words(command)))[0]:
+        if (
+            command[:1] == ["srun"]
+            and _training_command_score(list(_split_option_words(command)))[0]
+        ):
             slurm = slurm.with_step(command)
-    return LaunchCommand(best, options, _collect_environment(trace), trace.here_documents, slurm)
+    return LaunchCommand(
+        training_command, options, _collect_environment(trace), trace.here_documents, slurm
+    )
 
 
 def infer_launch_size(
@@ -256,7 +272,7 @@ def _find_launchers(words: Sequence[str]) -> set[str]:
     pairs = pairwise(["", *words])
     # The value of `--launcher` is an argument, not a launcher that the script runs.
     names = (word.rpartition("/")[2] for previous, word in pairs if previous != "--launcher")
-    return {name for name in names if _LAUNCHERS.fullmatch(name)}
+    return {name for name in names if _LAUNCHER_PATTERN.fullmatch(name)}
 
 
 def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
@@ -281,8 +297,8 @@ def _may_train(command: Sequence[str]) -> bool:
     return bool(command) and command[0] not in _NON_TRAINING_COMMANDS and not is_other_subcommand
 
 
-def _training_score(words: Sequence[str]) -> tuple[int, int]:
-    """Return how likely a command is to train, and its number of options."""
+def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
+    """Rank a shell command by how likely it starts training, then by its option count."""
     options = CommandOptions(words)
     has_configs = any(_iter_config_files(words))
     if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor"):
@@ -292,15 +308,16 @@ def _training_score(words: Sequence[str]) -> tuple[int, int]:
     return int(has_configs or options.has(*TRAINER_MARKER_OPTIONS)), len(options)
 
 
-def _name_different_configs(first: Sequence[str], second: Sequence[str]) -> bool:
+def _use_different_configs(first_command: Sequence[str], second_command: Sequence[str]) -> bool:
     configs = [
-        {name.strip("'\"") for name in _iter_config_files(words)} for words in (first, second)
+        {name.strip("'\"") for name in _iter_config_files(words)}
+        for words in (first_command, second_command)
     ]
     return all(configs) and configs[0] != configs[1]
 
 
 def _options_in_variables(trace: ScriptTrace) -> list[str]:
-    """Return the options in all variables, for a script that only defines them."""
+    """Return the command-line options stored in a script's shell variables."""
     values = (
         " ".join(value) if isinstance(value, list) else value for value in trace.variables.values()
     )

@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any
 
 from rehearsal.models import catalogue
-from rehearsal.models.repositories import guess_catalogue_name
+from rehearsal.models.hf_model_ids import guess_catalogue_name
 from rehearsal.simulator.interop.importing.cluster_inference import (
     DEFAULT_GPUS_PER_NODE,
     ClusterSize,
@@ -24,14 +24,14 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_UNRECOGNIZED,
     PlanBuilder,
 )
-from rehearsal.simulator.interop.importing.settings import abbreviate, flatten_tables
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import (
     TORCH_CP_METHODS,
     TORCHTITAN_OPTIONS,
     TORCHTITAN_SCHEDULES,
-    plan_value,
+    to_plan_value,
 )
 from rehearsal.simulator.interop.torchtitan_models import (
     CATALOGUE_FLAVORS,
@@ -92,52 +92,54 @@ _DEBUG_MODEL_BY_FAMILY = {
 def _read_model_flavor(name: str, flavor: str, builder: PlanBuilder) -> int:
     """Fill in `[model]` from a model name and flavor; return its number of layers."""
     family = name.lower().partition("_ft")[0]
-    key = f"{family} {flavor.lower()}"
-    key = key.removesuffix("_irope").removesuffix("_flex").removesuffix("_varlen")
+    name_and_flavor = f"{family} {flavor.lower()}"
+    name_and_flavor = (
+        name_and_flavor.removesuffix("_irope").removesuffix("_flex").removesuffix("_varlen")
+    )
     if builder.has_user_model:
         return builder.get_int("model.layers", 0)
-    if key in CATALOGUE_FLAVORS:
-        model_name, num_layers = CATALOGUE_FLAVORS[key]
+    if name_and_flavor in CATALOGUE_FLAVORS:
+        model_name, num_layers = CATALOGUE_FLAVORS[name_and_flavor]
         builder.set("model.name", model_name)
         return num_layers
-    line = f'model.name = "{abbreviate(name)}", flavor = "{abbreviate(flavor)}"'
-    shape = CUSTOM_FLAVORS.get(key)
+    setting_text = f'model.name = "{abbreviate(name)}", flavor = "{abbreviate(flavor)}"'
+    shape = CUSTOM_FLAVORS.get(name_and_flavor)
     if shape is None and flavor.startswith("debugmodel") and family in _DEBUG_MODEL_BY_FAMILY:
         shape = DEBUG_MOE_MODEL if "moe" in flavor else _DEBUG_MODEL_BY_FAMILY[family]
-        builder.warn(line, "debug models change between releases; check the dimensions")
+        builder.warn(setting_text, "debug models change between releases; check the dimensions")
     is_size_flavor = shape is None and flavor[:1].isdigit()
-    if is_size_flavor and (similar_name := guess_catalogue_name(key.replace(" ", "-"))):
-        builder.guess("model.name", similar_name, f"torchtitan itself has no {line}")
+    if is_size_flavor and (similar_name := guess_catalogue_name(name_and_flavor.replace(" ", "-"))):
+        builder.guess("model.name", similar_name, f"torchtitan itself has no {setting_text}")
         return catalogue.describe_model(similar_name).layers
     if shape is None:
-        builder.report_unknown_model(f"{line} is not a known architecture")
+        builder.report_unknown_model(f"{setting_text} is not a known architecture")
         return 0
     for dimension, value in shape.items():
         builder.set(f"model.{dimension}", value)
-    if key == "llama4 17bx128e":
+    if name_and_flavor == "llama4 17bx128e":
         builder.set("model.dense_layers", shape["layers"] // 2)
-        builder.warn(line, REASON_DENSE_LAYERS_FIRST)
+        builder.warn(setting_text, REASON_DENSE_LAYERS_FIRST)
     return int(shape["layers"])
 
 
-class _TitanSettings:
-    """The config's values by dotted key, with a record of those that were read."""
+class _TorchtitanSettings:
+    """A torchtitan config's values by dotted key, with a record of those that were read."""
 
-    def __init__(self, tables: Mapping[str, Any]) -> None:
-        self.values = dict(flatten_tables(tables))
+    def __init__(self, config: Mapping[str, Any]) -> None:
+        self.values = dict(flatten_config(config))
         self.used: set[str] = set()
         self.unreadable: dict[str, Any] = {}  # maps a key to the default that was used
 
     def get_by_name(self, name: str, default: Any) -> Any:
-        """Return the value of a key that has moved between tables, or `default`."""
-        for table in ("parallelism", "training", "experimental"):
-            key = f"{table}.{name}"
+        """Return a torchtitan option from whichever config section holds it, or `default`."""
+        for section_name in ("parallelism", "training", "experimental"):
+            key = f"{section_name}.{name}"
             if key in self.values:
                 return self.get_by_path(key, default)
         return default
 
     def get_for_plan_key(self, key: str, default: Any) -> Any:
-        """Return the setting that corresponds to a plan key, or `default`."""
+        """Return the torchtitan option that corresponds to a plan key, or `default`."""
         return self.get_by_name(TORCHTITAN_OPTIONS[key].partition(".")[2], default)
 
     def get_by_path(self, key: str, default: Any) -> Any:
@@ -161,8 +163,8 @@ def read_torchtitan(
     stated_size: ClusterSize,
     builder: PlanBuilder,
 ) -> None:
-    """Fill in a plan from a config and the command-line options that override it."""
-    settings = _TitanSettings(tables)
+    """Fill in a plan from a torchtitan config and its command-line overrides."""
+    settings = _TorchtitanSettings(tables)
     for name, value in options.consume_unread().items():
         is_negated = ".no_" in name and value is True
         key = name.replace(".no_", ".") if is_negated else name
@@ -187,11 +189,11 @@ def read_torchtitan(
         elif key not in settings.used:
             reason = _ignored_reason(key)
             needs_warning = reason == REASON_UNRECOGNIZED and value not in (False, [], "")
-            report = builder.warn if needs_warning else builder.ignore
-            report(f"{key} = {abbreviate(value)}", reason)
+            record_setting = builder.warn if needs_warning else builder.ignore
+            record_setting(f"{key} = {abbreviate(value)}", reason)
 
 
-def _read_library(settings: _TitanSettings, builder: PlanBuilder) -> None:
+def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     compiled_components = settings.get_by_path("compile.components", ["model", "loss"])
     is_compiled = (
         settings.get_by_path("compile.enable", default=False) and "model" in compiled_components
@@ -207,22 +209,25 @@ def _read_library(settings: _TitanSettings, builder: PlanBuilder) -> None:
         builder.set("training.offload_parameters", True)
 
 
-def _read_precision(settings: _TitanSettings, builder: PlanBuilder) -> None:
+def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     converters = [str(name) for name in settings.get_by_path("model.converters", [])]
     if settings.get_by_path("float8.enable_float8_linear", default=False):
         converters.append("float8")
-    scopes = set()
+    quantized_gemm_kinds = set()
     for name in converters:
         if precision := _PRECISION_BY_CONVERTER.get(name.rpartition(".")[2]):
             builder.set("training.precision", precision)
-            scopes.add("experts" if "grouped_mm" in name else "dense")
+            quantized_gemm_kinds.add("experts" if "grouped_mm" in name else "dense")
         else:
             builder.warn(f"model.converters: {abbreviate(name)}", REASON_UNRECOGNIZED)
-    if scopes == {"experts"}:
+    if quantized_gemm_kinds == {"experts"}:
         builder.set("training.quantized", "experts")
-    elif scopes == {"dense"} and _has_experts(builder):
+    elif quantized_gemm_kinds == {"dense"} and _has_experts(builder):
         builder.set("training.quantized", "dense")
-    if settings.get_for_plan_key("training.precision", "bfloat16") == "float32" and not scopes:
+    if (
+        settings.get_for_plan_key("training.precision", "bfloat16") == "float32"
+        and not quantized_gemm_kinds
+    ):
         builder.set("training.precision", "fp32")
     if settings.get_by_path("training.mixed_precision_reduce", "float32") == "bfloat16":
         builder.set("training.gradient_precision", "bf16")
@@ -233,11 +238,11 @@ def _read_precision(settings: _TitanSettings, builder: PlanBuilder) -> None:
 
 def _has_experts(builder: PlanBuilder) -> bool:
     name = str(builder.values.get("model.name"))
-    shape = catalogue.create_model(name).shape if catalogue.is_published(name) else None
+    shape = catalogue.create_model(name).shape if catalogue.is_builtin_model(name) else None
     return "model.experts" in builder.values or bool(shape and shape.experts)
 
 
-def _read_parallel_degrees(settings: _TitanSettings, builder: PlanBuilder) -> None:
+def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     for dimension in ("tensor", "pipeline", "context", "expert"):
         degree = settings.get_for_plan_key(f"parallelism.{dimension}", 1)
         if degree > 1:
@@ -251,16 +256,16 @@ def _read_parallel_degrees(settings: _TitanSettings, builder: PlanBuilder) -> No
     if settings.get_for_plan_key("parallelism.reshard", "default") == "never":
         builder.set("parallelism.reshard", False)
     rotation = settings.get_for_plan_key("parallelism.context_method", "allgather")
-    method = plan_value(TORCH_CP_METHODS, rotation)
+    method = to_plan_value(TORCH_CP_METHODS, rotation)
     if method == "all-gather" and builder.get_int("parallelism.context") > 1:
         builder.set("parallelism.context_method", "all-gather")
 
 
-def _read_schedule(settings: _TitanSettings, builder: PlanBuilder, num_layers: int) -> None:
+def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:
     name = settings.get_for_plan_key("parallelism.schedule", "1F1B")
     if builder.get_int("parallelism.pipeline") == 1:
         return
-    schedule = plan_value(TORCHTITAN_SCHEDULES, name)
+    schedule = to_plan_value(TORCHTITAN_SCHEDULES, name)
     if schedule is None:
         reason = "unsupported pipeline schedule, modelled as 1F1B"
         builder.warn(f"pipeline_parallel_schedule = {abbreviate(name)}", reason)
@@ -275,7 +280,7 @@ def _read_schedule(settings: _TitanSettings, builder: PlanBuilder, num_layers: i
         partition_blocks(builder, num_layers, (True, True))
 
 
-def _read_recomputation(settings: _TitanSettings, builder: PlanBuilder) -> None:
+def _read_recomputation(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     mode = settings.get_by_path(TORCHTITAN_OPTIONS["parallelism.recompute"], "selective")
     interval = parse_int(settings.values.get(TORCHTITAN_OPTIONS["parallelism.layers"], 2))
     settings.used.add(TORCHTITAN_OPTIONS["parallelism.layers"])
@@ -290,7 +295,9 @@ def _read_recomputation(settings: _TitanSettings, builder: PlanBuilder) -> None:
         builder.warn(f"activation_checkpoint.mode = {abbreviate(mode)}", reason)
 
 
-def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: ClusterSize) -> None:
+def _read_batch(
+    settings: _TorchtitanSettings, builder: PlanBuilder, stated_size: ClusterSize
+) -> None:
     """Read the batch sizes and DP degrees, and infer the number of GPUs."""
     local_batch_size = max(
         1, settings.get_by_name("batch_size", 0) or settings.get_by_name("local_batch_size", 8)
@@ -335,7 +342,9 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
     infer_cluster(builder, stated_size, [ClusterSize.from_gpu_count(num_gpus, gpus_per_node)])
 
 
-def _read_micro_batch_size(settings: _TitanSettings, builder: PlanBuilder, local_size: int) -> int:
+def _read_micro_batch_size(
+    settings: _TorchtitanSettings, builder: PlanBuilder, local_size: int
+) -> int:
     """Return the micro-batch size; only a pipeline splits the local batch."""
     if builder.get_int("parallelism.pipeline") <= 1:
         return local_size
@@ -345,7 +354,7 @@ def _read_micro_batch_size(settings: _TitanSettings, builder: PlanBuilder, local
 
 
 def _ignored_reason(key: str) -> str:
-    parts = key.split(".")
-    prefixes = (".".join(parts[:count]) for count in range(len(parts), 0, -1))
+    key_parts = key.split(".")
+    prefixes = (".".join(key_parts[:count]) for count in range(len(key_parts), 0, -1))
     reasons = (_IGNORED_REASONS[prefix] for prefix in prefixes if prefix in _IGNORED_REASONS)
     return next(reasons, REASON_UNRECOGNIZED)

@@ -10,17 +10,20 @@ from typing_extensions import override
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
-from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
+from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
+    GradBucket,
+    all_grads_as_bucket,
+)
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
     ParamCounts,
     ddp_bucket_bytes_per_param,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable, unsplit_segments
-from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable, unsplit_segments
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
@@ -30,7 +33,7 @@ from rehearsal.topologies.units import Bytes, Count
 
 @dataclass(frozen=True)
 class ReplicatedScheme:
-    """Default `DataParallelScheme` methods for replicated model states."""
+    """Base class of the data-parallel schemes in which every GPU holds all model states."""
 
     plan: ResolvedPlan
 
@@ -43,7 +46,7 @@ class ReplicatedScheme:
         return False
 
     def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
-        """Return no kernels, because a bucket is sent unchanged."""
+        """Return no compression kernels, because a gradient bucket is sent unchanged."""
         del bucket
         return ()
 
@@ -58,7 +61,7 @@ class ReplicatedScheme:
         return 1
 
     def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
-        """Return the number of all parameters on the GPU."""
+        """Return how many parameters the GPU's optimizer updates: all that the GPU holds."""
         return sum(counts.num_params for counts in params_by_zero_stage.values())
 
     def state_bytes_per_param(
@@ -71,7 +74,7 @@ class ReplicatedScheme:
     def pass_segments(
         self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
     ) -> SegmentTable:
-        """Return unsplit passes, with two bucket buffers if reduction overlaps them."""
+        """Return each pass's temporary memory: two gradient buckets if reduction is overlapped."""
         del stages
         sync = self.plan.synchronization
         is_bucketed = sync.overlap and self.plan.parallelism.num_replicas > 1
@@ -79,7 +82,7 @@ class ReplicatedScheme:
         return unsplit_segments(rank_schedule, buffer_bytes)
 
     def notes(self) -> list[str]:
-        """Return no caveats."""
+        """Return the scheme's warnings for the report; by default there are none."""
         return []
 
 
@@ -97,7 +100,7 @@ def add_ddp_bucket_bytes(
 
 @dataclass(frozen=True)
 class AllReduceScheme(ReplicatedScheme):
-    """The `DataParallelScheme` of a plan that shards no model states."""
+    """Plain data parallelism, as in DDP: replicate model states and all-reduce gradients."""
 
     name: ClassVar[str] = "all-reduce"
     reduction_note: ClassVar[str] = ""
@@ -130,7 +133,7 @@ class AllReduceScheme(ReplicatedScheme):
     def pass_segments(
         self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
     ) -> SegmentTable:
-        """Return unsplit passes, because the bucket buffers are always allocated."""
+        """Return no temporary memory per pass, because bucket buffers are always allocated."""
         del stages
         return unsplit_segments(rank_schedule)
 

@@ -1,7 +1,4 @@
-"""Emit the passes of a rank with replicated states, and its gradient buckets.
-
-The scheme decides whether there are buckets and how they are exchanged.
-"""
+"""Emit forward and backward passes with DDP-style bucketed gradient reduction."""
 
 from __future__ import annotations
 
@@ -9,14 +6,14 @@ from collections.abc import Hashable
 from typing import NamedTuple, Protocol
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, assign_buckets
+from rehearsal.simulator.lowering.data_parallel.gradient_buckets import GradBucket, assign_buckets
 from rehearsal.simulator.lowering.early_recomputation import (
     build_backward,
-    has_special_recompute,
-    uses_special_recompute,
+    has_early_or_skipped_recompute,
+    uses_early_or_skipped_recompute,
 )
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import has_tied_embedding_copy
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
@@ -37,11 +34,11 @@ class BucketExchange(Protocol):
         """Return the messages that are sent once a bucket is full."""
 
     def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
-        """Emit any reply to the bucket of `size` bytes sent under `bucket_key`."""
+        """Emit a parameter server's reply, if any, to the bucket sent under `bucket_key`."""
 
 
 class BucketedPassEmitter(NamedTuple):
-    """The `PassEmitter` of a rank with replicated model states.
+    """Emits a rank's passes and reduces gradient buckets during the last backward pass.
 
     Fields:
         exchange: None if no pass sends gradients.
@@ -59,13 +56,13 @@ class BucketedPassEmitter(NamedTuple):
     def build(
         cls, step: StepContext, rank: int, exchange: BucketExchange | None = None
     ) -> BucketedPassEmitter:
-        """Build the emitter of a rank's passes."""
+        """Build the emitter of a rank's passes; without `exchange` it sends no gradient buckets."""
         last_backwards = step.pass_graph.last_grad_passes(rank) if exchange else ()
-        has_standard_recompute = not uses_special_recompute(step.plan)
+        has_standard_recompute = not uses_early_or_skipped_recompute(step.plan)
         return cls(step, rank, exchange, frozenset(last_backwards), has_standard_recompute)
 
     def skip_compute_only(self, start: int) -> int:
-        """Return the index of the first pass from `start` that is not compute-only."""
+        """Return the index of the next pass with gradient buckets or non-standard recomputation."""
         if not self.has_standard_recompute:
             return start
         rank_schedule = self.step.schedule[self.rank]
@@ -77,7 +74,7 @@ class BucketedPassEmitter(NamedTuple):
 
     @property
     def final_reduction_keys(self) -> tuple[Hashable, ...]:
-        """No keys, because later ops queue behind the buckets on the same stream."""
+        """Empty, because the optimizer needs no dependency on buckets in the same stream."""
         return ()
 
     def emit(
@@ -98,9 +95,9 @@ class BucketedPassEmitter(NamedTuple):
         emitter.emit(action, op)
 
     def try_skip_pair(self, forward: Action, backward: Action) -> tuple[Hashable, ...] | None:
-        """Return the extra deps if the next two passes can overlap, else None."""
+        """Return `()` if the two passes can overlap without extra dependencies, else None."""
         is_bucketed = not self.bucketed_passes.isdisjoint({forward, backward})
-        has_recompute_op = has_special_recompute(self.step.plan, backward)
+        has_recompute_op = has_early_or_skipped_recompute(self.step.plan, backward)
         return None if is_bucketed or has_recompute_op else ()
 
 
@@ -111,13 +108,13 @@ def _emit_bucketed_backward(
     deps: tuple[Hashable, ...],
     exchange: BucketExchange,
 ) -> None:
-    """Emit the last backward pass in segments, each followed by its buckets.
+    """Emit the last backward pass, split wherever a gradient bucket is full and is sent.
 
-    A profiled pass is a single segment, and so is a pass with deferred buckets.
+    A pass with profiled times or deferred buckets is not split.
     """
     plan, lowered = step.plan, step.stages[action.stage]
     parallelism = plan.parallelism
-    layers = [
+    backward_layers = [
         (passes.backward if action.kind == "B" else passes.backward_weight, layer)
         for (passes, count), (layer, _) in reversed(
             list(zip(lowered.layer_passes, lowered.stage.layer_runs(), strict=True))
@@ -126,7 +123,7 @@ def _emit_bucketed_backward(
     ]
     has_tied_copy = has_tied_embedding_copy(plan)
     buckets_by_layer = assign_buckets(
-        plan, [layer for _, layer in layers], has_tied_copy=has_tied_copy
+        plan, [layer for _, layer in backward_layers], has_tied_copy=has_tied_copy
     )
     is_profiled = plan.stage_times is not None
     items: list[SequenceItem] = []
@@ -135,10 +132,10 @@ def _emit_bucketed_backward(
     ready_buckets: list[GradBucket] = []
     bucket_index, is_first = 0, True
     ranks = (step.pass_graph.rank_by_pass[action],)
-    for position, (backward, _) in enumerate(layers):
+    for position, (backward, _) in enumerate(backward_layers):
         items += backward
         ready_buckets += buckets_by_layer[position]
-        is_last = position == len(layers) - 1
+        is_last = position == len(backward_layers) - 1
         if (not ready_buckets or is_profiled or exchange.defers_buckets) and not is_last:
             continue
         # Other ops depend on the key of the pass, so the last segment must take it.
@@ -161,7 +158,7 @@ def _emit_bucketed_backward(
             messages = exchange.bucket_messages(bucket)
             sequence = KernelSequence(f"gradients of bucket {bucket_index}", "message", messages)
             name = f"bucket {bucket_index} of stage {action.stage}"
-            # `_ddp_bucket_deps` in pipeline.py finds the buckets by counting up this key.
+            # `_ddp_bucket_deps` finds the buckets by counting up this key.
             bucket_key = ("bucket", action, bucket_index)
             emitter.emit(bucket_key, PendingOp(name, ranks, "data", sequence, (ready_key,)))
             exchange.emit_reply(emitter, bucket_key, bucket.size)

@@ -23,8 +23,11 @@ from typing_extensions import override
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
-from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
-from rehearsal.simulator.lowering.data_parallel.compression import (
+from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
+    GradBucket,
+    all_grads_as_bucket,
+)
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     CompressionRound,
     GradBuffer,
     build_compression_rounds,
@@ -34,10 +37,10 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
     max_received_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
-from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     get_rank_stages,
@@ -63,7 +66,7 @@ def uncompressed_group_size(plan: ResolvedPlan) -> int:
 
 @dataclass(frozen=True)
 class CompressedScheme(AllReduceScheme):
-    """The `DataParallelScheme` of a plan with gradient compression.
+    """Data parallelism that compresses gradients before the replicas exchange them.
 
     `base_scheme` is the scheme that the plan would use without compression.
     """
@@ -105,7 +108,7 @@ class CompressedScheme(AllReduceScheme):
 
     @override
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
-        """Return nothing, because the pass emitter emits the exchange."""
+        """Return no messages, because `CompressedPassEmitter` sends the gradients."""
         return ()
 
     @override
@@ -135,14 +138,16 @@ class CompressedScheme(AllReduceScheme):
     def pass_segments(
         self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
     ) -> SegmentTable:
-        """Return the passes with bucket buffers, and a receive buffer in the last."""
+        """Return each pass's temporary memory: buckets, plus a receive buffer in the last pass."""
         bucket_buffer_bytes = 2 * self.plan.synchronization.bucket * self.is_bucketed
         receive_buffer_bytes = max_received_bytes(self._build_rounds(self._rank_gradients(stages)))
-        sizes = (
+        buffer_bytes_per_pass = (
             bucket_buffer_bytes + receive_buffer_bytes * (action == rank_schedule[-1])
             for action in rank_schedule
         )
-        return SegmentTable.build(rank_schedule, ((None, size, True, None) for size in sizes))
+        return SegmentTable.build(
+            rank_schedule, ((None, size, True, None) for size in buffer_bytes_per_pass)
+        )
 
     def _build_rounds(self, gradients: GradBuffer) -> tuple[CompressionRound, ...]:
         plan, intra_node_size = self.plan, uncompressed_group_size(self.plan)
@@ -176,7 +181,7 @@ class CompressedScheme(AllReduceScheme):
 
 
 class CompressedPassEmitter(NamedTuple):
-    """A `PassEmitter` that appends the compressed exchange to the last pass.
+    """Emits a rank's passes, then compresses, exchanges and decompresses its gradients.
 
     Fields:
         rounds: The first one is empty if the buckets already ran it.
@@ -186,14 +191,14 @@ class CompressedPassEmitter(NamedTuple):
     rounds: tuple[CompressionRound, ...]
 
     def skip_compute_only(self, start: int) -> int:
-        """Return the index of the first pass from `start` that is not compute-only."""
+        """Return the index of the first pass from `start` that sends gradients or recomputes."""
         rank_schedule = self.base_emitter.step.schedule[self.base_emitter.rank]
         # The last pass is never skipped, because `emit` appends the exchange to it.
         return min(self.base_emitter.skip_compute_only(start), len(rank_schedule) - 1)
 
     @property
     def final_reduction_keys(self) -> tuple[Hashable, ...]:
-        """The key of the final decompression or intra-node all-gather."""
+        """The dependency key of the last op of the gradient exchange."""
         name = "compressed gradients" if self.rounds[-1].messages else "compression"
         return ((name, self.base_emitter.rank, len(self.rounds) - 1),)
 

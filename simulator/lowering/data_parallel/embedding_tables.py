@@ -33,8 +33,8 @@ _FP32_BYTES, _INDEX_BYTES = 4, 8
 
 
 def shard_embedding_tables(model: Model, num_replicas: int) -> Model:
-    """Return the model with only the tables of its most loaded replica."""
-    has_tables = any(_layer_tables(layer) for layer in set(model.layers))
+    """Return the model with only the embedding tables of its most loaded replica."""
+    has_tables = any(_get_embedding_tables(layer) for layer in set(model.layers))
     if num_replicas == 1 or not has_tables:
         return model
     layers = tuple(_shard_layer_tables(layer, num_replicas) for layer in model.layers)
@@ -42,7 +42,7 @@ def shard_embedding_tables(model: Model, num_replicas: int) -> Model:
 
 
 def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
-    sorted_tables = sorted(_layer_tables(layer), key=lambda table: -table.parameters)
+    sorted_tables = sorted(_get_embedding_tables(layer), key=lambda table: -table.parameters)
     if not sorted_tables:
         return layer
     # With round-robin assignment, the first replica gets every `num_replicas`-th table.
@@ -55,12 +55,14 @@ def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
     return replace(layer, operators=(*local_tables, exchange, *other_operators))
 
 
-def _layer_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
+def _get_embedding_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
     return tuple(operator for operator in layer.operators if isinstance(operator, EmbeddingBag))
 
 
-def table_state_bytes(plan: ResolvedPlan, stages: Iterable[PipelineStage]) -> ModelStateBytes:
-    """Return the bytes of a GPU's fp32 tables, gradient rows and optimizer state."""
+def embedding_table_state_bytes(
+    plan: ResolvedPlan, stages: Iterable[PipelineStage]
+) -> ModelStateBytes:
+    """Return the bytes of a GPU's embedding tables, their gradients and optimizer state."""
     tables = list(_iter_local_tables(stages))
     if not tables:
         return ModelStateBytes(0, 0, 0)
@@ -69,39 +71,39 @@ def table_state_bytes(plan: ResolvedPlan, stages: Iterable[PipelineStage]) -> Mo
         _num_lookups(plan, table) * (_FP32_BYTES * table.embedding_dim + _INDEX_BYTES)
         for table in tables
     )
-    optimizer_state = sum(table.num_embeddings * _row_state_bytes(plan, table) for table in tables)
-    return ModelStateBytes(_FP32_BYTES * num_params, grad_bytes, optimizer_state)
+    optimizer_bytes = sum(table.num_embeddings * _row_state_bytes(plan, table) for table in tables)
+    return ModelStateBytes(_FP32_BYTES * num_params, grad_bytes, optimizer_bytes)
 
 
-def iter_table_updates(plan: ResolvedPlan, stages: Iterable[PipelineStage]) -> Iterator[KernelWork]:
-    """Yield one sparse update kernel per table.
+def iter_embedding_update_kernels(
+    plan: ResolvedPlan, stages: Iterable[PipelineStage]
+) -> Iterator[KernelWork]:
+    """Yield one sparse optimizer update kernel per embedding table.
 
     Bytes = lookups · row + 2 min(lookups, entries) · (row + its optimizer state)
     """
     for table in _iter_local_tables(stages):
-        rows_per_sample, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
-        num_updated_rows = min(rows_per_sample, table.num_embeddings)
+        num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
+        num_updated_rows = min(num_lookups, table.num_embeddings)
         updated_bytes = num_updated_rows * (row_bytes + _row_state_bytes(plan, table))
-        yield memory_kernel(
-            f"{table.name} update", rows_per_sample * row_bytes + 2.0 * updated_bytes
-        )
+        yield memory_kernel(f"{table.name} update", num_lookups * row_bytes + 2.0 * updated_bytes)
 
 
 def _iter_local_tables(stages: Iterable[PipelineStage]) -> Iterator[EmbeddingBag]:
-    """Yield the tables of stages that are already sharded."""
+    """Yield the embedding tables that one GPU holds in `stages`."""
     for stage in stages:
-        if any(map(_layer_tables, set(stage.layers))):
+        if any(map(_get_embedding_tables, set(stage.layers))):
             for layer, count in stage.layer_runs():
-                yield from _layer_tables(layer) * count
+                yield from _get_embedding_tables(layer) * count
 
 
 def _num_lookups(plan: ResolvedPlan, table: EmbeddingBag) -> int:
-    """Return a table's lookups per step, for the whole global batch."""
+    """Return the number of lookups in an embedding table for one global batch."""
     return plan.batch.global_ * table.rows_per_sample
 
 
 def _row_state_bytes(plan: ResolvedPlan, table: EmbeddingBag) -> Bytes:
-    """Return the optimizer state of one row; row-wise Adagrad stores one value."""
+    """Return the optimizer bytes per embedding row; row-wise Adagrad stores one value."""
     training = plan.training
     if training.optimizer == "adagrad":
         return _FP32_BYTES

@@ -36,8 +36,8 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.simulator.lowering.data_parallel.model_states import optimizer_traffic_per_param
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.planning.layer_settings import (
     first_neuron_split_rule,
     get_dense_linear,
@@ -88,7 +88,7 @@ class DenseChunks:
 
 
 class _OperatorShard(NamedTuple):
-    """One replica's shard of an operator's neurons and samples.
+    """An operator of a model-parallel dense layer, as sharded on one replica.
 
     Fields:
         gathered_bytes: Size of the all-gather before the operator, or 0.
@@ -124,7 +124,10 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     if updates_per_chunk:
         items = (*items, memory_kernel("update", optimizer_traffic_per_param(plan) * num_params))
     num_chunks = 1 if is_single_chunk else dp_size
-    saved_bytes = sum(entry.operator.saved_bytes(entry.shard) for entry in operator_shards)
+    saved_bytes = sum(
+        operator_shard.operator.saved_bytes(operator_shard.shard)
+        for operator_shard in operator_shards
+    )
     return DenseChunks(
         layers,
         num_chunks,
@@ -147,7 +150,7 @@ def without_dense_layers(model: Model, dense_chunks: DenseChunks | None) -> Mode
 def emit_dense_chunks(
     emitter: OpEmitter, dense_chunks: DenseChunks, forward: Action, rank: int
 ) -> None:
-    """Emit the chunks that follow a forward pass, prefetching each next input."""
+    """Emit the dense layers' work after a forward pass, in chunks with prefetched inputs."""
     _emit_chunk_input(emitter, dense_chunks, forward, rank, 0)
     for chunk_index in range(dense_chunks.num_chunks):
         if chunk_index + 1 < dense_chunks.num_chunks:
@@ -212,7 +215,7 @@ def _shard_operators(
 
 
 def _build_chunk_passes(operator_shards: list[_OperatorShard]) -> tuple[SequenceItem, ...]:
-    """Build the forward and backward pass of one chunk."""
+    """Build the forward and backward kernels of the dense layers for one chunk of samples."""
     forward: list[SequenceItem] = []
     backward: list[SequenceItem] = []
     for operator, shard, gathered_bytes, _ in operator_shards:

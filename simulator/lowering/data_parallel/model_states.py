@@ -38,13 +38,13 @@ class ParamCounts(NamedTuple):
     num_expert_params: Count = 0.0
 
     def plus(self, other: ParamCounts) -> ParamCounts:
-        """Return the sum of both counts."""
+        """Add another `ParamCounts` to this one, field by field."""
         return ParamCounts(
             self.num_params + other.num_params, self.num_expert_params + other.num_expert_params
         )
 
     def times(self, count: Count) -> ParamCounts:
-        """Return the counts of `count` identical layers."""
+        """Return the parameter counts of `count` identical layers."""
         return ParamCounts(count * self.num_params, count * self.num_expert_params)
 
 
@@ -52,15 +52,17 @@ _NO_PARAMS = ParamCounts()
 
 
 def sum_by_zero_stage(entries: Iterable[tuple[int, ParamCounts]]) -> dict[int, ParamCounts]:
-    """Sum `(zero_stage, counts)` entries by ZeRO stage."""
-    totals: dict[int, ParamCounts] = {}
+    """Sum `(zero_stage, parameter counts)` pairs by ZeRO stage."""
+    params_by_zero_stage: dict[int, ParamCounts] = {}
     for zero_stage, counts in entries:
-        totals[zero_stage] = totals.get(zero_stage, _NO_PARAMS).plus(counts)
-    return totals
+        params_by_zero_stage[zero_stage] = params_by_zero_stage.get(zero_stage, _NO_PARAMS).plus(
+            counts
+        )
+    return params_by_zero_stage
 
 
 class ModelStateBytes(NamedTuple):
-    """The model-state bytes on one GPU, per parameter or in total."""
+    """Bytes of weights, gradients and optimizer state on one GPU, per parameter or in total."""
 
     weights: Bytes
     gradients: Bytes
@@ -73,8 +75,8 @@ def param_storage_precision(plan: ResolvedPlan) -> str:
     is_zero3 = sharding is not None and sharding.zero_stage == 3
     # The shards are the fp32 master copy, unless there is none or the host has it.
     stores_master = is_zero3 and training.master_weights and not training.has_cpu_optimizer
-    default = "fp32" if stores_master else training.precision
-    return training.parameter_precision or default
+    default_precision = "fp32" if stores_master else training.precision
+    return training.parameter_precision or default_precision
 
 
 def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) -> ModelStateBytes:
@@ -86,7 +88,7 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
     """
     training, stored_precision = plan.training, param_storage_precision(plan)
     has_autocast_copy = training.autocast and stored_precision == "fp32" != training.precision
-    # A capture has the casts among its saved tensors.
+    # A captured model already counts the casts among its saved tensors.
     has_autocast_copy = has_autocast_copy and not plan.built_model.is_captured
     cast_bytes = get_dtype_bytes(training.precision) if has_autocast_copy else 0
     buffer_precision = training.gradient_buffers
@@ -95,16 +97,16 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
     if is_single_replica and training.framework == "torch" and not is_explicit:
         buffer_precision = None
     on_device = not training.has_cpu_optimizer
-    weights = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
-    gradients = get_dtype_bytes(training.gradient_precision)
-    gradients += get_dtype_bytes(buffer_precision) if buffer_precision else 0
-    optimizer = optimizer_state_bytes(
+    weight_bytes = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
+    grad_bytes = get_dtype_bytes(training.gradient_precision)
+    grad_bytes += get_dtype_bytes(buffer_precision) if buffer_precision else 0
+    optimizer_bytes = optimizer_state_bytes(
         training.optimizer, stored_precision, training.history, has_master=training.master_weights
     )
     return ModelStateBytes(
-        0 if training.offload_parameters else weights,
-        0 if offloads_gradients(plan) else gradients,
-        on_device * optimizer,
+        0 if training.offload_parameters else weight_bytes,
+        0 if offloads_gradients(plan) else grad_bytes,
+        on_device * optimizer_bytes,
     )
 
 
@@ -152,7 +154,9 @@ def optimizer_temp_bytes(plan: ResolvedPlan) -> Bytes:
 def count_params_by_zero_stage(stages: tuple[LoweredStage, ...]) -> dict[int, ParamCounts]:
     """Return the parameter counts of `stages`, grouped by ZeRO stage."""
     return sum_by_zero_stage(
-        entry for lowered in stages for entry in lowered.params_by_zero_stage.items()
+        stage_and_counts
+        for lowered in stages
+        for stage_and_counts in lowered.params_by_zero_stage.items()
     )
 
 
@@ -160,8 +164,8 @@ def frozen_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Bytes:
     """Return the bytes of frozen weights that one GPU holds for `stages`."""
     if not any(layer.frozen_operators for lowered in stages for layer in set(lowered.stage.layers)):
         return 0.0
-    runs = (run for lowered in stages for run in lowered.stage.layer_runs())
-    return sum((count * frozen_shard_bytes(plan, layer) for layer, count in runs), 0.0)
+    layer_runs = (layer_run for lowered in stages for layer_run in lowered.stage.layer_runs())
+    return sum((count * frozen_shard_bytes(plan, layer) for layer, count in layer_runs), 0.0)
 
 
 def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:

@@ -11,7 +11,9 @@ from rehearsal.models.kernel_work import gemm_kernel, memory_kernel
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
-from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
+    iter_embedding_update_kernels,
+)
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ParamCounts,
     build_cpu_optimizer_step,
@@ -19,10 +21,10 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     optimizer_traffic_per_param,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
-from rehearsal.simulator.lowering.dtype_sizes import NORM_BYTES, get_dtype_bytes
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
+from rehearsal.simulator.lowering.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     get_rank_stages,
@@ -49,7 +51,7 @@ _BF16_BYTES = 2  # the iterations run in bf16
 
 
 def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Iterator[SequenceItem]:
-    """Yield the GEMMs of one GPU's matrices, between the two all-to-alls.
+    """Yield the Muon optimizer's orthogonalization GEMMs and all-to-alls for one GPU.
 
     Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix
     with m ≤ n:
@@ -80,12 +82,12 @@ def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Itera
     all_to_alls = (all_to_all,) * (num_shards > 1)
     yield from all_to_alls
     for (m, n), count in count_by_shape.items():
-        for rows, columns, inner in ((m, m, n), (m, m, m), (m, n, m)):
+        for gemm_m, gemm_n, gemm_k in ((m, m, n), (m, m, m), (m, n, m)):
             yield gemm_kernel(
                 "orthogonalisation",
-                rows=rows,
-                columns=columns,
-                inner=inner,
+                rows=gemm_m,
+                columns=gemm_n,
+                inner=gemm_k,
                 batch=_NEWTON_SCHULZ_STEPS * count / num_shards,
                 dtype_bytes=_BF16_BYTES,
             )
@@ -95,7 +97,7 @@ def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Itera
 def _iter_matrix_shapes(
     layer: Layer, tp_size: int, ep_size: int
 ) -> Iterator[tuple[tuple[float, float], float]]:
-    """Yield each matrix shape on a TP rank, shorter side first, with its count.
+    """Yield `(shape, count)` of a layer's weight matrices on a TP rank, short side first.
 
     Each expert has its own matrix.
     """
@@ -103,13 +105,13 @@ def _iter_matrix_shapes(
         for param in operator_parameter_shapes(operator):
             if len(param.shape) < 2:
                 continue
-            *expert_dims, rows, columns = map(float, param.shape)
+            *expert_dims, num_rows, num_columns = map(float, param.shape)
             if operator.split is Split.COLUMN and not expert_dims:
-                rows /= tp_size
+                num_rows /= tp_size
             elif operator.split is not Split.NONE:
-                columns /= tp_size
+                num_columns /= tp_size
             num_matrices = expert_dims[0] / ep_size if expert_dims else 1.0
-            yield (min(rows, columns), max(rows, columns)), num_matrices
+            yield (min(num_rows, num_columns), max(num_rows, num_columns)), num_matrices
 
 
 def emit_gradient_sync(
@@ -125,9 +127,9 @@ def emit_gradient_sync(
     """
     rank_stages = get_rank_stages(step.stages, rank)
     # Pushes and pulls contain their rank. Other messages depend only on the layers.
-    key = ("gradients", get_stage_layers(rank_stages) if scheme.updates_on_devices else rank)
+    cache_key = ("gradients", get_stage_layers(rank_stages) if scheme.updates_on_devices else rank)
     items = emitter.get_or_build_items(
-        key, lambda: _post_backward_reductions(scheme, step.plan, rank_stages)
+        cache_key, lambda: _post_backward_reductions(scheme, step.plan, rank_stages)
     )
     sequence = KernelSequence(f"gradients of rank {rank}", "message", items)
     deps = (*step.pass_graph.last_grad_passes(rank), *overlapped_keys)
@@ -148,26 +150,26 @@ def _post_backward_reductions(
             )
             for layer, count in Counter(chain(*get_stage_layers(rank_stages))).items()
         )
-        size = _reduced_grad_bytes(scheme, plan, replicated_params)
-        items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
+        grad_bytes = _reduced_grad_bytes(scheme, plan, replicated_params)
+        items.append(Message("norm-layer gradients", "all-reduce", "tensor", grad_bytes))
     return (*items, *scheme.post_backward_messages(rank_stages))
 
 
 def emit_mirrored_stage_all_reduces(
     emitter: OpEmitter, scheme: DataParallelScheme, step: StepContext
 ) -> None:
-    """Emit the gradient all-reduce of each pair of ranks with the same stages."""
-    pairs = {lowered.ranks for lowered in step.stages if len(lowered.ranks) > 1}
-    for pair in sorted(pairs):
-        first, second = pair
-        params_by_zero_stage = count_params_by_zero_stage(get_rank_stages(step.stages, first))
-        size = _reduced_grad_bytes(scheme, step.plan, params_by_zero_stage)
-        message = Message("copies", "all-reduce", "pipeline", size, (first, second))
-        name = f"tied weights of ranks {first} and {second}"
+    """Emit the gradient all-reduce between pipeline ranks that hold copies of a stage."""
+    rank_pairs = {lowered.ranks for lowered in step.stages if len(lowered.ranks) > 1}
+    for rank_pair in sorted(rank_pairs):
+        first_rank, second_rank = rank_pair
+        params_by_zero_stage = count_params_by_zero_stage(get_rank_stages(step.stages, first_rank))
+        grad_bytes = _reduced_grad_bytes(scheme, step.plan, params_by_zero_stage)
+        message = Message("copies", "all-reduce", "pipeline", grad_bytes, (first_rank, second_rank))
+        name = f"tied weights of ranks {first_rank} and {second_rank}"
         sequence = KernelSequence(name, "message", (message,))
-        deps = tuple(("gradients", rank) for rank in pair)
-        emitter.emit(("copies", pair), PendingOp("copies", pair, "data", sequence, deps))
-        emitter.cross_stage_keys.append(("copies", pair))
+        deps = tuple(("gradients", rank) for rank in rank_pair)
+        emitter.emit(("copies", rank_pair), PendingOp("copies", rank_pair, "data", sequence, deps))
+        emitter.cross_stage_keys.append(("copies", rank_pair))
 
 
 def emit_tied_embedding_all_reduce(
@@ -188,8 +190,8 @@ def emit_tied_embedding_all_reduce(
     )
     if not has_tied_embedding_copy(plan) or not tied_params:
         return
-    size = _reduced_grad_bytes(scheme, plan, tied_params)
-    message = Message("tied embedding", "all-reduce", "embedding", size)
+    grad_bytes = _reduced_grad_bytes(scheme, plan, tied_params)
+    message = Message("tied embedding", "all-reduce", "embedding", grad_bytes)
     sequence = KernelSequence("tied embedding", "message", (message,))
     end_ranks = (0, plan.parallelism.pipeline - 1)
     deps = tuple(("gradients", rank) for rank in end_ranks)
@@ -222,14 +224,14 @@ def emit_gradient_norm(emitter: OpEmitter, scheme: DataParallelScheme, plan: Res
     deps = (*deps, *emitter.cross_stage_keys)
     items: tuple[SequenceItem, ...] = ()
     if parallelism.pipeline * parallelism.tensor > 1 and scheme.updates_on_devices:
-        items = (Message("gradient norm", "all-reduce", "model", NORM_BYTES),)
+        items = (Message("gradient norm", "all-reduce", "model", GRAD_NORM_BYTES),)
     sequence = KernelSequence("gradient norm", "message", items)
     emitter.emit("norm", PendingOp("gradient norm", ranks, "compute", sequence, deps))
 
 
 def _emit_sharded_grad_norm(emitter: OpEmitter, rank: int) -> Hashable:
     """Emit the all-reduce of a rank's gradient norm across its shard group."""
-    message = Message("gradient norm", "all-reduce", "shard", NORM_BYTES)
+    message = Message("gradient norm", "all-reduce", "shard", GRAD_NORM_BYTES)
     name = "sharded gradient norm"
     sequence = emitter.get_sequence(name, name, "message", message)
     key, deps = (name, rank), _optimizer_deps(emitter, rank)
@@ -253,15 +255,17 @@ def emit_optimizer_steps(
     plan: ResolvedPlan,
     stages: tuple[LoweredStage, ...],
 ) -> None:
-    """Emit each rank's optimizer step and the distribution of its parameters.
+    """Emit each rank's optimizer step and any all-gather or broadcast of the new weights.
 
     The step waits for the gradient norm. With post-validation it waits only for the rank's own
     gradients.
     """
     for rank in range(plan.parallelism.pipeline):
         rank_stages = get_rank_stages(stages, rank)
-        build = partial(_build_optimizer_items, scheme, plan, rank_stages)
-        items = emitter.get_or_build_items(("optimizer", get_stage_layers(rank_stages)), build)
+        build_items = partial(_build_optimizer_items, scheme, plan, rank_stages)
+        items = emitter.get_or_build_items(
+            ("optimizer", get_stage_layers(rank_stages)), build_items
+        )
         sequence = KernelSequence(f"optimizer of rank {rank}", "step", items)
         deps = _optimizer_deps(emitter, rank)
         op = PendingOp("optimizer", (rank,), "compute", sequence, deps, host_waits=True)
@@ -272,7 +276,7 @@ def emit_optimizer_steps(
 def _build_optimizer_items(
     scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
 ) -> tuple[SequenceItem, ...]:
-    """Build a rank's optimizer step, a few memory passes over its model states."""
+    """Build the kernels and CPU work of one rank's optimizer step."""
     stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
     # Dense layers that update after every chunk have already done so.
     num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
@@ -288,7 +292,10 @@ def _build_optimizer_items(
         items = (HostTask("step", "step"), build_cpu_optimizer_step(plan, num_params))
     if not scheme.updates_on_devices:
         items = (HostTask("step", "step"),)
-    items = (*items, *iter_table_updates(plan, [lowered.stage for lowered in rank_stages]))
+    items = (
+        *items,
+        *iter_embedding_update_kernels(plan, [lowered.stage for lowered in rank_stages]),
+    )
     if plan.stage_times is not None and plan.stage_times.optimizer is not None:
         items = (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
     return items

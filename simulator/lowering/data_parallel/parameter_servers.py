@@ -24,8 +24,11 @@ from typing_extensions import override
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.all_reduce import ReplicatedScheme
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
-from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
-from rehearsal.simulator.lowering.data_parallel.compression import (
+from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
+    GradBucket,
+    all_grads_as_bucket,
+)
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
     compression_kernels,
@@ -33,8 +36,8 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -78,7 +81,7 @@ def gpu_compressed_fraction(plan: ResolvedPlan) -> Ratio:
 
 @dataclass(frozen=True)
 class ParameterServerScheme(ReplicatedScheme):
-    """The `DataParallelScheme` of a plan with parameter servers.
+    """Data parallelism in which workers push gradients to servers and pull parameters.
 
     `rank` is the pipeline rank that pushes the buckets.
     """
@@ -120,15 +123,17 @@ class ParameterServerScheme(ReplicatedScheme):
     @override
     def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
         """Return the kernels that compress a GPU's shard of a bucket."""
-        fraction = gpu_compressed_fraction(self.plan)
-        if not fraction:
+        compressed_fraction = gpu_compressed_fraction(self.plan)
+        if not compressed_fraction:
             return ()
-        return compression_kernels(self.plan.synchronization, self._grad_buffer(bucket, fraction))
+        return compression_kernels(
+            self.plan.synchronization, self._grad_buffer(bucket, compressed_fraction)
+        )
 
     def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
-        """Return the push of a bucket."""
-        size = compressed_bytes(self.plan.synchronization, self._grad_buffer(bucket))
-        return (Message("gradients", "push", "data", size, (self.rank, self.rank)),)
+        """Return the message that pushes a gradient bucket to the parameter servers."""
+        push_bytes = compressed_bytes(self.plan.synchronization, self._grad_buffer(bucket))
+        return (Message("gradients", "push", "data", push_bytes, (self.rank, self.rank)),)
 
     def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
         """Emit the pull that directly follows the push of `size` gradient bytes."""
@@ -145,7 +150,7 @@ class ParameterServerScheme(ReplicatedScheme):
         emitter.emit(("pull", bucket_key), op)
 
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
-        """Return one push and one pull of everything, unless they were overlapped."""
+        """Return a push of all gradients and a pull of all parameters, unless overlapped."""
         if self.plan.synchronization.overlap:
             return ()
         bucket, rank = all_grads_as_bucket(self.plan, stages), stages[0].ranks[0]
@@ -171,13 +176,13 @@ class ParameterServerScheme(ReplicatedScheme):
         return states._replace(gradients=grad_copies * states.gradients, optimizer=0.0)
 
     def _grad_buffer(self, bucket: GradBucket, fraction: Ratio = 1.0) -> GradBuffer:
-        """Return a fraction of a bucket as the input of compression."""
+        """Return a fraction of a gradient bucket as the buffer to be compressed."""
         dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
         return GradBuffer(fraction * bucket.size / dtype_bytes, dtype_bytes)
 
 
 class PullingPassEmitter(NamedTuple):
-    """A `PassEmitter` in which each stage's first forward pass waits for a pull.
+    """Emits a rank's passes so that each stage first pulls its weights from the servers.
 
     All pulls are issued at the start of the step, in the order of their use.
     """
@@ -187,19 +192,19 @@ class PullingPassEmitter(NamedTuple):
 
     @classmethod
     def wrap(cls, base_emitter: BucketedPassEmitter) -> PullingPassEmitter:
-        """Add pulls to the passes of `base_emitter`."""
+        """Wrap `base_emitter` so that each stage's first forward pass waits for its parameters."""
         first_by_stage: dict[int, Action] = {}
         for action in base_emitter.step.schedule[base_emitter.rank]:
             first_by_stage.setdefault(action.stage, action)
         return cls(base_emitter, tuple(first_by_stage.values()))
 
     def skip_compute_only(self, start: int) -> int:
-        """Skip nothing, because each stage's first pass waits for its parameters."""
+        """Return `start`: no pass is emitted in bulk, as it may have to wait for parameters."""
         return start
 
     @property
     def final_reduction_keys(self) -> tuple[Hashable, ...]:
-        """The keys of the base emitter."""
+        """The dependency keys of the ops that finish reducing the gradients."""
         return self.base_emitter.final_reduction_keys
 
     def emit(
@@ -225,7 +230,7 @@ class PullingPassEmitter(NamedTuple):
             deps, host_waits = (), False
 
     def try_skip_pair(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
-        """Return the extra deps if the next two passes can overlap, else None."""
+        """Return the extra dependencies if the two passes can overlap, else None."""
         if forward in self.first_forwards:
             return None
         return self.base_emitter.try_skip_pair(forward, backward)
@@ -238,10 +243,10 @@ class PullingPassEmitter(NamedTuple):
             emitter.emit(("pull", action, segment_index), op)
 
     def _split_forward(self, action: Action) -> list[tuple[list[SequenceItem], Bytes]]:
-        """Split a forward pass into segments, each with the bytes that it pulls.
+        """Split a forward pass into `(kernels, bytes of parameters to pull first)` pairs.
 
-        Segments fill like gradient buckets, but in forward order. There is only one if everything
-        is pulled up front.
+        They fill like gradient buckets, but in forward order. There is only one if everything is
+        pulled up front.
         """
         step = self.base_emitter.step
         plan, lowered = step.plan, step.stages[action.stage]
@@ -254,10 +259,10 @@ class PullingPassEmitter(NamedTuple):
         ):
             num_params = count_layer_params(layer, tp_size, is_tied_copy=has_tied_copy)
             for _ in range(count):
-                items, size = segments.pop()
-                size += dtype_bytes * num_params
-                segments.append(([*items, *passes.forward], size))
-                if pulls_per_bucket and size >= plan.synchronization.bucket:
+                items, pull_bytes = segments.pop()
+                pull_bytes += dtype_bytes * num_params
+                segments.append(([*items, *passes.forward], pull_bytes))
+                if pulls_per_bucket and pull_bytes >= plan.synchronization.bucket:
                     segments.append(([], 0.0))
         # The last layer may have closed its segment and opened an empty one.
         if not segments[-1][0]:

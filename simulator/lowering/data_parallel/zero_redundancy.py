@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     ParamCounts,
     param_storage_precision,
 )
-from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
     build_sharded_segment_table,
@@ -34,8 +34,8 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
     sharded_state_bytes,
 )
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     get_rank_stages,
@@ -61,7 +61,7 @@ def uses_zero_redundancy(plan: ResolvedPlan) -> bool:
 
 @dataclass(frozen=True)
 class ZeroRedundancyScheme(AllReduceScheme):
-    """The `DataParallelScheme` of `ZeroRedundancyOptimizer`."""
+    """ZeRO-1 as in `ZeroRedundancyOptimizer`: each tensor's owner updates and broadcasts it."""
 
     sharding: ShardingConfig
 
@@ -77,11 +77,11 @@ class ZeroRedundancyScheme(AllReduceScheme):
             return
         dtype_bytes = get_dtype_bytes(param_storage_precision(plan))
         messages = tuple(
-            Message("parameters broadcast", "broadcast", axis, dtype_bytes * size)
+            Message("parameters broadcast", "broadcast", axis, dtype_bytes * num_elements)
             for lowered in get_rank_stages(stages, rank)
             for layer in lowered.stage.layers
             if resolve_layer_settings(parallelism, layer).zero_stage
-            for axis, size in _iter_broadcast_tensors(plan, layer)
+            for axis, num_elements in _iter_broadcast_tensors(plan, layer)
         )
         sequence = KernelSequence(f"parameters of rank {rank}", "message", messages)
         deps = (("optimizer", rank),)
@@ -105,7 +105,7 @@ class ZeroRedundancyScheme(AllReduceScheme):
     def pass_segments(
         self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
     ) -> SegmentTable:
-        """Split a rank's passes at their bucket reductions."""
+        """Return the communication-buffer memory between a rank's gradient-bucket reductions."""
         return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
 
 
@@ -113,8 +113,8 @@ def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[
     """Yield the process group and element count of each of a layer's tensors."""
     parallelism, has_tied_copy = plan.parallelism, has_tied_embedding_copy(plan)
     tp_size, ep_size = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
-    for size in layer_param_sizes(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
-        yield "shard", size
+    for num_elements in layer_param_sizes(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
+        yield "shard", num_elements
     axis: Axis = "expert-data" if parallelism.shard == parallelism.num_replicas else "expert-shard"
     if 1 < ep_size < parallelism.shard:
         for operator in layer.operators:

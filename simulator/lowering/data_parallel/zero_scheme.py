@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
-from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (
     ShardedPassEmitter,
@@ -18,8 +18,8 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
     count_optimizer_shard_params,
     sharded_state_bytes,
 )
-from rehearsal.simulator.lowering.emitter import OpEmitter
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
@@ -29,7 +29,7 @@ from rehearsal.topologies.units import Count
 
 @dataclass(frozen=True)
 class ZeroScheme:
-    """The `DataParallelScheme` of a plan that shards model states."""
+    """Data parallelism that shards optimizer state, gradients or parameters (ZeRO, FSDP)."""
 
     plan: ResolvedPlan
     sharding: ShardingConfig
@@ -55,7 +55,7 @@ class ZeroScheme:
         return ShardedPassEmitter.build(step, rank, self.sharding)
 
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
-        """Return nothing, because each unit is reduced after its own backward pass."""
+        """Return no messages, because gradients are reduced during the backward pass."""
         del stages
         return ()
 
@@ -86,7 +86,7 @@ class ZeroScheme:
     def pass_segments(
         self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
     ) -> SegmentTable:
-        """Split a rank's passes at their all-gathers and reductions."""
+        """Return the communication-buffer memory between a rank's all-gathers and reductions."""
         return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
 
     def notes(self) -> list[str]:

@@ -35,15 +35,15 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.selective_recompute import select_recomputed
-from rehearsal.simulator.lowering.layers.early_stop import operators_until_early_stop
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.recompute_early_stop import operators_until_early_stop
 from rehearsal.topologies.units import Bytes
 
 _NAMED_POLICIES = frozenset({"all-but-qkv", "feed-forward"})
 
 
 class _SaveDecision(NamedTuple):
-    """An unfused operator and whether the policy saves its output."""
+    """An unfused operator and whether selective activation checkpointing saves its output."""
 
     operator: Operator
     shard: ShardSpec
@@ -51,7 +51,7 @@ class _SaveDecision(NamedTuple):
 
 
 def policy_saved_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
-    """Return the activation bytes that a block saves under a per-operator policy."""
+    """Return the activation bytes that a block saves under per-operator checkpointing."""
     elements = layer.output_elements / shard.sp_size
     saved_bytes = shard.dtype_bytes * shard.samples * elements
     decisions = list(_iter_save_decisions(layer, shard, recompute))
@@ -61,8 +61,10 @@ def policy_saved_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
         if isinstance(operator, Linear):
             saved_bytes += _saved_gemm_bytes(operator, operator_shard, is_saved=is_saved)
         elif is_saved and isinstance(operator, FlashAttention):
-            width = operator.v_head_dim or operator.head_dim
-            output_elements = operator.heads * operator.seq_len * width / operator_shard.tp_size
+            value_head_dim = operator.v_head_dim or operator.head_dim
+            output_elements = (
+                operator.heads * operator.seq_len * value_head_dim / operator_shard.tp_size
+            )
             saved_bytes += operator_shard.dtype_bytes * operator_shard.samples * output_elements
             saved_bytes += operator.saved_bytes(operator_shard)
     return saved_bytes
@@ -71,7 +73,7 @@ def policy_saved_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
 def iter_recomputed_operators(
     layer: Layer, shard: ShardSpec, recompute: str = "operators"
 ) -> Iterator[tuple[Operator, ShardSpec]]:
-    """Yield the operators that a per-operator policy recomputes, in forward order."""
+    """Yield the operators that per-operator checkpointing recomputes, in forward order."""
     decisions = list(_iter_save_decisions(layer, shard, recompute))
     for decision in decisions[: _last_weighted_index(decisions)]:
         if not decision.is_saved:
@@ -87,7 +89,9 @@ def select_recomputed_operators(
     """
     indices = select_recomputed(layer).recomputed
     selected = [
-        entry for index, entry in enumerate(iter_operator_shards(layer, shard)) if index in indices
+        operator_and_shard
+        for index, operator_and_shard in enumerate(iter_operator_shards(layer, shard))
+        if index in indices
     ]
     if early_stop and layer.recompute_modules == ("core_attn",):
         return selected[: len(operators_until_early_stop([operator for operator, _ in selected]))]
@@ -114,14 +118,14 @@ def _iter_save_decisions(layer: Layer, shard: ShardSpec, recompute: str) -> Iter
         if not isinstance(operator, Linear):
             yield _SaveDecision(operator, operator_shard, isinstance(operator, FlashAttention))
             continue
-        for columns in operator.split_sizes or (operator.out_features,):
+        for out_features in operator.split_sizes or (operator.out_features,):
             num_gemms += 1
-            unfused_linear = replace(operator, out_features=columns, split_sizes=())
+            unfused_linear = replace(operator, out_features=out_features, split_sizes=())
             yield _SaveDecision(unfused_linear, operator_shard, num_gemms % 2 == 1)
 
 
 def _named_policy_indices(operators: Sequence[Operator], *, saves_attention_output: bool) -> range:
-    """Return the indices from the first GEMM up to attention or its projection."""
+    """Return the indices of the operators whose outputs a MaxText remat policy saves."""
     gemm_indices = [i for i, operator in enumerate(operators) if isinstance(operator, Linear)]
     attention_indices = [i for i, operator in enumerate(operators) if operator.is_core_attention]
     if not attention_indices:
@@ -134,9 +138,9 @@ def _named_policy_indices(operators: Sequence[Operator], *, saves_attention_outp
 
 def _saved_gemm_bytes(operator: Linear, shard: ShardSpec, *, is_saved: bool) -> Bytes:
     """Return the saved bytes of a GEMM's output."""
-    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
-    rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
-    output_bytes = shard.dtype_bytes * shard.samples * rows * columns
+    num_columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
+    num_rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
+    output_bytes = shard.dtype_bytes * shard.samples * num_rows * num_columns
     saved_bytes = output_bytes if is_saved else 0.0
     # The reduce-scatter output is saved whatever the policy decides for the GEMM.
     if operator.split is Split.ROW and shard.sp_size > 1:

@@ -152,19 +152,19 @@ def _build_ring_steps(
     step_kernels: Sequence[tuple[KernelWork, ...]],
     shard: ShardSpec,
 ) -> list[SequenceItem]:
-    """Build the first, middle and last ring steps.
+    """Build the steps of ring attention, each overlapping its kernels with a KV transfer.
 
-    Both sequences have one entry for each of the three. A size of None sends nothing.
+    Both lists describe the first, middle and last step. A size of None sends nothing.
     """
-    first, middle, last = (
+    first_step, middle_step, last_step = (
         [*kernels]
         if size is None
         else [OverlappedMessage(_kv_message("neighbour-exchange", size), kernels)]
         for size, kernels in zip(message_sizes, step_kernels, strict=True)
     )
     num_middle_steps = shard.cp_size - 2
-    repeated = [Repeat(tuple(middle), num_middle_steps)] if num_middle_steps > 0 else []
-    return [*first, *repeated, *last]
+    middle_steps = [Repeat(tuple(middle_step), num_middle_steps)] if num_middle_steps > 0 else []
+    return [*first_step, *middle_steps, *last_step]
 
 
 def _kv_message(pattern: Pattern, kv_bytes: Bytes) -> Message:

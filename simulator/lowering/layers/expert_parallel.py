@@ -49,7 +49,7 @@ from rehearsal.topologies.units import Bytes
 
 
 def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Operator, ShardSpec]]:
-    """Yield each operator with its shard spec on the most loaded GPU.
+    """Yield each operator with the share of its work that the most loaded GPU does.
 
     Operators come in forward order. Only the GEMMs of blocks are quantized.
     """
@@ -71,7 +71,7 @@ def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Opera
 
 
 def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
-    """Return the shard spec between dispatch and combine on the most loaded GPU.
+    """Return the most loaded GPU's `ShardSpec` for the expert operators of an MoE layer.
 
     If experts are not tensor-parallel, each TP rank contributes its own tokens.
     """
@@ -83,22 +83,22 @@ def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
 
 
 def token_exchange_forward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
-    """Return the forward kernels and messages of a dispatch or a combine."""
-    kernels, sort = exchange.forward(shard), _sort_kernels(exchange, shard, "F")
+    """Return the forward kernels and messages of an MoE token dispatch or combine."""
+    kernels, sort_kernels = exchange.forward(shard), _sort_kernels(exchange, shard, "F")
     if exchange.direction == "dispatch":
-        return [*kernels, *_messages_to_experts(exchange, shard), *sort]
+        return [*kernels, *_messages_to_experts(exchange, shard), *sort_kernels]
     messages = _messages_from_experts(exchange, shard)
-    return [*sort, *messages, *kernels, *_token_all_reduce(exchange, shard)]
+    return [*sort_kernels, *messages, *kernels, *_token_all_reduce(exchange, shard)]
 
 
 def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
-    """Return the backward kernels and messages of a dispatch or a combine."""
-    kernels, sort = exchange.backward_input(shard), _sort_kernels(exchange, shard, "I")
+    """Return the backward kernels and messages of an MoE token dispatch or combine."""
+    kernels, sort_kernels = exchange.backward_input(shard), _sort_kernels(exchange, shard, "I")
     if exchange.direction == "combine":
         messages = _messages_to_experts(exchange, shard)
-        return [*kernels, *_routing_grad_all_reduce(exchange, shard), *messages, *sort]
+        return [*kernels, *_routing_grad_all_reduce(exchange, shard), *messages, *sort_kernels]
     messages = _messages_from_experts(exchange, shard)
-    return [*sort, *messages, *kernels, *_token_all_reduce(exchange, shard)]
+    return [*sort_kernels, *messages, *kernels, *_token_all_reduce(exchange, shard)]
 
 
 def build_grad_all_reduces(
@@ -142,9 +142,9 @@ def _gathers_across_tp(shard: ShardSpec) -> bool:
 def _sort_kernels(
     exchange: TokenExchange, shard: ShardSpec, pass_kind: str
 ) -> Iterator[KernelWork]:
-    """Yield the kernel that sorts or unsorts rows by local expert.
+    """Yield the kernel that sorts or unsorts the routed tokens by local expert.
 
-    Rows that arrive in fp8 are sorted in fp8.
+    Tokens that arrive in fp8 are sorted in fp8.
     """
     if exchange.num_experts <= shard.experts.ep_size:
         return

@@ -19,7 +19,7 @@ from rehearsal.simulator.primitives.workload import Message, Repeat, Transfer
 def build_halo_exchange(
     operator: Operator, shard: ShardSpec, *, is_backward: bool
 ) -> Message | Repeat | None:
-    """Build the exchange before an operator's forward pass or after its input gradient, if any."""
+    """Build a spatially split operator's forward or backward halo exchange, or return None."""
     if operator.split is not Split.SPATIAL or shard.tp_size == 1:
         return None
     if not isinstance(operator, LocallyConnected | Elementwise):

@@ -37,19 +37,22 @@ from rehearsal.simulator.lowering.layers.context_parallel import (
     cp_attention_backward,
     cp_attention_forward,
 )
-from rehearsal.simulator.lowering.layers.dtensor import all_gather_with_reorder, dtensor_backward
-from rehearsal.simulator.lowering.layers.early_stop import operators_until_early_stop
+from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
+    all_gather_with_reorder,
+    dtensor_backward,
+)
 from rehearsal.simulator.lowering.layers.expert_parallel import (
     iter_operator_shards,
     token_exchange_backward,
     token_exchange_forward,
 )
 from rehearsal.simulator.lowering.layers.halo_exchange import build_halo_exchange
-from rehearsal.simulator.lowering.layers.layer_shard_spec import (
+from rehearsal.simulator.lowering.layers.pass_options import DEFAULT_PASS_OPTIONS, PassOptions
+from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     block_input_bytes,
     cp_input_collective,
 )
-from rehearsal.simulator.lowering.layers.pass_options import DEFAULT_PASS_OPTIONS, PassOptions
+from rehearsal.simulator.lowering.layers.recompute_early_stop import operators_until_early_stop
 from rehearsal.simulator.lowering.layers.tensor_parallel import (
     activation_all_gather,
     input_all_gather,
@@ -68,7 +71,7 @@ OperatorBackward = tuple[tuple[SequenceItem, ...], tuple[KernelWork, ...]]
 
 @dataclass(frozen=True, slots=True)
 class LayerPasses:
-    """The items of one layer's passes.
+    """The kernels and messages of one layer's forward and backward passes.
 
     Fields:
         backward: The full backward pass (B), preceded by any recomputation.
@@ -90,7 +93,7 @@ def build_layer_passes(
     recompute: Recompute,
     options: PassOptions = DEFAULT_PASS_OPTIONS,
 ) -> LayerPasses:
-    """Return the forward and backward items of `layer` on one GPU, cached."""
+    """Return the cached forward and backward kernels and messages of `layer` on one GPU."""
     # 2 and 2.0 are the same cache key but can round differently, so add the type.
     samples_type = type(shard.samples).__name__
     return _cached_layer_passes(layer, shard, recompute, options, samples_type)
@@ -109,21 +112,24 @@ def _cached_layer_passes(
     forward = (*input_gather, *chain.from_iterable(forward_by_operator))
     recomputed_forward = forward
     if recompute == "full" and options.early_stop:
-        stop = len(operators_until_early_stop(layer.operators))
-        recomputed_forward = (*input_gather, *chain.from_iterable(forward_by_operator[:stop]))
+        num_recomputed = len(operators_until_early_stop(layer.operators))
+        recomputed_forward = (
+            *input_gather,
+            *chain.from_iterable(forward_by_operator[:num_recomputed]),
+        )
     recompute_items = _build_recompute(layer, shard, recompute, recomputed_forward, options)
     backward: list[SequenceItem] = [*recompute_items]
     dgrad_items: list[SequenceItem] = [*recompute_items]
     wgrad_kernels: list[SequenceItem] = []
     operator_backwards: list[OperatorBackward] = [(recompute_items, ())]
     for operator, operator_shard in reversed(operators):
-        parts = _backward_parts(operator, operator_shard, options)
+        dgrad_and_wgrad = _build_dgrad_and_wgrad(operator, operator_shard, options)
         if options.uses_dtensor and operator_shard.sp_size > 1:
-            parts = dtensor_backward(operator, operator_shard, parts, options)
-        backward += _join_backward_parts(operator, parts, options)
-        dgrad_items += parts[0]
-        wgrad_kernels += parts[1]
-        operator_backwards.append((tuple(parts[0]), parts[1]))
+            dgrad_and_wgrad = dtensor_backward(operator, operator_shard, dgrad_and_wgrad, options)
+        backward += _join_backward_parts(operator, dgrad_and_wgrad, options)
+        dgrad_items += dgrad_and_wgrad[0]
+        wgrad_kernels += dgrad_and_wgrad[1]
+        operator_backwards.append((tuple(dgrad_and_wgrad[0]), dgrad_and_wgrad[1]))
     input_grad_scatter = cp_input_collective("reduce-scatter", layer, shard)
     backward += input_grad_scatter
     dgrad_items += input_grad_scatter
@@ -157,8 +163,10 @@ def _build_recompute(
         for operator, operator_shard in iter_recomputed_operators(layer, shard, recompute):
             items += _recompute_operator(operator, operator_shard)
         return (Repeat(tuple(items), 1, "forward"),)
-    selected = select_recomputed_operators(layer, shard, early_stop=options.early_stop)
-    forward = (_operator_forward(op, layer, op_shard, options) for op, op_shard in selected)
+    recomputed_operators = select_recomputed_operators(layer, shard, early_stop=options.early_stop)
+    forward = (
+        _operator_forward(op, layer, op_shard, options) for op, op_shard in recomputed_operators
+    )
     return (Repeat(tuple(chain.from_iterable(forward)), 1, "forward"),)
 
 
@@ -175,14 +183,14 @@ def _regather_inputs(
 
 
 def _recompute_operator(operator: Operator, shard: ShardSpec) -> list[SequenceItem]:
-    """Recompute one operator. A reduce-scatter output is saved, but an all-reduce is repeated."""
+    """Return an operator's recomputation kernels and any tensor-parallel all-reduce."""
     items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
     needs_all_reduce = operator.split is Split.ROW and shard.sp_size <= 1
     if isinstance(operator, Linear) and needs_all_reduce and shard.tp_size > 1:
         output_elements = operator.rows_per_sample * operator.out_features
-        size = shard.dtype_bytes * shard.samples * output_elements
+        output_bytes = shard.dtype_bytes * shard.samples * output_elements
         name = f"{operator.name} all-reduce"
-        items.append(Message(name, "all-reduce", "tensor", size))
+        items.append(Message(name, "all-reduce", "tensor", output_bytes))
     return items
 
 
@@ -200,8 +208,8 @@ def _operator_forward(
         tp_items = tp_forward(operator, shard, options, is_head=is_head)
         return [*_input_casts(operator, shard), *tp_items]
     items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
-    halo = build_halo_exchange(operator, shard, is_backward=False)
-    return [halo, *items] if halo else items
+    halo_exchange = build_halo_exchange(operator, shard, is_backward=False)
+    return [halo_exchange, *items] if halo_exchange else items
 
 
 def _embedding_all_to_all(exchange: EmbeddingAllToAll, shard: ShardSpec) -> Message:
@@ -217,11 +225,11 @@ def _input_casts(operator: Operator, shard: ShardSpec) -> tuple[KernelWork, ...]
 
 def _join_backward_parts(
     operator: Operator,
-    parts: tuple[list[SequenceItem], tuple[KernelWork, ...]],
+    dgrad_and_wgrad: tuple[list[SequenceItem], tuple[KernelWork, ...]],
     options: PassOptions,
 ) -> list[SequenceItem]:
-    """Join dgrad and wgrad, overlapping a final TP reduction with the wgrad."""
-    dgrad_items, wgrad_kernels = parts
+    """Concatenate input- and weight-gradient work, overlapping a TP reduction if allowed."""
+    dgrad_items, wgrad_kernels = dgrad_and_wgrad
     last_item = dgrad_items[-1] if dgrad_items else None
     may_overlap = options.overlaps_grad_gemms and operator.split is Split.COLUMN
     if may_overlap and isinstance(last_item, Message):
@@ -229,18 +237,18 @@ def _join_backward_parts(
     return [*dgrad_items, *wgrad_kernels]
 
 
-def _backward_parts(
+def _build_dgrad_and_wgrad(
     operator: Operator, shard: ShardSpec, options: PassOptions
 ) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
-    """Return the input-gradient items and weight-gradient kernels, with casts."""
-    dgrad_items, wgrad_kernels = _backward_parts_without_casts(operator, shard, options)
+    """Return an operator's input-gradient and weight-gradient work, including FP8 casts."""
+    dgrad_items, wgrad_kernels = _build_dgrad_and_wgrad_without_casts(operator, shard, options)
     if not isinstance(operator, Linear):
         return dgrad_items, wgrad_kernels
     casts = backward_cast_kernels(operator, shard)
     return [*casts, *dgrad_items], (*transpose_kernels(operator, shard), *wgrad_kernels)
 
 
-def _backward_parts_without_casts(
+def _build_dgrad_and_wgrad_without_casts(
     operator: Operator, shard: ShardSpec, options: PassOptions
 ) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
     if isinstance(operator, TokenExchange):
@@ -256,8 +264,8 @@ def _backward_parts_without_casts(
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
         return tp_backward_input(operator, shard, options), wgrad_kernels
     dgrad_kernels = operator.backward_input(shard)
-    halo = build_halo_exchange(operator, shard, is_backward=True)
-    return [*dgrad_kernels, halo] if halo else [*dgrad_kernels], wgrad_kernels
+    halo_exchange = build_halo_exchange(operator, shard, is_backward=True)
+    return [*dgrad_kernels, halo_exchange] if halo_exchange else [*dgrad_kernels], wgrad_kernels
 
 
 def _add_grad_accumulation(

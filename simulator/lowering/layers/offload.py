@@ -34,7 +34,7 @@ from rehearsal.topologies.units import Bytes
 def add_offload_copies(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, passes: LayerPasses
 ) -> LayerPasses:
-    """Append the wait for its offload copies to each of a layer's passes."""
+    """Add the CPU-offload copies of weights and activations to a layer's passes."""
     weight_bytes = weight_shard_bytes(plan, layer) if plan.training.offload_parameters else 0.0
     activation_bytes = offloaded_activation_bytes(plan, layer, shard)
     if not weight_bytes and not activation_bytes:

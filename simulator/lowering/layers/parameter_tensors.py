@@ -1,4 +1,4 @@
-"""The sizes of a layer's parameter tensors, in the order of their gradients.
+"""The sizes of a layer's parameter tensors, in the order their gradients become ready.
 
 The backward pass visits operators in reverse. Autograd finishes a linear layer's bias before its
 weight, and a norm's weight before its bias.
@@ -62,14 +62,14 @@ def shard_padding(operator: Operator, tp_size: int, num_shards: int) -> Count:
     split = operator.split if tp_size > 1 else Split.NONE
     num_padded = 0.0
     for param in operator_parameter_shapes(operator):
-        rows, width = param.shape[0], param.elements / param.shape[0]
+        num_rows, row_size = param.shape[0], param.elements / param.shape[0]
         if isinstance(operator, ExpertLinear):
-            width /= tp_size  # dimension 0 is that of the experts
+            row_size /= tp_size  # dimension 0 is that of the experts
         elif split in {Split.COLUMN, Split.VOCABULARY}:
-            rows //= tp_size
+            num_rows //= tp_size
         elif split is Split.ROW and len(param.shape) > 1:
-            width /= tp_size
-        num_padded += -rows % num_shards * width
+            row_size /= tp_size
+        num_padded += -num_rows % num_shards * row_size
     return num_padded
 
 

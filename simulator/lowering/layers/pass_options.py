@@ -1,4 +1,4 @@
-"""ResolvedPlan settings that change how a layer's passes are lowered."""
+"""Communication and recomputation options for building a layer's kernels."""
 
 from __future__ import annotations
 

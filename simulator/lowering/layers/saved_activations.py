@@ -22,7 +22,7 @@ from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.selective_recompute import select_recomputed
 from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
-from rehearsal.simulator.lowering.layers.layer_shard_spec import block_input_bytes
+from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.topologies.units import Bytes
 
@@ -50,7 +50,7 @@ def saved_activation_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> By
 
 
 def wgrad_saved_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
-    """Return the bytes that a layer saves from its I pass to its W pass."""
+    """Return the bytes a layer keeps between its input- and weight-gradient passes."""
     return sum(
         _wgrad_operand_bytes(operator, operator_shard)
         for operator, operator_shard in iter_operator_shards(layer, shard)
@@ -67,9 +67,9 @@ def _wgrad_operand_bytes(operator: Operator, shard: ShardSpec) -> Bytes:
         return operator.wgrad_operand_bytes(shard)
     if not isinstance(operator, Linear):
         return operator.saved_bytes(shard)
-    rows: float = operator.rows_per_sample
-    inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
-    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
+    num_rows: float = operator.rows_per_sample
+    in_features = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
+    out_features = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
     if operator.split is Split.NONE:
-        rows = rows / shard.sp_size
-    return shard.dtype_bytes * shard.samples * rows * (inner + columns)
+        num_rows = num_rows / shard.sp_size
+    return shard.dtype_bytes * shard.samples * num_rows * (in_features + out_features)

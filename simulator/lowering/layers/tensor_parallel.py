@@ -41,7 +41,7 @@ from dataclasses import replace
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators import Embedding, Linear, Operator, Split
-from rehearsal.simulator.lowering.layers.dtensor import (
+from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
     all_gather_with_reorder,
     quantized_size_ratio,
     reduce_with_reorder,
@@ -82,14 +82,14 @@ def async_gemm_reduce_scatter(
     return [*_local_chunk_gemm(gemm, shard), overlapped, sum_kernel]
 
 
-def _local_chunk_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
-    return gemm(replace(shard, samples=shard.samples / shard.tp_size))
+def _local_chunk_gemm(build_gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    return build_gemm(replace(shard, samples=shard.samples / shard.tp_size))
 
 
-def _remote_chunks_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
-    """Return the GEMM of all remote chunks, with one launch per chunk."""
+def _remote_chunks_gemm(build_gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return async TP's GEMM over the other ranks' tokens, with one launch per rank."""
     num_remote_chunks = shard.tp_size - 1
-    kernels = gemm(replace(shard, samples=shard.samples * num_remote_chunks / shard.tp_size))
+    kernels = build_gemm(replace(shard, samples=shard.samples * num_remote_chunks / shard.tp_size))
     return tuple(
         replace(kernel, launches=kernel.launches * num_remote_chunks) for kernel in kernels
     )
@@ -107,8 +107,8 @@ def tp_forward(
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         items = _column_forward(operator, shard, options)
         if is_head:
-            size = _FP32_BYTES * shard.samples * operator.rows_per_sample
-            items += [_tp_message("loss", "all-reduce", size)] * _NUM_LOSS_ALL_REDUCES
+            loss_bytes = _FP32_BYTES * shard.samples * operator.rows_per_sample
+            items += [_tp_message("loss", "all-reduce", loss_bytes)] * _NUM_LOSS_ALL_REDUCES
         return items
     is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
@@ -129,22 +129,22 @@ def _column_forward(operator: Linear, shard: ShardSpec, options: PassOptions) ->
 
 def input_all_gather(operator: Linear, shard: ShardSpec, options: PassOptions) -> Message:
     """Return the all-gather of a column-parallel layer's input."""
-    size = _input_bytes(operator, shard) * quantized_size_ratio(shard, options)
-    return _tp_message(operator.name, "all-gather", size)
+    input_bytes = _input_bytes(operator, shard) * quantized_size_ratio(shard, options)
+    return _tp_message(operator.name, "all-gather", input_bytes)
 
 
 def tp_backward_input(
     operator: Linear | Embedding, shard: ShardSpec, options: PassOptions
 ) -> list[SequenceItem]:
-    """Return the items that compute a tensor-parallel operator's input gradient."""
+    """Return the kernels and collectives of a tensor-parallel operator's input gradient."""
     dgrad_kernels = operator.backward_input(shard)
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         return _column_backward_input(operator, shard, options)
     is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen
     if shard.sp_size <= 1 or is_frozen_table:  # no gradient reaches a frozen table
         return [*dgrad_kernels]
-    size = _output_bytes(operator, shard) * quantized_size_ratio(shard, options)
-    message = _tp_message(f"{operator.name} gradient", "all-gather", size)
+    output_grad_bytes = _output_bytes(operator, shard) * quantized_size_ratio(shard, options)
+    message = _tp_message(f"{operator.name} gradient", "all-gather", output_grad_bytes)
     if options.async_tp and isinstance(operator, Linear) and dgrad_kernels:
         return async_all_gather_gemm(message, operator.backward_input, shard)
     return [*all_gather_with_reorder(message, shard, options), *dgrad_kernels]
@@ -155,14 +155,14 @@ def _column_backward_input(
 ) -> list[SequenceItem]:
     if not operator.needs_input_gradient:
         return []
-    dgrad_kernels, size = operator.backward_input(shard), _input_bytes(operator, shard)
+    dgrad_kernels, input_bytes = operator.backward_input(shard), _input_bytes(operator, shard)
     is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
-    grad_reduction = _tp_message(f"{operator.name} gradient", pattern, size)
+    grad_reduction = _tp_message(f"{operator.name} gradient", pattern, input_bytes)
     if not is_sequence_parallel or options.uses_dtensor:
         return [*dgrad_kernels, *reduce_with_reorder(grad_reduction, shard, options)]
-    size *= quantized_size_ratio(shard, options)
-    input_gather = _tp_message(f"{operator.name} input", "all-gather", size)
+    input_bytes *= quantized_size_ratio(shard, options)
+    input_gather = _tp_message(f"{operator.name} input", "all-gather", input_bytes)
     if options.overlaps_grad_gemms:
         return [OverlappedMessage(input_gather, dgrad_kernels), grad_reduction]
     return [input_gather, *dgrad_kernels, grad_reduction]
@@ -182,5 +182,5 @@ def _input_bytes(operator: Linear, shard: ShardSpec) -> float:
 
 
 def _output_bytes(operator: Linear | Embedding, shard: ShardSpec) -> float:
-    width = operator.out_features if isinstance(operator, Linear) else operator.embedding_dim
-    return shard.dtype_bytes * shard.samples * operator.rows_per_sample * width
+    output_width = operator.out_features if isinstance(operator, Linear) else operator.embedding_dim
+    return shard.dtype_bytes * shard.samples * operator.rows_per_sample * output_width

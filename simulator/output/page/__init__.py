@@ -5,6 +5,6 @@ precomputed variants, the timeline, peak memory and provenance. It loads no reso
 and only the sliders need JavaScript.
 """
 
-from rehearsal.simulator.output.page.document import render_page
+from rehearsal.simulator.output.page.html_report import render_page
 
 __all__ = ["render_page"]

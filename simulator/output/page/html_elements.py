@@ -42,10 +42,10 @@ def render_paragraph(text: str, css_class: str = "") -> str:
 
 def render_bar_table(headings: Sequence[str], rows: Iterable[BarRow], css_class: str = "") -> str:
     """Render a table whose last column is a purely decorative bar."""
-    head = "".join(f'<th scope="col">{escape(text)}</th>' for text in headings)
-    body = "".join(_render_bar_row(row) for row in rows)
-    heading = f'<thead><tr>{head}<td aria-hidden="true"></td></tr></thead>'
-    return f'<table class="bars {css_class}">{heading}<tbody>{body}</tbody></table>'
+    header_cells_html = "".join(f'<th scope="col">{escape(text)}</th>' for text in headings)
+    rows_html = "".join(_render_bar_row(row) for row in rows)
+    thead_html = f'<thead><tr>{header_cells_html}<td aria-hidden="true"></td></tr></thead>'
+    return f'<table class="bars {css_class}">{thead_html}<tbody>{rows_html}</tbody></table>'
 
 
 def _render_bar_row(row: BarRow) -> str:
@@ -61,11 +61,11 @@ def _render_bar_row(row: BarRow) -> str:
 
 def render_definition_list(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
     """Render `(name, value)` or `(name, value, detail)` rows as a definition list."""
-    items = (
+    items_html = (
         f"<div><dt>{escape(name)}</dt><dd>{escape(text)}{_render_small(*detail)}</dd></div>"
         for name, text, *detail in rows
     )
-    return f'<dl class="{css_class}">{"".join(items)}</dl>'
+    return f'<dl class="{css_class}">{"".join(items_html)}</dl>'
 
 
 def _render_small(text: str = "") -> str:

@@ -10,8 +10,8 @@ from typing import Any
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.sweeping.evaluation import PointRequest
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
@@ -52,7 +52,7 @@ _MIN_RELATIVE_CHANGE: Ratio = 0.015  # smaller effects on the time are not shown
 
 @dataclass(frozen=True, slots=True)
 class Sensitivity:
-    """The effect of changing one key.
+    """The change in training time caused by changing one plan key.
 
     Fields:
         before, after: The formatted values of the key.
@@ -70,7 +70,7 @@ class Sensitivity:
 def build_sensitivity_requests(
     plan: ResolvedPlan, method: PredictionMethod, max_requests: int
 ) -> list[PointRequest]:
-    """Return up to `max_requests` prediction requests, each with one key changed."""
+    """Return up to `max_requests` prediction requests, each with one plan key changed."""
     requests = [
         PointRequest(plan.source, {key: value}, {**dependent_changes, key: value}, method, None)
         for key, value, dependent_changes in _iter_changes(plan)
@@ -80,23 +80,29 @@ def build_sensitivity_requests(
 
 
 def _iter_changes(plan: ResolvedPlan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
-    """Yield `(key, new value, dependent changes)`, the most promising first."""
+    """Yield `(plan key, new value, other overrides it needs)`, most promising first."""
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
         for device in reversed(CLOUD_GPUS):
             yield "cluster.device", device, RESET_DEVICE_KEYS
-    for key in _SCALED_KEYS:
-        if value := get_plan_value(plan, key):
-            dependent_changes = {} if key.startswith("batch") else RESET_DP_SIZE
-            yield key, 2 * value, dependent_changes
-            yield key, value // 2 or value, dependent_changes
+    for plan_key in _SCALED_KEYS:
+        if value := get_plan_value(plan, plan_key):
+            dependent_changes = {} if plan_key.startswith("batch") else RESET_DP_SIZE
+            yield plan_key, 2 * value, dependent_changes
+            yield plan_key, value // 2 or value, dependent_changes
     if links := candidate_links(plan):
         index = links.index(get_plan_value(plan, "cluster.network.link"))
         for link in links[max(index - 1, 0) : index + 2]:
             yield "cluster.network.link", link, {}
-    yield from ((key, choice, {}) for key, values in _CHOICES.items() for choice in values)
+    yield from (
+        (plan_key, choice, {}) for plan_key, values in _CHOICES.items() for choice in values
+    )
     if plan.parallelism.pipeline == 1:
-        for stage in range(4):
-            yield "parallelism.zero", stage, overrides_for_zero_stage(plan.parallelism, stage)
+        for zero_stage in range(4):
+            yield (
+                "parallelism.zero",
+                zero_stage,
+                overrides_for_zero_stage(plan.parallelism, zero_stage),
+            )
 
 
 def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
@@ -109,7 +115,7 @@ def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
 
 
 def key_label(key: str) -> str:
-    """Return the label of a key on the page.
+    """Return the human-readable label of a plan key in the HTML report.
 
     >>> key_label("cluster.network.adapters_per_node"), key_label("cluster.nodes")
     ('NICs per node', 'nodes')
@@ -118,7 +124,7 @@ def key_label(key: str) -> str:
 
 
 def get_plan_value(plan: ResolvedPlan, key: str) -> Any:
-    """Return the value of a dotted key, or None if the plan lacks its table."""
+    """Return the value of a dotted plan key, or None if the plan lacks its section."""
     if key == "cluster.device":
         return plan.built_cluster.device.name  # the canonical catalogue name
     value: Any = plan
@@ -130,7 +136,7 @@ def get_plan_value(plan: ResolvedPlan, key: str) -> Any:
 def rank_sensitivities(
     result: Prediction, points: Sequence[SweepPoint], max_keys: int
 ) -> list[Sensitivity]:
-    """Return the `max_keys` keys with the largest effect, with one change for each.
+    """Return the `max_keys` plan keys that change the time most, with one new value each.
 
     `points` are the results of `build_sensitivity_requests`.
     """
@@ -139,26 +145,26 @@ def rank_sensitivities(
         if point.measures is None:
             continue
         ((key, value),) = point.settings.items()
-        before = get_plan_value(get_resolved_plan(result), key)
+        old_value = get_plan_value(get_resolved_plan(result), key)
         time_change = result.samples_per_s / point.measures.samples_per_s - 1
         sensitivity = Sensitivity(
-            key, _format_value(before), _format_value(value), time_change, point.is_feasible
+            key, _format_value(old_value), _format_value(value), time_change, point.is_feasible
         )
         incumbent = best_by_key.get(key)
         if abs(time_change) >= _MIN_RELATIVE_CHANGE and (
             incumbent is None or _preference_key(sensitivity) > _preference_key(incumbent)
         ):
             best_by_key[key] = sensitivity
-    return sorted(best_by_key.values(), key=_effect_sort_key, reverse=True)[:max_keys]
+    return sorted(best_by_key.values(), key=_magnitude_sort_key, reverse=True)[:max_keys]
 
 
-def _effect_sort_key(sensitivity: Sensitivity) -> tuple[bool, float]:
-    """Rank feasible changes first, then by effect; halving counts like doubling."""
+def _magnitude_sort_key(sensitivity: Sensitivity) -> tuple[bool, float]:
+    """Rank changes that fit in memory first, then by the absolute log of the time ratio."""
     return sensitivity.fits, abs(log(1 + sensitivity.time_change))
 
 
 def _preference_key(sensitivity: Sensitivity) -> tuple[bool, bool, float]:
-    """Rank the changes of one key, preferring those that save time."""
+    """Rank the new values of one plan key: those that fit, then those that save time."""
     return sensitivity.fits, sensitivity.time_change < 0, abs(log(1 + sensitivity.time_change))
 
 

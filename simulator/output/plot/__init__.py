@@ -6,7 +6,7 @@ always gives the same bytes.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown
-from rehearsal.simulator.output.plot.plan_network import NoNetwork, check_network, plot_network
+from rehearsal.simulator.output.plot.network_plot import NoNetwork, check_network, plot_network
 from rehearsal.simulator.output.plot.style import UnknownFormat, check_format
 from rehearsal.simulator.output.plot.timeline import plot_timeline
 

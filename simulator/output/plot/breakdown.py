@@ -16,7 +16,7 @@ from rehearsal.simulator.output.plot.style import (
     TEXT_COLOUR,
     contrasting_text_colour,
     extract_unit,
-    plot_title,
+    format_plot_title,
     render_figure,
 )
 from rehearsal.simulator.output.reporting.labels import (
@@ -57,7 +57,7 @@ def plot_breakdown(result: Prediction, path: str | os.PathLike[str] | None = Non
 
 @dataclass(frozen=True, slots=True)
 class _StackedBar:
-    """The data of one stacked bar.
+    """The named, coloured amounts that make up one stacked bar.
 
     Fields:
         segments: `(name, colour, amount)`, with amounts in SI base units.
@@ -71,11 +71,11 @@ class _StackedBar:
 
 
 def _draw_breakdown(result: Prediction) -> Figure:
-    layout = ConstrainedLayoutEngine(h_pad=0.09, w_pad=0.14, hspace=0.09)
-    figure = Figure(figsize=(9.0, 5.2), layout=layout)
+    layout_engine = ConstrainedLayoutEngine(h_pad=0.09, w_pad=0.14, hspace=0.09)
+    figure = Figure(figsize=(9.0, 5.2), layout=layout_engine)
     time_axes, memory_axes = figure.subplots(2, 1)
     figure.suptitle(
-        f"{plot_title(result)}\n{format_layout(result)}",
+        f"{format_plot_title(result)}\n{format_layout(result)}",
         x=0.018,
         ha="left",
         fontsize=11,
@@ -88,15 +88,17 @@ def _draw_breakdown(result: Prediction) -> Figure:
 
 
 def _draw_step_bar(axes: Axes, result: Prediction) -> None:
-    segments = [
-        (*COMPONENT_STYLES[key], seconds)
-        for key, seconds in asdict(result.breakdown).items()
+    bar_segments = [
+        (*COMPONENT_STYLES[component], seconds)
+        for component, seconds in asdict(result.breakdown).items()
         if seconds / result.step_time_s >= MIN_VISIBLE_FRACTION
     ]
     unit = extract_unit(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
     axes.set_title(f"step time {format_step_time_interval(result)}  ·  MFU {result.mfu:.1%}")
-    bar = _StackedBar(segments, result.step_time_s, unit, lambda value: format_quantity(value, "s"))
+    bar = _StackedBar(
+        bar_segments, result.step_time_s, unit, lambda value: format_quantity(value, "s")
+    )
     _draw_bar(axes, bar, end=high)
     step_time = convert_to_unit(result.step_time_s, unit)
     error_range = (
@@ -114,29 +116,36 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
 
 def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
     capacity = result.memory_device.memory
-    segments = [
-        (MEMORY_LABELS[key], _MEMORY_COLOURS[key], size)
-        for key, size in result.memory.parts().items()
+    bar_segments = [
+        (MEMORY_LABELS[category], _MEMORY_COLOURS[category], size)
+        for category, size in result.memory.parts().items()
     ]
-    segments = [segment for segment in segments if segment[2] / capacity >= MIN_VISIBLE_FRACTION]
+    bar_segments = [
+        segment for segment in bar_segments if segment[2] / capacity >= MIN_VISIBLE_FRACTION
+    ]
     unit = extract_unit(format_memory(capacity))
     fits = result.memory_peak_bytes <= capacity
     title = format_memory_fit(result)
     if result.job.plan.parallelism.pipeline > 1:
         title += f", on pipeline rank {result.memory_rank}"
     axes.set_title(title, color=TEXT_COLOUR if fits else ALERT_COLOUR)
-    end = max(capacity, result.memory_peak_bytes)
-    _draw_bar(axes, _StackedBar(segments, capacity, unit, format_memory), end=1.04 * end)
-    limit = convert_to_unit(capacity, unit)
+    axis_max_bytes = max(capacity, result.memory_peak_bytes)
+    _draw_bar(
+        axes, _StackedBar(bar_segments, capacity, unit, format_memory), end=1.04 * axis_max_bytes
+    )
+    capacity_x = convert_to_unit(capacity, unit)
     axes.axvline(
-        limit, color=TEXT_COLOUR if fits else ALERT_COLOUR, linestyle=(0, (4, 2)), linewidth=1.2
+        capacity_x,
+        color=TEXT_COLOUR if fits else ALERT_COLOUR,
+        linestyle=(0, (4, 2)),
+        linewidth=1.2,
     )
     if not fits:
         peak = convert_to_unit(result.memory_peak_bytes, unit)
-        axes.axvspan(limit, peak, color=ALERT_COLOUR, alpha=0.08, linewidth=0)
-    is_in_right_half = limit > 0.5 * convert_to_unit(end, unit)
+        axes.axvspan(capacity_x, peak, color=ALERT_COLOUR, alpha=0.08, linewidth=0)
+    is_in_right_half = capacity_x > 0.5 * convert_to_unit(axis_max_bytes, unit)
     axes.annotate(
-        "capacity", (limit, 0.47), xytext=(-4 if is_in_right_half else 4, 0),
+        "capacity", (capacity_x, 0.47), xytext=(-4 if is_in_right_half else 4, 0),
         textcoords="offset points", ha="right" if is_in_right_half else "left", va="bottom",
         color=TEXT_COLOUR if fits else ALERT_COLOUR, fontsize=8,
     )  # fmt: skip
@@ -145,7 +154,7 @@ def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
 
 
 def _draw_bar(axes: Axes, bar: _StackedBar, *, end: float) -> None:
-    """Draw the segments side by side, labelling those that are wide enough."""
+    """Draw a stacked horizontal bar, labelling the parts that are wide enough."""
     left = 0.0
     for name, colour, amount in bar.segments:
         width = convert_to_unit(amount, bar.unit)

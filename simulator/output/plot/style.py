@@ -99,9 +99,9 @@ def figure_to_svg(figure: Figure) -> str:
     buffer = io.StringIO()
     metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
     with mpl.rc_context(STYLE):
-        if layout := figure.get_layout_engine():
+        if layout_engine := figure.get_layout_engine():
             # Otherwise `savefig` draws everything twice, once to find the layout.
-            layout.execute(figure)
+            layout_engine.execute(figure)
             figure.set_layout_engine(None)
         figure.savefig(buffer, format="svg", transparent=True, metadata=metadata)
     svg = buffer.getvalue()
@@ -119,15 +119,15 @@ def extract_unit(quantity: str) -> str:
     return quantity.rpartition(" ")[2]
 
 
-def plot_title(result: Prediction) -> str:
+def format_plot_title(result: Prediction) -> str:
     """Return the plan's title, or else the model and hardware."""
     plan = result.job.plan
     cluster = result.plan.cluster
-    devices = " + ".join(
+    devices_text = " + ".join(
         f"{nodes * cluster.devices_per_node:,} x {device.name}"
         for device, nodes in count_nodes_by_device(cluster)
     )
-    return plan.title or f"{result.job.model.name} on {devices}"
+    return plan.title or f"{result.job.model.name} on {devices_text}"
 
 
 def contrasting_text_colour(colour: str) -> str:

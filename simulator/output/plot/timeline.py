@@ -19,7 +19,7 @@ from matplotlib.path import Path
 from rehearsal.simulator.output.plot.style import (
     contrasting_text_colour,
     extract_unit,
-    plot_title,
+    format_plot_title,
     render_figure,
     set_figure_title,
 )
@@ -69,20 +69,24 @@ def _draw_timeline(result: Prediction) -> Figure:
         span for span in result.timeline.spans if span.rank < num_ranks and span.end > span.start
     ]
     if result.routed:
-        spans = _merge_pass_segments(spans)
-    windows = list(_iter_windows(spans, result.timeline.step_time))
+        spans = _merge_spans_of_same_pass(spans)
+    time_windows = list(_iter_time_windows(spans, result.timeline.step_time))
     # Stacked panels get the full width; deep pipelines need the height for ranks.
-    rows, columns = (len(windows), 1) if num_ranks <= _MAX_STACKED_RANKS else (1, len(windows))
-    height = 1.0 + rows * min(15.0, 1.1 + 0.42 * num_ranks)
+    num_panel_rows, num_panel_columns = (
+        (len(time_windows), 1) if num_ranks <= _MAX_STACKED_RANKS else (1, len(time_windows))
+    )
+    height = 1.0 + num_panel_rows * min(15.0, 1.1 + 0.42 * num_ranks)
     figure = Figure(figsize=(11.0, height), layout="constrained")
-    panels = list(figure.subplots(rows, columns, sharey=True, squeeze=False).flat)
-    time = format_quantity(result.step_time_s, "s")
-    set_figure_title(figure, f"{plot_title(result)}: one step of {time}", x=0.008)
-    unit = extract_unit(format_quantity(windows[0][1] - windows[0][0], "s"))
-    for axes, (start, end) in zip(panels, windows, strict=True):
-        _draw_window(axes, spans, (start, end), unit, _DIGIT_WIDTH * columns)
+    panels = list(
+        figure.subplots(num_panel_rows, num_panel_columns, sharey=True, squeeze=False).flat
+    )
+    step_time_text = format_quantity(result.step_time_s, "s")
+    set_figure_title(figure, f"{format_plot_title(result)}: one step of {step_time_text}", x=0.008)
+    unit = extract_unit(format_quantity(time_windows[0][1] - time_windows[0][0], "s"))
+    for axes, (start, end) in zip(panels, time_windows, strict=True):
+        _draw_window(axes, spans, (start, end), unit, _DIGIT_WIDTH * num_panel_columns)
         axes.set_xlabel(f"time [{unit}]")
-    if len(windows) > 1:
+    if len(time_windows) > 1:
         panels[0].set_title("start of the step")
         panels[1].set_title("end of the step")
     _label_ranks(panels[0], result, num_ranks)
@@ -95,25 +99,29 @@ def _draw_timeline(result: Prediction) -> Figure:
     return figure
 
 
-def _merge_pass_segments(spans: list[Span]) -> list[Span]:
-    """Merge the segments of each pass, which routing splits at every collective."""
+def _merge_spans_of_same_pass(spans: list[Span]) -> list[Span]:
+    """Merge the compute spans of a forward or backward pass that collectives split apart."""
     merged: list[Span] = []
     last_compute_index: dict[int, int] = {}  # index of each rank's last compute span
     for span in spans:
         if span.stream == "compute":
-            last = (
+            previous_span = (
                 merged[last_compute_index[span.rank]] if span.rank in last_compute_index else None
             )
-            if last and last.end == span.start and last.op.name == span.op.name:
+            if (
+                previous_span
+                and previous_span.end == span.start
+                and previous_span.op.name == span.op.name
+            ):
                 # Keep the last segment's phase, because recomputation comes first.
-                merged[last_compute_index[span.rank]] = span._replace(start=last.start)
+                merged[last_compute_index[span.rank]] = span._replace(start=previous_span.start)
                 continue
             last_compute_index[span.rank] = len(merged)
         merged.append(span)
     return merged
 
 
-def _iter_windows(spans: list[Span], step_time: Seconds) -> Iterator[tuple[Seconds, Seconds]]:
+def _iter_time_windows(spans: list[Span], step_time: Seconds) -> Iterator[tuple[Seconds, Seconds]]:
     """Yield the time ranges to draw: the entire step, or its two ends."""
     passes_by_rank: dict[int, int] = defaultdict(int)
     for span in spans:
@@ -143,7 +151,7 @@ def _draw_window(
     axes: Axes, spans: list[Span], window: tuple[Seconds, Seconds], unit: str, digit_width: float
 ) -> None:
     start, end = window
-    boxes: dict[tuple[str, str], list[list[tuple[float, float]]]] = defaultdict(list)
+    boxes_by_style: dict[tuple[str, str], list[list[tuple[float, float]]]] = defaultdict(list)
     for span in spans:
         if span.end <= start or span.start >= end:
             continue
@@ -151,19 +159,19 @@ def _draw_window(
         offset, height = _LANES[span.stream]
         top, bottom = span.rank + offset, span.rank + offset + height
         colour = _PHASE_STYLES[span.op.sequence.phase][1]
-        edge = "white"
+        edge_colour = "white"
         if span.stream.startswith("send"):
-            edge = colour  # keeps a short message visible
+            edge_colour = colour  # keeps a short message visible
         elif span.end - span.start < (end - start) * digit_width / 2:
-            edge = "none"  # white edges would hide the box
+            edge_colour = "none"  # white edges would hide the box
         corners = [(left, top), (left, bottom), (right, bottom), (right, top)]
-        boxes[colour, edge].append(corners)
+        boxes_by_style[colour, edge_colour].append(corners)
         if span.stream == "compute":
             _label_pass(axes, span, window, unit, digit_width)
     # One path for each style: a collection would write the style for every box.
-    for (colour, edge), polygons in boxes.items():
+    for (colour, edge_colour), polygons in boxes_by_style.items():
         path = Path.make_compound_path_from_polys(np.array(polygons))
-        patch = PathPatch(path, facecolor=colour, edgecolor=edge, linewidth=0.4)
+        patch = PathPatch(path, facecolor=colour, edgecolor=edge_colour, linewidth=0.4)
         axes.add_artist(patch).set_in_layout(False)
     axes.set_xlim(convert_to_unit(start, unit), convert_to_unit(end, unit))
     axes.spines["left"].set_visible(False)
@@ -174,8 +182,8 @@ def _label_pass(
     axes: Axes, span: Span, window: tuple[Seconds, Seconds], unit: str, digit_width: float
 ) -> None:
     """Write the micro-batch index into a pass's box, if the box is wide enough."""
-    letter = next((char for char in span.op.name if char in "FBIW"), None)
-    microbatch = span.op.name.rpartition(letter)[2] if letter else ""
+    pass_letter = next((char for char in span.op.name if char in "FBIW"), None)
+    microbatch = span.op.name.rpartition(pass_letter)[2] if pass_letter else ""
     box_width = (span.end - span.start) / (window[1] - window[0])
     is_wide = box_width > digit_width * (len(microbatch) + 0.4)
     is_inside = span.start >= window[0] and span.end <= window[1]

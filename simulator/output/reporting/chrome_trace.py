@@ -18,14 +18,14 @@ from typing import Any
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.primitives.workload import KernelSequence
 from rehearsal.simulator.process.atomic_write import atomic_write
-from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.units import convert_to_unit
 
 _COST_PER_EVENT = 10e-6, 1.2e3  # minimum CPU time [s] and memory [B]
 
 
 def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
-    """Return the trace events in the order of the timeline's spans.
+    """Return a Chrome trace event for each op of the simulated step, plus metadata.
 
     Raises:
         TooExpensive: the step has too many ops.
@@ -68,15 +68,15 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
 
 
 def _uncontended_time_args(result: Prediction, sequence: KernelSequence) -> dict[str, float]:
-    """Return the `alone_us` argument of a routed message, or nothing."""
-    routed = result.job.routed
-    if routed is None or sequence not in routed.traffic:
+    """Return `alone_us`, a message's time without link contention, as trace event args."""
+    routed_workload = result.job.routed
+    if routed_workload is None or sequence not in routed_workload.traffic:
         return {}
     return {"alone_us": convert_to_unit(float(result.job.timings[sequence].device_time), "us")}
 
 
 def write_trace(result: Prediction, path: str | Path) -> None:
-    """Write the trace to `path`; a name that ends in `.gz` is compressed."""
+    """Write the step as a Chrome trace to `path`, gzipped if the name ends in `.gz`."""
     document = {
         "traceEvents": build_trace_events(result),
         "displayTimeUnit": "ms",
@@ -95,5 +95,5 @@ def write_trace_json(document: Mapping[str, Any], path: Path) -> None:
 
 
 def metadata_event(kind: str, rank: int, thread: int, name: str) -> dict[str, Any]:
-    """Return the event that names a process or thread."""
+    """Return the Chrome trace metadata event that names a process or thread."""
     return {"name": kind, "ph": "M", "pid": rank, "tid": thread, "args": {"name": name}}

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.output.reporting.citations import get_profile_origins
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.network import iter_network_lines
-from rehearsal.simulator.output.reporting.plausibility import collective_warnings
-from rehearsal.simulator.output.reporting.sources import profile_bases
-from rehearsal.simulator.output.reporting.summary import interval_name
+from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
+from rehearsal.simulator.output.reporting.summary import format_interval_label
 from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
 from rehearsal.simulator.prediction.results.links import rank_links_by_utilization
 from rehearsal.topologies.units import format_quantity
@@ -15,19 +15,22 @@ from rehearsal.topologies.units import format_quantity
 def format_collective_report(result: CollectiveResult) -> str:
     """Format the time, algorithm bandwidth and bus bandwidth, as nccl-tests does."""
     plan = result.plan
-    cluster, section = plan.build_cluster(), plan.collective
-    size = format_quantity(section.size, "B")
-    node = f"{cluster.devices_per_node} {cluster.device.name}"
-    nodes = f"{pluralize(cluster.num_nodes, 'node')} x {node}"
-    calls = f", in {section.calls} calls" if section.calls > 1 else ""
-    time = format_quantity(result.time_s, "s")
+    cluster, collective_section = plan.build_cluster(), plan.collective
+    size_text = format_quantity(collective_section.size, "B")
+    node_text = f"{cluster.devices_per_node} {cluster.device.name}"
+    cluster_text = f"{pluralize(cluster.num_nodes, 'node')} x {node_text}"
+    calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""
+    time_text = format_quantity(result.time_s, "s")
     low, high = (format_quantity(bound, "s") for bound in result.interval.around(result.time_s))
-    interval = interval_name(is_measured=result.interval.is_measured)
+    interval_label = format_interval_label(is_measured=result.interval.is_measured)
     lines = [
-        plan.title or section.pattern,
-        f"  {section.pattern} of {size}{calls}, {plan.num_ranks} ranks on {nodes}",
+        plan.title or collective_section.pattern,
+        (
+            f"  {collective_section.pattern} of {size_text}{calls_text},"
+            f" {plan.num_ranks} ranks on {cluster_text}"
+        ),
         "",
-        f"  time   {time}   ({interval}: {low} … {high})",
+        f"  time   {time_text}   ({interval_label}: {low} … {high})",
         f"  algbw  {format_quantity(result.algbw, 'B/s')}",
         f"  busbw  {format_quantity(result.busbw, 'B/s')}",
         "",
@@ -35,19 +38,19 @@ def format_collective_report(result: CollectiveResult) -> str:
     for warning in collective_warnings(result):
         lines += [f"  WARNING: {warning}", ""]
     for phase in result.parts:
-        sent = format_quantity(phase.wire_bytes, "B")
-        time = format_quantity(phase.time_s, "s")
+        sent_bytes_text = format_quantity(phase.wire_bytes, "B")
+        time_text = format_quantity(phase.time_s, "s")
         exactness = "exact" if phase.is_exact else "approximate"
-        form = f"; {phase.form}, {exactness}" if phase.form else ""
+        formula_text = f"; {phase.form}, {exactness}" if phase.form else ""
         lines.append(
             f"  {phase.pattern}, algorithm {phase.algorithm}, protocol {phase.protocol}:"
-            f" {time}, {phase.steps:g} steps, {sent} on the wire{form}"
+            f" {time_text}, {phase.steps:g} steps, {sent_bytes_text} on the wire{formula_text}"
         )
     if (network := result.network) is not None:
-        builder, approximate = network.builder, list(network.approximations)
+        builder, approximations = network.builder, list(network.approximations)
         links = rank_links_by_utilization(builder.router, network.link_bytes, result.time_s, 3)
-        network_description = iter_network_lines(builder, approximate, links)
+        network_description = iter_network_lines(builder, approximations, links)
         lines += ["", *(f"  {line}" for line in network_description)]
-    name, basis = profile_bases(result.profile)[0]
+    name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

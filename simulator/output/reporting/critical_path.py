@@ -1,7 +1,7 @@
-"""Explain the step time by the contributions to its critical path.
+"""Explain the step time by the kernels and messages on its critical path.
 
 The critical path is the chain of dependent ops that ends with the step. Its contributions sum to
-the step time. Each one is traced to the formula that estimated it and to that formula's source.
+the step time. Each one is traced to the formula that estimated it and to that formula's citation.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.collectives import collective_time
-from rehearsal.simulator.cost_models.formulas.compute import (
+from rehearsal.simulator.cost_models.formulas.kernel_time import (
     best_gemm_time,
     grouped_gemm_time,
     memory_time,
     roofline_time,
 )
-from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
-from rehearsal.simulator.engines.graph import build_graph
+from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
+from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.closed_form import get_cost_formula
+from rehearsal.simulator.pricing.collective_estimates import get_cost_formula
 from rehearsal.simulator.pricing.nccl.channel_search import corrected_tuner_time
 from rehearsal.simulator.primitives.workload import (
     HostTask,
@@ -43,7 +43,7 @@ from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 
 class _CitedFormula(NamedTuple):
-    """The formula behind a time, and its source."""
+    """The cost formula behind a predicted time, and its citation."""
 
     formula: str
     source: str
@@ -53,8 +53,7 @@ PASS_LEGEND = "F forward, I input gradient, W weight gradient"
 _SYMBOLS = "T time, S bytes, F FLOPs, α latency, m n k GEMM dimensions"
 
 _LAUNCH_FORMULA = _CitedFormula(
-    "the device idles until the CPU launches the next kernel",
-    "rehearsal.simulator.pricing.price",
+    "the device idles until the CPU launches the next kernel", "rehearsal.simulator.pricing.price"
 )
 _OVERLAP_FORMULA = _CitedFormula(
     "overlapped communication takes SMs and memory bandwidth from compute kernels",
@@ -94,10 +93,10 @@ class Contribution:
 def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
     """Return the ops of the critical path in time order."""
     workload = job.workload
-    graph = build_graph(workload, job.timings)
+    dependency_graph = build_op_graph(workload, job.timings)
     end_times = {id(span.op): span.end for span in timeline.spans}
     predecessors: list[list[int]] = [[] for _ in workload.ops]
-    for index, successors in enumerate(graph.successors):
+    for index, successors in enumerate(dependency_graph.successors):
         for successor in successors:
             predecessors[successor].append(index)
     ops = workload.ops
@@ -111,7 +110,7 @@ def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
 
 
 def compute_contributions(result: Prediction) -> list[Contribution]:
-    """Return the contributions to the critical path, largest first."""
+    """Return the time of each kernel or message kind on the critical path, largest first."""
     times = result.known_from.extrapolate_totals(_critical_path_times)
     return [
         Contribution(name, time, time / result.step_time_s, *cited_formula)
@@ -123,7 +122,7 @@ def compute_contributions(result: Prediction) -> list[Contribution]:
 def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _CitedFormula], Seconds]:
     """Return the time of each kind of kernel or message on the critical path [s]."""
     times: dict[tuple[str, _CitedFormula], Seconds] = defaultdict(float)
-    counts: dict[KernelSequence, int] = defaultdict(int)
+    sequence_counts: dict[KernelSequence, int] = defaultdict(int)
     spans = {id(span.op): span for span in timeline.spans}
     launch_wait = overlap_slowdown = core_contention = 0.0
     for op in find_critical_path(job, timeline):
@@ -133,12 +132,12 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
             times[message.name, _routed_message_formula()] += span.end - span.start
         else:
             timing = job.timings[op.sequence]
-            counts[op.sequence] += 1
+            sequence_counts[op.sequence] += 1
             launch_wait += span.end - span.start - span.compute - span.communication
             overlap_slowdown += span.communication - float(timing.comm_time)
             core_contention += span.compute - float(timing.compute_time)
-    for item, phase, count in _iter_item_counts(counts):
-        for leaf, time in _iter_leaf_times(job, item, phase):
+    for kernel_or_message, phase, count in _iter_item_counts(sequence_counts):
+        for leaf, time in _iter_leaf_times(job, kernel_or_message, phase):
             if time > 0:
                 times[leaf.name, _get_formula(job, leaf)] += count * time
     times["kernel launch overhead", _LAUNCH_FORMULA] += launch_wait
@@ -148,11 +147,11 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
 
 
 def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
-    """Format the largest contributions with their formulas and sources."""
+    """Format the longest parts of the critical path with their formulas and citations."""
     lines = [f"critical path, longest first ({PASS_LEGEND})"]
     contributions = compute_contributions(result)
-    marks, notes = build_footnotes(contributions[:num_shown])
-    for contribution, mark in zip(contributions, marks, strict=False):
+    footnote_marks, footnotes = build_footnotes(contributions[:num_shown])
+    for contribution, mark in zip(contributions, footnote_marks, strict=False):
         time = format_quantity(contribution.time, "s")
         lines.append(f"  {time:>10}  {contribution.step_fraction:6.1%}  {contribution.name} {mark}")
     remaining_time = sum(contribution.time for contribution in contributions[num_shown:])
@@ -160,39 +159,39 @@ def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
         step_fraction = remaining_time / result.step_time_s
         time = format_quantity(remaining_time, "s")
         lines.append(f"  {time:>10}  {step_fraction:6.1%}  {len(contributions) - num_shown} others")
-    lines += [f"  {note}" for note in notes]
+    lines += [f"  {note}" for note in footnotes]
     return "\n".join(lines) + "\n"
 
 
 def build_footnotes(contributions: list[Contribution]) -> tuple[list[str], list[str]]:
-    """Return a mark such as `[1]` for each contribution, and the distinct footnotes."""
+    """Return a mark such as `[1]` per contribution, and footnotes with formula and citation."""
     formulas = [
         f"{contribution.formula}  [{contribution.source}]" for contribution in contributions
     ]
-    distinct = list(dict.fromkeys(formulas))
-    marks = [f"[{distinct.index(formula) + 1}]" for formula in formulas]
-    notes = [f"[{number}] {text}" for number, text in enumerate(distinct, 1)]
+    distinct_formulas = list(dict.fromkeys(formulas))
+    marks = [f"[{distinct_formulas.index(formula) + 1}]" for formula in formulas]
+    notes = [f"[{number}] {text}" for number, text in enumerate(distinct_formulas, 1)]
     return marks, [*notes, f"symbols: {_SYMBOLS}"]
 
 
 def _iter_item_counts(
     sequence_counts: dict[KernelSequence, int],
 ) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase, float]]:
-    """Yield each distinct item of the sequences with its phase and total count."""
-    totals: dict[tuple[int, Phase], float] = defaultdict(float)
-    items: dict[int, LeafItem | OverlappedMessage] = {}
+    """Yield each distinct kernel or message of the kernel sequences, with phase and count."""
+    total_counts: dict[tuple[int, Phase], float] = defaultdict(float)
+    items_by_id: dict[int, LeafItem | OverlappedMessage] = {}
     for sequence, count in sequence_counts.items():
         for item, phase, repeats in iter_leaf_items(sequence.items, sequence.phase, float(count)):
-            items[id(item)] = item
-            totals[id(item), phase] += repeats
-    for (key, phase), total in totals.items():
-        yield items[key], phase, total
+            items_by_id[id(item)] = item
+            total_counts[id(item), phase] += repeats
+    for (item_id, phase), total in total_counts.items():
+        yield items_by_id[item_id], phase, total
 
 
 def _iter_leaf_times(
     job: Job, item: LeafItem | OverlappedMessage, phase: Phase
 ) -> Iterator[tuple[LeafItem, Seconds]]:
-    """Yield each leaf with its device time, or exposed time if overlapped."""
+    """Yield each kernel or message with its device time, or its exposed time if overlapped."""
     if isinstance(item, OverlappedMessage):
         kernel_times = [(kernel, _item_time(job, kernel, phase)) for kernel in item.kernels]
         yield from kernel_times
@@ -234,24 +233,24 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
         case pattern:
             choice = job.cost_model.collective_estimate(item)
     if choice.is_tuner_estimate:
-        formula, source = _parse_formula(corrected_tuner_time)
+        formula, citation = _parse_formula(corrected_tuner_time)
     else:
         algorithm = COLLECTIVE_ALGORITHMS[pattern, choice.algorithm]
         group = job.cost_model.comm_group(item)
         options = job.cost_model.allowed_algorithms(item).options
-        formula, source = _parse_formula(get_cost_formula(algorithm, group, options))
+        formula, citation = _parse_formula(get_cost_formula(algorithm, group, options))
         formula = f"{_parse_formula(collective_time).formula}, {formula}"
-    return _CitedFormula(f"{choice.algorithm}, protocol {choice.protocol}: {formula}", source)
+    return _CitedFormula(f"{choice.algorithm}, protocol {choice.protocol}: {formula}", citation)
 
 
 def _parse_formula(function: Callable[..., object]) -> _CitedFormula:
-    """Extract the formula and its source from a cost function's docstring.
+    """Extract the formula and its citation from a cost function's docstring.
 
     The formula must be the second paragraph, and another paragraph must start with `Source:`.
     """
     paragraphs = [paragraph.strip() for paragraph in (function.__doc__ or "").split("\n\n")]
-    source = next(paragraph for paragraph in paragraphs if paragraph.startswith("Source:"))
+    citation = next(paragraph for paragraph in paragraphs if paragraph.startswith("Source:"))
     return _CitedFormula(
         " ".join(paragraphs[1].split()),
-        " ".join(source.removeprefix("Source:").split()).rstrip("."),
+        " ".join(citation.removeprefix("Source:").split()).rstrip("."),
     )

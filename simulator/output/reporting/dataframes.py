@@ -10,7 +10,7 @@ from rehearsal.simulator.errors import MissingOptional
 
 
 def to_data_frame(rows: list[dict[str, Any]]) -> Any:
-    """Return flat rows as a DataFrame.
+    """Return a pandas DataFrame with one row per dictionary.
 
     Raises:
         MissingOptional: pandas is not installed.
@@ -23,7 +23,7 @@ def to_data_frame(rows: list[dict[str, Any]]) -> Any:
 
 
 class Tabular:
-    """Base class of results that have table rows."""
+    """Base class of results that can be converted to a pandas DataFrame."""
 
     __slots__ = ()
 

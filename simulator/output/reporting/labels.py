@@ -76,7 +76,7 @@ def device_noun(device: Device) -> str:
 
 
 def cluster_noun(cluster: ClusterSection) -> str:
-    """Return the noun for a cluster's devices; `device` if their types differ."""
+    """Return `GPU`, `CPU` or the like for a cluster's devices; `device` if they are mixed."""
     noun, *other_nouns = {device_noun(device) for device, _ in count_nodes_by_device(cluster)}
     return "device" if other_nouns else noun
 

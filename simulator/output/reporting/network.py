@@ -40,7 +40,7 @@ _TOLERANCE = 1e-7  # a link at exactly its bandwidth must not count
 
 
 def format_network(result: Prediction) -> str:
-    """Format the network section of a prediction."""
+    """Format the report's section on the network topology and its busiest links."""
     builder = get_routed_workload(result).builder
     lines = iter_network_lines(builder, list_approximations(result), busiest_links(result, 3))
     background = [_describe_background(section) for section in result.job.plan.cluster.background]
@@ -50,7 +50,7 @@ def format_network(result: Prediction) -> str:
 
 
 def _describe_background(section: BackgroundSection) -> str:
-    """Describe one source of background traffic."""
+    """Describe one background traffic flow or co-located job."""
     if section.plan is not None:
         return f"{Path(section.plan).name} starting at node {section.first_node}"
     endpoints = f"node {section.from_} → node {section.to}"
@@ -65,7 +65,7 @@ def _describe_background(section: BackgroundSection) -> str:
 def iter_network_lines(
     builder: TrafficBuilder, approximations: list[str], links: Iterable[LinkUsage]
 ) -> Iterator[str]:
-    """Yield the report lines on a network and its traffic.
+    """Yield report lines on the topology, ring order, busiest links and approximations.
 
     Args:
         builder: The builder that routed the traffic.
@@ -92,13 +92,13 @@ def iter_network_lines(
 
 
 def _format_ring_order(order: RingOrder) -> str:
-    """List the hosts of a ring, and what reordering them has gained."""
+    """List a ring's hosts in order, and how much reordering relieved the busiest link."""
     text = "-".join(map(str, order.hosts[:_MAX_LISTED_HOSTS]))
     if len(order.hosts) > _MAX_LISTED_HOSTS:
         text += "-…"
-    gain = order.initial_load / order.load if order.load else 1.0
-    if gain > 1.001:
-        text += f"; rank order would put {gain:.3g}x the load on the busiest link"
+    load_reduction = order.initial_load / order.load if order.load else 1.0
+    if load_reduction > 1.001:
+        text += f"; rank order would put {load_reduction:.3g}x the load on the busiest link"
     return text
 
 
@@ -117,9 +117,9 @@ class OversubscribedLink(NamedTuple):
 
 def find_oversubscribed_link(result: Prediction) -> OversubscribedLink | None:
     """Return the link that is oversubscribed for longest, or None."""
-    routed = result.job.routed  # its kernel sequences are the ones in the spans
-    assert routed is not None, "only results on a graph have a network"
-    router = routed.builder.router
+    routed_workload = result.job.routed  # its kernel sequences are the ones in the spans
+    assert routed_workload is not None, "only results on a graph have a network"
+    router = routed_workload.builder.router
     bytes_by_link = compute_link_bytes(result)
     links = np.argsort(-bytes_by_link, kind="stable")[:_MAX_LINKS]
     links = links[bytes_by_link[links] > 0]
@@ -127,50 +127,51 @@ def find_oversubscribed_link(result: Prediction) -> OversubscribedLink | None:
     spans = {
         id(span.op): span
         for span in result.timeline.spans
-        if span.op.sequence in routed.traffic and span.end > span.start
+        if span.op.sequence in routed_workload.traffic and span.end > span.start
     }.values()
     if not spans or not links.size:
         return None
     sequences = list(dict.fromkeys(span.op.sequence for span in spans))
     index_by_sequence = {sequence: index for index, sequence in enumerate(sequences)}
     bytes_sent = np.stack(
-        [routed.traffic[sequence].bytes_on_links()[links] for sequence in sequences]
+        [routed_workload.traffic[sequence].bytes_on_links()[links] for sequence in sequences]
     )
     sequence_indices = np.array([index_by_sequence[span.op.sequence] for span in spans])
     start = np.array([span.start for span in spans])
     end = np.array([span.end for span in spans])
-    worst: OversubscribedLink | None = None
+    worst_link: OversubscribedLink | None = None
     for link_index, link in enumerate(links):
         rate = bytes_sent[sequence_indices, link_index] / (end - start) / router.bandwidth[link]
         demand, time = _measure_oversubscription(start, end, rate)
-        if time > (worst.duration if worst else 0.0):
-            worst = OversubscribedLink(router.link_name(int(link)), demand, time)
-    return worst
+        if time > (worst_link.duration if worst_link else 0.0):
+            worst_link = OversubscribedLink(router.link_name(int(link)), demand, time)
+    return worst_link
 
 
 def _measure_oversubscription(
     start: FloatArray, end: FloatArray, rate: FloatArray
 ) -> tuple[Ratio, Seconds]:
-    """Return the peak of the summed rates, and how long that sum exceeds 1."""
+    """Return a link's peak demand relative to its bandwidth, and how long it exceeds 1."""
     is_active = rate > 0
     times = np.concatenate([start[is_active], end[is_active]])
-    change = np.concatenate([rate[is_active], -rate[is_active]])
-    order = np.lexsort((change, times))  # at equal times, ends sort before starts
-    total_rate = np.cumsum(change[order])[:-1]
+    rate_changes = np.concatenate([rate[is_active], -rate[is_active]])
+    order = np.lexsort((rate_changes, times))  # at equal times, ends sort before starts
+    total_rate = np.cumsum(rate_changes[order])[:-1]
     durations = np.diff(times[order])
     is_above = (total_rate > 1 + _TOLERANCE) & (durations > 0)
     return float(total_rate[is_above].max(initial=0.0)), float(durations[is_above].sum())
 
 
 def format_oversubscription(result: Prediction) -> str:
-    """Explain why the event engine would differ; empty if it would not."""
-    worst = find_oversubscribed_link(result)
-    if worst is None:
+    """Describe the most oversubscribed link, which the analytical engine ignores, if any."""
+    worst_link = find_oversubscribed_link(result)
+    if worst_link is None:
         return ""
-    duration_text = format_quantity(worst.duration, "s")
-    step_fraction = worst.duration / result.step_time_s
+    duration_text = format_quantity(worst_link.duration, "s")
+    step_fraction = worst_link.duration / result.step_time_s
     return (
-        f"link {worst.name} is oversubscribed up to {worst.peak_demand:.3g}x for {duration_text}"
+        f"link {worst_link.name} is oversubscribed up to"
+        f" {worst_link.peak_demand:.3g}x for {duration_text}"
         f" ({step_fraction:.1%} of the step): the analytical engine ignores contention,"
         " `--engine event` models it"
     )

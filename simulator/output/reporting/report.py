@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from rehearsal.simulator.output.reporting.communication import format_communication_table
+from rehearsal.simulator.output.reporting.communication_table import format_communication_table
 from rehearsal.simulator.output.reporting.critical_path import (
     PASS_LEGEND,
     build_footnotes,
@@ -38,7 +38,7 @@ _MIN_VISIBLE_FRACTION: Ratio = 5e-5  # smaller components of the step get no lin
 
 def text_report(result: Prediction, *, num_contributions: int = 5) -> str:
     """Return the complete text report of a prediction."""
-    blocks = [
+    report_sections = [
         format_heading(result),
         format_summary(result),
         _format_breakdown(result),
@@ -51,7 +51,7 @@ def text_report(result: Prediction, *, num_contributions: int = 5) -> str:
         _format_contributions(result, num_contributions),
         f"  {result.engine} engine, plan hash {str(result.provenance['plan_sha256'])[:12]}",
     ]
-    return "\n\n".join(block for block in blocks if block) + "\n"
+    return "\n\n".join(block for block in report_sections if block) + "\n"
 
 
 def _format_workers(result: Prediction) -> str:
@@ -63,40 +63,40 @@ def _format_workers(result: Prediction) -> str:
 
 
 def _format_cost(result: Prediction) -> str:
-    run, cost = result.plan.run, result.cost
-    if cost is None or run is None:
+    run_section, cost = result.plan.run, result.cost
+    if cost is None or run_section is None:
         return ""
-    from rehearsal.simulator.output.reporting.cost import format_run_cost
+    from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
 
     low, high = (bound / result.step_time_s for bound in result.interval_s)
-    return format_run_cost(cost, run, (low, high), cluster_noun(result.plan.cluster))
+    return format_run_cost(cost, run_section, (low, high), cluster_noun(result.plan.cluster))
 
 
 def _format_breakdown(result: Prediction) -> str:
-    noun = cluster_noun(result.plan.cluster)
-    lines = [f"  step time breakdown (mean over {noun}s)"]
-    for key, seconds in asdict(result.breakdown).items():
-        fraction = seconds / result.step_time_s
-        if fraction < _MIN_VISIBLE_FRACTION:
+    device_name = cluster_noun(result.plan.cluster)
+    lines = [f"  step time breakdown (mean over {device_name}s)"]
+    for component, seconds in asdict(result.breakdown).items():
+        step_fraction = seconds / result.step_time_s
+        if step_fraction < _MIN_VISIBLE_FRACTION:
             continue
-        bar = "█" * round(_BAR_WIDTH * fraction)
-        time = format_quantity(seconds, "s")
-        line = f"    {COMPONENT_LABELS[key]:<25}{time:>9}{fraction:>8.1%}  {bar}"
+        bar = "█" * round(_BAR_WIDTH * step_fraction)
+        time_text = format_quantity(seconds, "s")
+        line = f"    {COMPONENT_LABELS[component]:<25}{time_text:>9}{step_fraction:>8.1%}  {bar}"
         lines.append(line.rstrip())
-        if key == "compute_s":
-            lines += _iter_straggler_lines(result, noun)
+        if component == "compute_s":
+            lines += _iter_straggler_lines(result, device_name)
     return "\n".join(lines)
 
 
-def _iter_straggler_lines(result: Prediction, noun: str) -> Iterator[str]:
+def _iter_straggler_lines(result: Prediction, device_name: str) -> Iterator[str]:
     """Yield a line on the time spent waiting for the slowest device, if any."""
     straggler_fraction = 1 - 1 / result.job.cost_model.straggler_factor
     # The cost model folds this wait into the compute time, so it is recovered from the factor.
     wait_time = straggler_fraction * result.breakdown.compute_s
     if wait_time / result.step_time_s >= _MIN_VISIBLE_FRACTION:
-        time = format_quantity(wait_time, "s")
-        devices = pluralize(result.job.plan.world_size, noun)
-        yield f"      includes {time} waiting for the slowest of {devices}"
+        time_text = format_quantity(wait_time, "s")
+        devices_text = pluralize(result.job.plan.world_size, device_name)
+        yield f"      includes {time_text} waiting for the slowest of {devices_text}"
 
 
 def _format_memory(result: Prediction) -> str:
@@ -108,33 +108,33 @@ def _format_memory(result: Prediction) -> str:
         qualifiers.append(f"pipeline rank {result.memory_rank}")
     location = f" ({', '.join(qualifiers)})" if qualifiers else ""
     peak_text, capacity_text = format_memory(result.memory_peak_bytes), format_memory(capacity)
-    noun = device_noun(result.memory_device)
+    device_name = device_noun(result.memory_device)
     lines = [
-        f"  peak memory per {noun}{location}: {peak_text} of {capacity_text}",
+        f"  peak memory per {device_name}{location}: {peak_text} of {capacity_text}",
         f"    reached in the {result.memory_when}",
     ]
-    for key, size in result.memory.parts().items():
-        if size:
-            fraction = size / capacity
-            bar = "█" * round(_BAR_WIDTH * min(fraction, 1))
-            name = MEMORY_LABELS[key]
-            line = f"    {name:<25}{format_memory(size):>9}{fraction:>8.1%}  {bar}"
+    for category, num_bytes in result.memory.parts().items():
+        if num_bytes:
+            capacity_fraction = num_bytes / capacity
+            bar = "█" * round(_BAR_WIDTH * min(capacity_fraction, 1))
+            name = MEMORY_LABELS[category]
+            line = f"    {name:<25}{format_memory(num_bytes):>9}{capacity_fraction:>8.1%}  {bar}"
             lines.append(line.rstrip())
     if result.memory.updating:
-        states = format_memory(result.memory.states)
-        lines.append(f"    model states alone take {states} during the optimizer step")
+        states_text = format_memory(result.memory.states)
+        lines.append(f"    model states alone take {states_text} during the optimizer step")
     return "\n".join(lines)
 
 
 def _format_host_memory(result: Prediction) -> str:
-    host = result.host_memory
-    if not host.total:
+    host_memory = result.host_memory
+    if not host_memory.total:
         return ""
-    lines = [f"  host RAM per node for offloading: {format_memory(host.total)}"]
+    lines = [f"  host RAM per node for offloading: {format_memory(host_memory.total)}"]
     lines += [
-        f"    {MEMORY_LABELS[key]:<25}{format_memory(size):>9}"
-        for key, size in asdict(host).items()
-        if size
+        f"    {MEMORY_LABELS[category]:<25}{format_memory(num_bytes):>9}"
+        for category, num_bytes in asdict(host_memory).items()
+        if num_bytes
     ]
     return "\n".join(lines)
 
@@ -153,11 +153,11 @@ def _format_network(result: Prediction) -> str:
 def _format_contributions(result: Prediction, num_shown: int) -> str:
     lines = [f"  largest contributions to the critical path ({PASS_LEGEND})"]
     contributions = compute_contributions(result)[:num_shown]
-    marks, notes = build_footnotes(contributions)
-    for contribution, mark in zip(contributions, marks, strict=True):
+    footnote_marks, footnotes = build_footnotes(contributions)
+    for contribution, mark in zip(contributions, footnote_marks, strict=True):
         time = format_quantity(contribution.time, "s")
         lines.append(
             f"    {contribution.name:<25}{time:>9}{contribution.step_fraction:>8.1%}  {mark}"
         )
-    lines += [f"    {note}" for note in notes]
+    lines += [f"    {note}" for note in footnotes]
     return "\n".join(lines)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.output.reporting.columns import format_rate
 from rehearsal.simulator.output.reporting.labels import cluster_noun, device_noun, pluralize
-from rehearsal.simulator.output.reporting.plausibility import MAX_PLAUSIBLE_TIME
-from rehearsal.simulator.prediction.similarity_search.result import (
+from rehearsal.simulator.output.reporting.plausibility_warnings import MAX_PLAUSIBLE_TIME
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SCAN_EFFICIENCY,
     SimilaritySearchResult,
 )
@@ -13,29 +13,29 @@ from rehearsal.topologies.units import format_memory, format_quantity
 
 
 def format_similarity_search_report(result: SimilaritySearchResult) -> str:
-    """Format the query time, throughput, time breakdown and memory."""
-    plan, search = result.plan, result.plan.similarity_search
+    """Format a Faiss-style vector search's query time, throughput, breakdown and memory."""
+    plan, search_section = result.plan, result.plan.similarity_search
     cluster = plan.build_cluster()
-    node = f"{cluster.devices_per_node} {cluster.device.name}"
-    nodes = f"{pluralize(cluster.num_nodes, 'node')} x {node}"
-    scanned = format_quantity(result.codes_per_query * search.code_bytes, "B")
-    batch = format_quantity(result.batch_time_s, "s")
+    node_text = f"{cluster.devices_per_node} {cluster.device.name}"
+    cluster_text = f"{pluralize(cluster.num_nodes, 'node')} x {node_text}"
+    scanned_bytes_text = format_quantity(result.codes_per_query * search_section.code_bytes, "B")
+    batch_time_text = format_quantity(result.batch_time_s, "s")
     index = "unsharded index" if plan.num_shards == 1 else f"index in {plan.num_shards} shards"
     index += f", {plan.num_replicas} replicas" if plan.num_replicas > 1 else ""
-    warning = f"  WARNING: {batch} per batch is implausible: check probes and scan_rate"
+    warning = f"  WARNING: {batch_time_text} per batch is implausible: check probes and scan_rate"
     lines = [
         plan.title or "similarity search",
         (
-            f"  {search.vectors:,.0f} vectors, {search.code_bytes} B PQ codes,"
-            f" {search.cells:,} IVF cells, {search.probes:,} probed per query"
+            f"  {search_section.vectors:,.0f} vectors, {search_section.code_bytes} B PQ codes,"
+            f" {search_section.cells:,} IVF cells, {search_section.probes:,} probed per query"
         ),
-        f"  {index}: {nodes}",
+        f"  {index}: {cluster_text}",
         "",
         f"  time per query  {format_quantity(result.query_time_s, 's')}",
         f"  throughput      {format_rate(result.queries_per_s)} queries/s",
         "",
         *([warning, ""] if result.batch_time_s > MAX_PLAUSIBLE_TIME else []),
-        f"  time breakdown of a batch of {search.batch:,} queries ({batch})",
+        f"  time breakdown of a batch of {search_section.batch:,} queries ({batch_time_text})",
     ]
     for name, time in (
         ("coarse quantization", result.breakdown.cells_s),
@@ -46,7 +46,7 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
         lines.append(f"    {name:<22}{format_quantity(time, 's'):>10}{percentage:>8}")
     lines += [
         "",
-        f"  each query scans {result.codes_per_query:,.0f} codes ({scanned})",
+        f"  each query scans {result.codes_per_query:,.0f} codes ({scanned_bytes_text})",
         _format_scan_rate(result),
         _format_memory(result),
     ]

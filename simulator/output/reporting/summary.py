@@ -7,9 +7,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.output.reporting.columns import format_rate
-from rehearsal.simulator.output.reporting.communication import format_collective_name
-from rehearsal.simulator.output.reporting.defaults import (
+from rehearsal.simulator.output.reporting.communication_table import format_collective_name
+from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
     describe_software_defaults,
     hardware_default_warnings,
@@ -22,15 +21,16 @@ from rehearsal.simulator.output.reporting.labels import (
     format_stage_sizes,
     pluralize,
 )
-from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import (
     WORDS,
     has_fitted_kernels,
@@ -38,8 +38,8 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     has_measured_links,
 )
 from rehearsal.simulator.prediction.intervals.published import published
-from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import peak_interval
 from rehearsal.simulator.prediction.results.prediction import (
@@ -65,9 +65,9 @@ _LABEL_WIDTH = 13  # columns
 
 
 def format_summary(result: Prediction) -> str:
-    """Format the result as one labelled line per fact, with warnings first."""
+    """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
     is_oom = result.status == "out_of_memory"
-    rows = [
+    labelled_lines = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
         *([("", format_oom_hint(get_memory_plan(result)))] if is_oom else []),
@@ -82,7 +82,7 @@ def format_summary(result: Prediction) -> str:
         ("accuracy", format_accuracy(result)),
         ("calibration", f"{format_calibration(result)} (details: --sources)"),
     ]
-    return "\n".join(f"  {label:<{_LABEL_WIDTH}}{text}" for label, text in rows)
+    return "\n".join(f"  {label:<{_LABEL_WIDTH}}{text}" for label, text in labelled_lines)
 
 
 def collect_warnings(result: Prediction) -> list[str]:
@@ -93,7 +93,7 @@ def collect_warnings(result: Prediction) -> list[str]:
 
 
 def collect_assumptions(plan: ResolvedPlan) -> list[str]:
-    """Describe the defaults that affect the result."""
+    """Describe the default values that the prediction assumed for unset plan keys."""
     return [*describe_automatic_defaults(plan.source), *describe_software_defaults(plan)]
 
 
@@ -101,31 +101,31 @@ def format_heading(result: Prediction) -> str:
     """Format the title, then one line each on hardware, model size and layout."""
     plan = result.plan
     parallelism, training = plan.parallelism, plan.training
-    devices = pluralize(result.world_size, cluster_noun(plan.cluster))
-    nodes = " + ".join(
-        f"{pluralize(count, 'node')} x {plan.cluster.devices_per_node} {device.name}"
-        for device, count in count_nodes_by_device(plan.cluster)
+    devices_text = pluralize(result.world_size, cluster_noun(plan.cluster))
+    nodes_text = " + ".join(
+        f"{pluralize(num_nodes, 'node')} x {plan.cluster.devices_per_node} {device.name}"
+        for device, num_nodes in count_nodes_by_device(plan.cluster)
     )
-    microbatches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
-    modes = {"none": "no", "selective": "selective", "full": "full"}
-    recompute = modes.get(parallelism.recompute, f"selective ({parallelism.recompute})")
+    microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
+    recompute_labels = {"none": "no", "selective": "selective", "full": "full"}
+    recompute = recompute_labels.get(parallelism.recompute, f"selective ({parallelism.recompute})")
     if parallelism.recompute == "selective" and parallelism.recompute_modules:
         recompute = f"selective ({', '.join(parallelism.recompute_modules)})"
-    stages = format_stage_sizes(result.job.layers_per_stage)
+    stage_sizes_text = format_stage_sizes(result.job.layers_per_stage)
     details = [
         format_layout(result),
         *([f"{parallelism.schedule} schedule"] if parallelism.pipeline > 1 else []),
-        f"{microbatches} of size {plan.batch.micro}",
+        f"{microbatches_text} of size {plan.batch.micro}",
         f"{recompute} activation checkpointing",
         training.precision + ("" if training.fraction is None else f".{training.fraction}"),
     ]
     return "\n".join(
         [
             plan.title or result.job.model.name,
-            f"  {result.job.model.name} on {devices}: {nodes}",
+            f"  {result.job.model.name} on {devices_text}: {nodes_text}",
             f"  {format_parameter_count(result.job.model)}",
             "  " + ", ".join(details),
-            *([f"  layers per stage: {stages}"] if parallelism.pipeline > 1 else []),
+            *([f"  layers per stage: {stage_sizes_text}"] if parallelism.pipeline > 1 else []),
             *(f"  {format_layer_rule(rule)}" for rule in parallelism.layers),
         ]
     )
@@ -135,39 +135,39 @@ def format_layout(result: Prediction) -> str:
     """Format the layout, such as `TP 2 (SP) x PP 4 (VPP 2) x DP 8 (ZeRO-1)`."""
     parallelism = result.plan.parallelism
     vpp_text = f" (VPP {parallelism.virtual_stages})" if parallelism.virtual_stages > 1 else ""
-    axes = [
+    dimension_texts = [
         f"TP {parallelism.tensor}" + (" (SP)" if parallelism.sequence else ""),
         f"PP {parallelism.pipeline}{vpp_text}",
         *([f"CP {parallelism.context}"] if parallelism.context > 1 else []),
         f"DP {parallelism.data}"
         + _format_sharding(result.job.plan.parallelism, parallelism.num_replicas),
     ]
-    return " x ".join(axes)
+    return " x ".join(dimension_texts)
 
 
-def _format_sharding(parallelism: ParallelismSection, replicas: int) -> str:
+def _format_sharding(parallelism: ParallelismSection, num_replicas: int) -> str:
     """Format the EP size and ZeRO stage within the data-parallel ranks."""
-    parts = []
+    phrases = []
     if parallelism.expert > 1:
-        parts.append(
+        phrases.append(
             f"EP {parallelism.expert}" + ", expert TP 1" * parallelism.has_unsharded_experts
         )
     if parallelism.zero:
-        is_hybrid = parallelism.shard < replicas
+        is_hybrid = parallelism.shard < num_replicas
         name = f"ZeRO-{parallelism.zero}"
         if parallelism.zero == 3:
             name += "/HSDP" if parallelism.shard < parallelism.num_replicas else "/FSDP"
-        parts.append(name + f" in groups of {parallelism.shard}" * is_hybrid)
-    return f" ({', '.join(parts)})" if parts else ""
+        phrases.append(name + f" in groups of {parallelism.shard}" * is_hybrid)
+    return f" ({', '.join(phrases)})" if phrases else ""
 
 
 def format_parameter_count(model: Model) -> str:
     """Format the parameter count, with trainable or active ones if those are fewer."""
-    total = model.parameters + model.frozen_parameters
-    text = f"{total:,} parameters"
+    total_params = model.parameters + model.frozen_parameters
+    text = f"{total_params:,} parameters"
     if model.frozen_parameters:
         return f"{text}, {model.parameters:,} trainable"
-    if model.active_parameters < total:
+    if model.active_parameters < total_params:
         return f"{text}, {model.active_parameters:,} active per token"
     return text
 
@@ -198,13 +198,13 @@ def format_oom_hint(plan: ResolvedPlan) -> str:
             "no sharding, checkpointing or parallelism setting tried avoids OOM:"
             f" use more {cluster_noun(plan.cluster)}s or a smaller model"
         )
-    change, peak = fix
-    keys = ", ".join(f"{key} = {toml_value(value)}" for key, value in change.items())
-    return f"it would fit with {keys} (peak {format_memory(peak)})"
+    overrides, peak = fix
+    settings_text = ", ".join(f"{key} = {toml_value(value)}" for key, value in overrides.items())
+    return f"it would fit with {settings_text} (peak {format_memory(peak)})"
 
 
-def interval_name(*, is_measured: bool) -> str:
-    """Name the interval according to whether similar runs were measured."""
+def format_interval_label(*, is_measured: bool) -> str:
+    """Label the 90% prediction interval, as `assumed` if no similar runs were measured."""
     return "90% interval" if is_measured else "assumed 90% interval"
 
 
@@ -214,21 +214,21 @@ def format_step_time_interval(result: Prediction) -> str:
     time = format_quantity(result.step_time_s, "s")
     if result.status == "out_of_memory":
         time += " if it fit"
-    name = interval_name(is_measured=result.is_interval_measured)
+    name = format_interval_label(is_measured=result.is_interval_measured)
     return f"{time}   ({name}: {low} … {high})"
 
 
 def _format_throughput(result: Prediction) -> str:
-    totals = [f"{format_rate(result.samples_per_s)} samples/s"]
-    total, unit = result.samples_per_s, "samples/s"
+    total_texts = [f"{format_rate(result.samples_per_s)} samples/s"]
+    total_throughput, unit = result.samples_per_s, "samples/s"
     if result.job.model.tokens_per_sample > 1:
-        total, unit = result.tokens_per_s, "tokens/s"
-        totals.insert(0, f"{format_rate(total)} {unit}")
+        total_throughput, unit = result.tokens_per_s, "tokens/s"
+        total_texts.insert(0, f"{format_rate(total_throughput)} {unit}")
     if result.world_size == 1:
-        return ", ".join(totals)
-    per_device = f"{format_rate(total / result.world_size)} {unit}"
+        return ", ".join(total_texts)
+    per_device_text = f"{format_rate(total_throughput / result.world_size)} {unit}"
     noun = cluster_noun(result.plan.cluster)
-    return f"{per_device} per {noun}   (total: {', '.join(totals)})"
+    return f"{per_device_text} per {noun}   (total: {', '.join(total_texts)})"
 
 
 def format_causal_mfu(result: Prediction) -> str:
@@ -253,32 +253,38 @@ def _iter_utilization_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 
 
 def format_bottleneck(result: Prediction) -> str:
-    """Name the largest component of the step, and the second if it is significant."""
-    fractions = {
-        key: seconds / result.step_time_s for key, seconds in asdict(result.breakdown).items()
+    """Name the largest component of the step time, and the next if it is at least 10 %."""
+    step_fractions = {
+        component: seconds / result.step_time_s
+        for component, seconds in asdict(result.breakdown).items()
     }
-    first, second, *_ = sorted(fractions, key=lambda key: -fractions[key])
-    text = _format_component(result, first, f"{fractions[first]:.0%} of the step")
-    if fractions[second] >= _MIN_SECOND_BOTTLENECK:
-        text += f", then {_format_component(result, second, f'{fractions[second]:.0%}')}"
+    largest, second_largest, *_ = sorted(step_fractions, key=lambda key: -step_fractions[key])
+    text = _format_component(result, largest, f"{step_fractions[largest]:.0%} of the step")
+    if step_fractions[second_largest] >= _MIN_SECOND_BOTTLENECK:
+        text += (
+            ", then"
+            f" {_format_component(result, second_largest, f'{step_fractions[second_largest]:.0%}')}"
+        )
     return text
 
 
 def _format_component(result: Prediction, key: str, detail: str) -> str:
-    """Name a component; for exposed communication, also its largest contributor."""
+    """Name a step time component; for exposed communication, also the worst collective."""
     if key == "exposed_communication_s":
-        rows, overlap_slowdown = result.messages
-        exposed = defaultdict(float, {"compute slowdown from overlap": overlap_slowdown})
-        for row in rows:
-            exposed[format_collective_name(row)] += row.exposed_s
-        largest = max(exposed, key=exposed.__getitem__)
-        if exposed[largest] > 0:
+        message_stats, overlap_slowdown = result.messages
+        exposed_time_by_name = defaultdict(
+            float, {"compute slowdown from overlap": overlap_slowdown}
+        )
+        for stats in message_stats:
+            exposed_time_by_name[format_collective_name(stats)] += stats.exposed_s
+        largest = max(exposed_time_by_name, key=exposed_time_by_name.__getitem__)
+        if exposed_time_by_name[largest] > 0:
             detail += f"; largest: {largest}"
     return f"{COMPONENT_LABELS[key]} ({detail})"
 
 
 def format_accuracy(result: Prediction) -> str:
-    """State the expected error, and why the interval may understate it."""
+    """State the typical step time error, and why the prediction interval may understate it."""
     if result.interval_kind == "profile":
         qualifier = "" if result.is_interval_measured else ", measured on other model types"
         return f"the interval is the profile's own error range{qualifier}"
@@ -289,19 +295,19 @@ def format_accuracy(result: Prediction) -> str:
             f"typical error on new jobs was {NEW_JOB_ERROR:.0%} when last tested; the"
             f" interval is cross-validated on {WORDS[result.interval_kind]}"
         )
-    runs = "tuned runs" if result.is_interval_measured else "tuned runs of other kinds"
+    runs_text = "tuned runs" if result.is_interval_measured else "tuned runs of other kinds"
     return (
         f"typical error on new jobs is {NEW_JOB_ERROR:.0%}; the interval comes from"
-        f" {runs} and held only {NEW_JOB_COVERAGE:.0%} of new ones"
+        f" {runs_text} and held only {NEW_JOB_COVERAGE:.0%} of new ones"
     )
 
 
 def format_calibration(result: Prediction) -> str:
-    """Name the profile and the measurements that support it for this job."""
+    """Name the calibration profile and the measurements that support it for this job."""
     job = result.job
     name = f"profile {job.profile.name}"
-    if runs := get_calibration_runs(job.profile, job.cluster.device):
-        return f"{name}, {_describe_calibration_runs(runs, job.cluster)}"
+    if calibration_runs := get_calibration_runs(job.profile, job.cluster.device):
+        return f"{name}, {_describe_calibration_runs(calibration_runs, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"
     elif result.interval_kind == "profile":
@@ -317,7 +323,7 @@ def format_calibration(result: Prediction) -> str:
 
 
 def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
-    """Describe the runs that a profile was fitted to, and the links they missed."""
+    """Describe the runs a calibration profile was fitted to, and any links they did not use."""
     num_runs, max_gpus = len(runs.runs), max(run.sizes.get("gpus", 1) for run in runs.runs)
     text = f"fitted to {num_runs} measured run{'s' * (num_runs > 1)}"
     text += f" on {'up to ' * (num_runs > 1)}{max_gpus:,.0f} GPU{'s' * (max_gpus > 1)}"
@@ -326,7 +332,7 @@ def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
 
 
 def _describe_rate_sources(job: ScheduledPlan) -> str:
-    """Describe the source of the hardware's kernel rates."""
+    """Say whether the device's kernel throughputs come from microbenchmarks."""
     device = job.cluster.device
     if not has_measured_gemms(device):
         return "no microbenchmarks of this device; typical software and site"

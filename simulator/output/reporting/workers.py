@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.output.reporting.columns import format_seconds
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.topologies.units import format_quantity
 
 if TYPE_CHECKING:
@@ -18,10 +18,10 @@ _SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
 def format_workers(run: RunRecord) -> str:
     """Format the number of workers, their speed and their gradient staleness."""
     workers, scheme = run.workers, run.plan.synchronization.scheme
-    devices = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
+    devices_text = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
     is_threaded = run.plan.synchronization.spec.shares_memory
-    worker_description = "threads" if is_threaded else f"workers of {devices} each"
-    speeds = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
+    worker_description = "threads" if is_threaded else f"workers of {devices_text} each"
+    steps_per_second = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
     single_worker_rate = 1 / run.step_time_s
     lines = [
         f"  {workers.num_workers} {worker_description}, scheme {scheme}",
@@ -29,10 +29,13 @@ def format_workers(run: RunRecord) -> str:
         f"    speedup over one worker  {run.steps_per_s / single_worker_rate:.1f}x",
         f"    time in local steps      {run.compute_fraction:.1%}",
     ]
-    if speeds[0] < (1 - _SPEED_TOLERANCE) * speeds[-1]:
-        slowest_time, fastest_time = format_seconds(1 / speeds[0]), format_seconds(1 / speeds[-1])
+    if steps_per_second[0] < (1 - _SPEED_TOLERANCE) * steps_per_second[-1]:
+        slowest_time, fastest_time = (
+            format_seconds(1 / steps_per_second[0]),
+            format_seconds(1 / steps_per_second[-1]),
+        )
         lines.append(f"    step time with sync      {fastest_time} … {slowest_time}")
-    if num_idle := workers.num_workers - len(speeds):
+    if num_idle := workers.num_workers - len(steps_per_second):
         lines.append(f"    idle workers             {num_idle}")
     if run.lost_fraction:
         lines.append(f"    discarded steps          {run.lost_fraction:.1%}")

@@ -1,4 +1,4 @@
-"""Training libraries: their defaults, and the layouts that they can launch.
+"""Training libraries: their default settings and the parallel layouts they support.
 
 `training.library` names a record in `LIBRARIES`. Its defaults fill in the keys that a plan does not
 set, and `check_library_support` checks a plan against it.

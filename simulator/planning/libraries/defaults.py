@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.tables.index import ModelSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ModelSection, ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import Library
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
@@ -36,7 +36,7 @@ LibraryDefaults = Mapping[str, object]
 
 
 def _compute_dtype(values: SectionValues) -> str | None:
-    """Return the compute precision, if tensors can be stored in it."""
+    """Return the training precision if it is fp16, bf16 or fp32, otherwise None."""
     precision = values["training"]["precision"]
     return precision if precision in {"fp16", "bf16", "fp32"} else None
 
@@ -46,7 +46,7 @@ def _uses_tensor_parallelism(values: SectionValues) -> bool:
 
 
 def _uses_zero(values: SectionValues) -> bool | None:
-    """With ZeRO-1, nanotron has no DDP and all-reduces after the last backward pass.
+    """Return True with ZeRO, where nanotron all-reduces after backward; otherwise None.
 
     Source: huggingface/nanotron, src/nanotron/trainer.py (`make_ddp`) of early 2025.
     """
@@ -54,12 +54,12 @@ def _uses_zero(values: SectionValues) -> bool | None:
 
 
 def _has_no_pipeline(values: SectionValues) -> bool | None:
-    """Return whether torchtitan can capture a CUDA graph, which excludes pipelines."""
+    """Return True without a pipeline, when torchtitan can use CUDA graphs; otherwise None."""
     return values["parallelism"]["pipeline"] == 1 or None
 
 
 def _default_scatter_sends(values: SectionValues) -> bool | None:
-    """Send full activations to the next stage, except with sequence parallelism."""
+    """Return False (send unsharded activations), or None with sequence parallelism."""
     return None if values["parallelism"]["sequence"] else False
 
 
@@ -77,13 +77,13 @@ def device_fuses_kernels(values: SectionValues) -> bool:
     return device is not None and device.has_compiler
 
 
-def _overlaps_sends(values: SectionValues) -> bool | None:
-    """Since 2022, Megatron's interleaved schedule overlaps sends with compute."""
+def _default_overlap_sends(values: SectionValues) -> bool | None:
+    """Return True for the interleaved schedule, whose sends Megatron overlaps with compute."""
     return values["parallelism"]["schedule"] == "interleaved" or None
 
 
-def _overlaps_gemms(values: SectionValues) -> bool | None:
-    """Overlap tensor-parallel collectives with the GEMMs that depend on them."""
+def _default_async_tp(values: SectionValues) -> bool | None:
+    """Return True if TP with sequence parallelism can overlap collectives with GEMMs."""
     return (_uses_tensor_parallelism(values) and values["parallelism"]["sequence"]) or None
 
 
@@ -123,7 +123,7 @@ def _deepspeed_attention(values: SectionValues) -> str | None:
 
 
 def _default_loss_parallel(values: SectionValues) -> bool | None:
-    """The TP plans of transformers all-gather the output of `lm_head`."""
+    """Return False with TP, as Hugging Face all-gathers the `lm_head` output; else None."""
     return False if _uses_tensor_parallelism(values) else None
 
 
@@ -141,11 +141,11 @@ def _deepspeed_kernels(values: SectionValues) -> str:
 
 
 def _is_fp16(values: SectionValues) -> bool | None:
-    """Return whether a DeepSpeed pipeline runs in fp16, with the ZeRO-1 optimizer."""
+    """Return True if training is in fp16, otherwise None (no default)."""
     return values["training"]["precision"] == "fp16" or None
 
 
-def shards_at_stage_zero(values: SectionValues) -> bool:
+def deepspeed_shards_optimizer_without_zero(values: SectionValues) -> bool:
     """Return whether DeepSpeed shards the optimizer state although ZeRO is off.
 
     bf16 with fp32 gradient accumulation selects `BF16_Optimizer`, which always
@@ -158,8 +158,8 @@ def shards_at_stage_zero(values: SectionValues) -> bool:
     return dtypes == ("bf16", "fp32") and parallelism.get("zero") == 0
 
 
-def _unless_fp16(value: str) -> Callable[[SectionValues], str | None]:
-    """Build a default that applies only with DeepSpeed's bf16 pipeline optimizer."""
+def _default_unless_fp16(value: str) -> Callable[[SectionValues], str | None]:
+    """Return a default-value function that gives `value`, or None when training in fp16."""
     return lambda values: None if _is_fp16(values) else value
 
 
@@ -177,7 +177,7 @@ def _megatron_bucket_bytes(values: SectionValues) -> float:
 
 
 def _overlapped_bucket_bytes(values: SectionValues) -> float | None:
-    """Megatron-LM has buckets only if it overlaps the gradient reduction."""
+    """Return Megatron-LM's gradient bucket size, or None without overlapped reduction."""
     return _megatron_bucket_bytes(values) if values["synchronization"]["overlap"] else None
 
 
@@ -188,7 +188,7 @@ _MEGATRON: LibraryDefaults = {
     "model.kernels": "engine",
     "model.fused_loss": False,
     "parallelism.overlap_tensor": True,
-    "parallelism.overlap_sends": _overlaps_sends,
+    "parallelism.overlap_sends": _default_overlap_sends,
     "parallelism.scatter_sends": _default_scatter_sends,
 }
 _MEGATRON_RECIPE: LibraryDefaults = {
@@ -205,7 +205,7 @@ _NEMO: LibraryDefaults = {
 }
 _NEMO_PERFORMANCE: LibraryDefaults = {
     "parallelism.sequence": _uses_tensor_parallelism,
-    "parallelism.async_tensor": _overlaps_gemms,
+    "parallelism.async_tensor": _default_async_tp,
     **_MEGATRON_RECIPE,
     "model.attention": "flash",
     "synchronization.bucket": 268e6,
@@ -245,7 +245,7 @@ _DEEPSPEED_ALL_REDUCE: LibraryDefaults = {
     "parallelism.sum_whole": True,
     "synchronization.overlap": False,
 }
-DEFAULTS: Mapping[Library, LibraryDefaults] = {
+DEFAULTS_BY_LIBRARY: Mapping[Library, LibraryDefaults] = {
     "megatron-lm": {
         **_MEGATRON,
         "training.gradient_precision": "fp32",
@@ -355,12 +355,12 @@ _DEEPSPEED_BY_ZERO_STAGE: Mapping[int, LibraryDefaults] = {
     },
 }
 """DeepSpeed defaults by ZeRO stage."""
-_PREFETCH_LIMIT = 50_000_000
+_ZERO3_MAX_PREFETCH_NUMEL = 50_000_000
 """Parameters that ZeRO-3 prefetches. Larger weights are not prefetched."""
 _DEEPSPEED_PIPELINE: LibraryDefaults = {
     "training.framework": "megatron",
-    "training.gradient_precision": _unless_fp16("fp32"),
-    "training.gradient_buffers": _unless_fp16("bf16"),
+    "training.gradient_precision": _default_unless_fp16("fp32"),
+    "training.gradient_buffers": _default_unless_fp16("bf16"),
     "training.gradient_copies": _is_fp16,
     "model.kernels": "fused-norm",
     "parallelism.zero": 1,
@@ -384,7 +384,7 @@ def deepspeed_defaults(sections: Mapping[str, Any]) -> LibraryDefaults:
     ]
     if (
         defaults is _DEEPSPEED_BY_ZERO_STAGE[3]
-        and _last_weight_numel(sections.get("model")) > _PREFETCH_LIMIT
+        and _last_weight_numel(sections.get("model")) > _ZERO3_MAX_PREFETCH_NUMEL
     ):
         return {**defaults, "parallelism.prefetch": 0}
     return defaults
@@ -409,7 +409,7 @@ def _last_weight_numel(model: object) -> float:
 
 
 def is_transformer(model: object) -> bool:
-    """Return whether a `[model]` table describes a valid transformer."""
+    """Return whether a `[model]` section describes a valid transformer."""
     if not isinstance(model, ModelSection):
         return False
     try:

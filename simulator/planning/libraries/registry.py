@@ -7,20 +7,24 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.libraries import supported
+from rehearsal.simulator.planning.libraries import supported_layouts
 from rehearsal.simulator.planning.libraries.defaults import (
-    DEFAULTS,
+    DEFAULTS_BY_LIBRARY,
     LibraryDefaults,
     SectionValues,
     deepspeed_defaults,
+    deepspeed_shards_optimizer_without_zero,
     device_fuses_kernels,
     is_transformer,
-    shards_at_stage_zero,
 )
-from rehearsal.simulator.planning.libraries.support import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
-from rehearsal.simulator.planning.tables.index import ClusterSection, Section, TrainingSection
-from rehearsal.simulator.planning.tables.schemes import schemes_accepting
+from rehearsal.simulator.planning.tables.section_registry import (
+    ClusterSection,
+    Section,
+    TrainingSection,
+)
+from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
 from rehearsal.simulator.planning.tables.value_types import Library
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
@@ -42,7 +46,7 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     }
     defaults = LIBRARIES[training.library].defaults(sections)
     applied_defaults = dict(_iter_applicable_defaults(defaults, sections, values))
-    if training.library == "deepspeed" and shards_at_stage_zero(values):
+    if training.library == "deepspeed" and deepspeed_shards_optimizer_without_zero(values):
         applied_defaults["parallelism.zero"] = 1
     return applied_defaults
 
@@ -65,7 +69,7 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
 def annotate_library_defaults(
     issues: Iterable[PlanIssue], sections: Mapping[str, Any]
 ) -> Iterator[PlanIssue]:
-    """Name the library in each error that involves one of its defaults."""
+    """Add to each plan error the library defaults that set the keys it mentions."""
     applied_defaults = library_defaults(sections)
     for issue in issues:
         keys = [key for key in (issue.key, *issue.related_keys) if key in applied_defaults]
@@ -84,7 +88,7 @@ def annotate_library_defaults(
 def _iter_applicable_defaults(
     defaults: LibraryDefaults, sections: Mapping[str, Any], values: dict[str, dict[str, Any]]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the defaults of unset keys, and add them to `values`."""
+    """Yield the library's default for each unset plan key, and add it to `values`."""
     has_attention = is_transformer(sections.get("model"))
     # Order matters: a computed default sees the defaults that precede it.
     for key, default in defaults.items():
@@ -103,7 +107,7 @@ def _iter_applicable_defaults(
 
 
 def _evaluate_default(default: Any, values: SectionValues) -> Any:
-    """Evaluate a default, or return None if it depends on an invalid table."""
+    """Evaluate a library default, or return None if it reads an invalid plan section."""
     try:
         return default(values) if callable(default) else default
     except KeyError:
@@ -111,7 +115,7 @@ def _evaluate_default(default: Any, values: SectionValues) -> Any:
 
 
 def _key_has_effect(key: str, values: SectionValues) -> bool:
-    """Return whether a key has an effect, given the values of the other keys."""
+    """Return whether a plan key matters under the plan's ZeRO, recompute and sync settings."""
     section, _, name = key.partition(".")
     if key == "parallelism.recompute" and values[section]["recompute_modules"]:
         return False
@@ -124,10 +128,10 @@ def _key_has_effect(key: str, values: SectionValues) -> bool:
 
 
 class LibraryRecord(NamedTuple):
-    """The defaults and the supported layouts of a training library.
+    """The default settings and the supported parallel layouts of a training library.
 
     Fields:
-        defaults: Maps the tables of a plan to the library's default settings.
+        defaults: Maps the sections of a plan to the library's default settings.
     """
 
     defaults: Callable[[Mapping[str, Any]], LibraryDefaults]
@@ -137,33 +141,33 @@ class LibraryRecord(NamedTuple):
 def _build_records(support: LibrarySupport, *names: Library) -> dict[Library, LibraryRecord]:
     # A function binds `name`; a lambda in the comprehension would see only the last one.
     def build_record(name: Library) -> LibraryRecord:
-        return LibraryRecord(lambda _: DEFAULTS[name], support)
+        return LibraryRecord(lambda _: DEFAULTS_BY_LIBRARY[name], support)
 
     return {name: build_record(name) for name in names}
 
 
 LIBRARIES: Mapping[Library, LibraryRecord] = {
     **_build_records(
-        supported.MEGATRON,
+        supported_layouts.MEGATRON,
         *("megatron-lm", "megatron-recipe", "megatron-bridge", "megatron-bridge-performance"),
         *("nemo", "nemo-performance"),
     ),
-    "deepspeed": LibraryRecord(deepspeed_defaults, supported.DEEPSPEED),
-    **_build_records(supported.TORCHTITAN, "torchtitan"),
-    **_build_records(supported.TORCHTITAN_2026_08, "torchtitan-2026-08"),
-    **_build_records(supported.TORCHTITAN_COMPILED, "torchtitan-compiled"),
-    **_build_records(supported.DDP, "ddp"),
-    **_build_records(supported.FSDP, "fsdp"),
-    **_build_records(supported.HF_DDP, "hf-ddp", "hf-ddp-5"),
-    **_build_records(supported.HF_FSDP, "hf-fsdp"),
-    **_build_records(supported.LLM_FOUNDRY, "llm-foundry"),
-    **_build_records(supported.MAXTEXT, "maxtext"),
-    **_build_records(supported.INTERNEVO, "internevo"),
-    **_build_records(supported.NANOTRON, "nanotron"),
-    **_build_records(supported.FMS_FSDP, "fms-fsdp"),
-    **_build_records(supported.HOROVOD, "horovod"),
-    **_build_records(supported.TENSORFLOW, "tensorflow"),
-    **_build_records(supported.MXNET, "mxnet"),
+    "deepspeed": LibraryRecord(deepspeed_defaults, supported_layouts.DEEPSPEED),
+    **_build_records(supported_layouts.TORCHTITAN, "torchtitan"),
+    **_build_records(supported_layouts.TORCHTITAN_2026_08, "torchtitan-2026-08"),
+    **_build_records(supported_layouts.TORCHTITAN_COMPILED, "torchtitan-compiled"),
+    **_build_records(supported_layouts.DDP, "ddp"),
+    **_build_records(supported_layouts.FSDP, "fsdp"),
+    **_build_records(supported_layouts.HF_DDP, "hf-ddp", "hf-ddp-5"),
+    **_build_records(supported_layouts.HF_FSDP, "hf-fsdp"),
+    **_build_records(supported_layouts.LLM_FOUNDRY, "llm-foundry"),
+    **_build_records(supported_layouts.MAXTEXT, "maxtext"),
+    **_build_records(supported_layouts.INTERNEVO, "internevo"),
+    **_build_records(supported_layouts.NANOTRON, "nanotron"),
+    **_build_records(supported_layouts.FMS_FSDP, "fms-fsdp"),
+    **_build_records(supported_layouts.HOROVOD, "horovod"),
+    **_build_records(supported_layouts.TENSORFLOW, "tensorflow"),
+    **_build_records(supported_layouts.MXNET, "mxnet"),
 }
 
 

@@ -1,4 +1,4 @@
-"""Validate the devices, links and profile that a plan names."""
+"""Validate the devices, links and calibration profile that a plan names."""
 
 from __future__ import annotations
 
@@ -6,40 +6,40 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.nvlink_domains import has_nvlink
-from rehearsal.simulator.planning.rules.background import check_background_traffic
+from rehearsal.simulator.planning.rules.background_traffic import check_background_traffic
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
-from rehearsal.simulator.planning.rules.node import check_node_topology
+from rehearsal.simulator.planning.rules.node_topology import check_node_topology
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
-from rehearsal.simulator.planning.text.positions import (
-    build_key_locator,
-    explain_syntax_error,
-    split_key,
-)
 from rehearsal.simulator.planning.text.suggestions import (
     closest_catalogue_name,
     closest_name,
     format_choices,
     normalize_name,
 )
+from rehearsal.simulator.planning.text.toml_positions import (
+    build_key_locator,
+    explain_syntax_error,
+    split_key,
+)
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import DeviceTomlError, UnknownHardwareError
 from rehearsal.topologies.profile_file import (
     UnknownProfileError,
-    is_file_name,
+    is_toml_path,
     load_profile,
     profile_names,
 )
-from rehearsal.topologies.validation import InvalidFileError
+from rehearsal.topologies.validation_errors import InvalidFileError
 
 _GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
 _CALIBRATE_HINT = "`simulate calibrate --out FILE.toml` creates such a file"
 
 
 def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    """Yield an issue for each unknown or missing device, link or profile."""
+    """Yield an error for each unknown or missing device, link or calibration profile."""
     yield from check_catalogue_name("cluster.device", "device", cluster.device)
-    yield from _check_profile(cluster.profile)
+    yield from _check_calibration_profile(cluster.profile)
     num_nodes, devices_per_node = cluster.nodes, cluster.devices_per_node
     if cluster.num_devices > MAX_DEVICES:
         problem = (
@@ -64,7 +64,7 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 
 def check_stragglers(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    """Yield the issues of `cluster.stragglers`."""
+    """Yield errors for `cluster.stragglers` entries with invalid nodes or devices."""
     for index, straggler in enumerate(cluster.stragglers):
         key = f"cluster.stragglers[{index}]"
         if (straggler.nodes is None) == (straggler.share is None):
@@ -80,7 +80,7 @@ def check_stragglers(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 
 def check_cluster_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    """Yield the issues in the topology of a cluster with valid devices and links."""
+    """Yield the topology errors of a cluster whose devices and links are already valid."""
     num_units = catalogue.get_device(cluster.device).num_units
     if cluster.cores is not None and cluster.cores > num_units:
         problem = f"{cluster.cores} exceeds the {num_units} cores or SMs of {cluster.device}"
@@ -138,8 +138,8 @@ def _check_peer_to_peer(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield PlanIssue(key, problem, hint, related_keys=("cluster.device",))
 
 
-def _check_profile(name: str | None) -> Iterator[PlanIssue]:
-    if name is not None and is_file_name(name):
+def _check_calibration_profile(name: str | None) -> Iterator[PlanIssue]:
+    if name is not None and is_toml_path(name):
         try:
             load_profile(name)
         except InvalidFileError as error:
@@ -152,7 +152,7 @@ def _check_profile(name: str | None) -> Iterator[PlanIssue]:
 
 
 def _check_device_file(key: str, name: str) -> Iterator[PlanIssue]:
-    """Check that a file describes a device and that its profile loads."""
+    """Check that a device file is valid and that its calibration profile loads."""
     try:
         load_profile(catalogue.get_device(name).profile)
     except (DeviceTomlError, InvalidFileError) as error:
@@ -185,8 +185,8 @@ def _default_fabric(cluster: ClusterSection) -> str:
 def check_catalogue_name(
     key: str, kind: str, name: str, preferred: str = ""
 ) -> Iterator[PlanIssue]:
-    """Report an unknown device or link, suggesting `preferred` if it starts alike."""
-    if kind == "device" and is_file_name(name):
+    """Report an unknown device or link name, and suggest the closest built-in one."""
+    if kind == "device" and is_toml_path(name):
         yield from _check_device_file(key, name)
         return
     if _is_in_catalogue(kind, name):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import get_args
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     ParallelismSection,
     SynchronizationSection,
@@ -18,9 +18,9 @@ from rehearsal.simulator.planning.tables.value_types import (
     Compression,
 )
 
-_KEY = "synchronization.compression"
+_COMPRESSION_KEY = "synchronization.compression"
 _ZERO_KEYS = ("parallelism.zero",)
-_METHODS_BY_KEY = {
+_COMPRESSION_METHODS_BY_OPTION = {
     "compression_rank": ("power-sgd",),
     "compression_share": ("top-k", "random-k"),
     "compression_between_nodes": get_args(Compression),
@@ -32,9 +32,9 @@ def check_compression(
     parallelism: ParallelismSection | None,
     training: TrainingSection | None,
 ) -> Iterator[PlanIssue]:
-    """Yield the issues of the gradient compression settings."""
+    """Yield errors for gradient compression options that conflict or have no effect."""
     method = synchronization.compression
-    for name, methods in _METHODS_BY_KEY.items():
+    for name, methods in _COMPRESSION_METHODS_BY_OPTION.items():
         field = SynchronizationSection.model_fields[name]
         is_default = getattr(synchronization, name) == field.default
         if not is_default and method not in methods:
@@ -42,14 +42,14 @@ def check_compression(
             names = f"{', '.join(leading)} and {last}" if leading else last
             problem = f"applies only to {names}, but compression is {method or 'not set'}"
             key = f"synchronization.{name}"
-            yield PlanIssue(key, problem, "remove it", related_keys=(_KEY,))
+            yield PlanIssue(key, problem, "remove it", related_keys=(_COMPRESSION_KEY,))
     if method is None:
         return
     uses_all_reduce = synchronization.spec.reduces_in_step
     if method == "power-sgd" and not uses_all_reduce:
         problem = "power-sgd needs two all-reduces and does not work with parameter servers"
         hint = "use another compression method"
-        yield PlanIssue(_KEY, problem, hint, related_keys=("synchronization.scheme",))
+        yield PlanIssue(_COMPRESSION_KEY, problem, hint, related_keys=("synchronization.scheme",))
     algorithm = synchronization.algorithm
     if method in ALL_GATHER_COMPRESSIONS and uses_all_reduce and algorithm not in {"ring", "auto"}:
         problem = (
@@ -57,7 +57,7 @@ def check_compression(
             " algorithm does not apply"
         )
         related_keys = ("synchronization.algorithm",)
-        yield PlanIssue(_KEY, problem, "remove algorithm", related_keys=related_keys)
+        yield PlanIssue(_COMPRESSION_KEY, problem, "remove algorithm", related_keys=related_keys)
     if parallelism and uses_all_reduce:
         yield from _check_compression_with_sharding(synchronization, parallelism, training)
     if training and method in CAST_COMPRESSIONS:
@@ -68,7 +68,7 @@ def check_compression(
                 f" reduced in {reduce_dtype}"
             )
             related_keys = ("training.gradient_precision",)
-            yield PlanIssue(_KEY, problem, "remove it", related_keys=related_keys)
+            yield PlanIssue(_COMPRESSION_KEY, problem, "remove it", related_keys=related_keys)
 
 
 def check_inter_node_compression(
@@ -77,7 +77,7 @@ def check_inter_node_compression(
     cluster: ClusterSection,
     num_replicas: int,
 ) -> Iterator[PlanIssue]:
-    """Check that every node reduces equally many replicas before it compresses."""
+    """Check that DP groups align with nodes when only inter-node traffic is compressed."""
     if not synchronization.compression_between_nodes:
         return
     devices_per_node, ranks_per_stage = cluster.devices_per_node, parallelism.tensor * num_replicas
@@ -131,7 +131,9 @@ def _check_compression_with_sharding(
             "use fp16 or bf16 compression, zero = 0, or zero = 1 with framework ="
             ' "torch", which all-reduces full gradients'
         )
-        yield PlanIssue(_KEY, problem, hint, related_keys=_ZERO_KEYS)
+        yield PlanIssue(_COMPRESSION_KEY, problem, hint, related_keys=_ZERO_KEYS)
     if parallelism.expert > 1:
         problem = "gradient compression is not supported with expert parallelism"
-        yield PlanIssue(_KEY, problem, "set expert = 1", related_keys=("parallelism.expert",))
+        yield PlanIssue(
+            _COMPRESSION_KEY, problem, "set expert = 1", related_keys=("parallelism.expert",)
+        )

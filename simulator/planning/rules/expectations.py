@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.tables.index import ExpectSection
+from rehearsal.simulator.planning.tables.section_registry import ExpectSection
 from rehearsal.simulator.planning.tables.value_types import Threshold
 from rehearsal.topologies.units import format_quantity
 

@@ -30,11 +30,15 @@ from rehearsal.simulator.planning.layer_settings import (
 )
 from rehearsal.simulator.planning.model_builder import layer_has_attention
 from rehearsal.simulator.planning.replicated_layers import check_replicated_layers
-from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_MODES
-from rehearsal.simulator.planning.tables.index import BatchSection, LayerSection, ParallelismSection
+from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_RECOMPUTE_MODES
+from rehearsal.simulator.planning.tables.section_registry import (
+    BatchSection,
+    LayerSection,
+    ParallelismSection,
+)
 from rehearsal.simulator.planning.text.suggestions import format_choices
 
-_KEY = "parallelism.layers"
+_LAYERS_KEY = "parallelism.layers"
 
 _MODEL_DEPTH_KEYS = ("model.layers", "model.name")
 _SLICE_SYNTAX_HINT = (
@@ -130,7 +134,7 @@ def _check_tied_weights(
 
 
 def _check_unmatched_rules(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
-    """Report rules whose pattern matches none of their selected blocks."""
+    """Report layer rules whose name pattern matches none of the blocks they select by index."""
     for index, rule in enumerate(parallelism.layers):
         name_matches = any(fnmatchcase(layer.name, rule.match) for layer in model.layers)
         if name_matches and not any(rule_matches(rule, index, layer) for layer in model.layers):
@@ -183,7 +187,7 @@ def _check_block_selectors(
 def check_layer_overrides(
     parallelism: ParallelismSection, model: Model, batch: BatchSection | None, dp_size: int | None
 ) -> Iterator[PlanIssue]:
-    """Yield the issues of all per-layer overrides.
+    """Yield the validation errors of all `[[parallelism.layers]]` overrides.
 
     Args:
         batch: None if `[batch]` is invalid.
@@ -191,11 +195,13 @@ def check_layer_overrides(
     """
     layer_names = [*dict.fromkeys(layer.name for layer in model.layer_counts if parallelism.layers)]
     for index, rule in enumerate(parallelism.layers):
-        yield from _check_layer_rule(rule, f"{_KEY}[{index}]", layer_names, model.name)
+        yield from _check_layer_rule(rule, f"{_LAYERS_KEY}[{index}]", layer_names, model.name)
     # Tagging the blocks parses their indices, so those must be valid first.
     index_issues: list[PlanIssue] = []
     for index, rule in enumerate(parallelism.layers):
-        index_issues += _check_rule_block_indices(parallelism, rule, f"{_KEY}[{index}]", model)
+        index_issues += _check_rule_block_indices(
+            parallelism, rule, f"{_LAYERS_KEY}[{index}]", model
+        )
     yield from index_issues
     if index_issues:
         return
@@ -216,7 +222,7 @@ def check_layer_overrides(
 def _check_layer_rule(
     rule: LayerSection, key: str, layer_names: list[str], model_name: str
 ) -> Iterator[PlanIssue]:
-    """Check one rule independently of the others."""
+    """Check that one layer rule matches a layer and that its own keys are consistent."""
     if not any(fnmatchcase(name, rule.match) for name in layer_names):
         problem = f"'{rule.match}' matches no layer of {model_name}"
         literal_name = rule.match.replace("*", "").replace("?", "")
@@ -251,13 +257,13 @@ def _check_recompute_overrides(
             resolve_layer_settings(parallelism, layer).recompute for layer in matched_layers
         }
         is_selective = rule.recompute == "selective" and "selective" in recompute_modes
-        key = f"{_KEY}[{index}].recompute"
+        key = f"{_LAYERS_KEY}[{index}].recompute"
         if is_selective and not any(map(layer_has_attention, matched_layers)):
             problem = (
                 "selective checkpointing recomputes attention scores, but the matched layers"
                 " store none"
             )
-            yield PlanIssue(key, problem, f"allowed: {NON_SELECTIVE_MODES}")
+            yield PlanIssue(key, problem, f"allowed: {NON_SELECTIVE_RECOMPUTE_MODES}")
         if rule.recompute is not None and has_recompute_variant:
             variant = "early" if parallelism.recompute_early else "all"
             problem = f"per-layer checkpointing cannot be combined with recompute_{variant}"
@@ -268,8 +274,8 @@ def _check_recompute_overrides(
 def _check_neuron_split_layers(
     parallelism: ParallelismSection, model: Model, split_layers: tuple[Layer, ...]
 ) -> Iterator[PlanIssue]:
-    """Check that only the final dense layers of a pure-DP plan are split by neurons."""
-    key = f"{_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
+    """Check that `split = "neurons"` shards only the last dense layers of a pure-DP plan."""
+    key = f"{_LAYERS_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
     pure_dp_values = {"tensor": 1, "pipeline": 1, "context": 1, "zero": 0}
     for name, required in pure_dp_values.items():
         value = getattr(parallelism, name)
@@ -306,8 +312,8 @@ def _check_neuron_split_sizes(
     batch: BatchSection | None,
     dp_size: int | None,
 ) -> Iterator[PlanIssue]:
-    """Check that the rules agree and that the DP size divides features and batch."""
-    key = f"{_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
+    """Check that `split = "neurons"` rules agree and DP divides output features and batch."""
+    key = f"{_LAYERS_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
     rules = [resolve_layer_settings(parallelism, layer).neuron_split_rule for layer in split_layers]
     for name in ("scheme", "updates"):
         if len({getattr(rule, name) for rule in rules}) > 1:

@@ -1,16 +1,16 @@
-"""Validate the model's source and dimensions, and the sample lengths of the batch."""
+"""Validate the model's name, file and dimensions, and the batch's sample lengths."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from rehearsal.models import catalogue as model_catalogue
+from rehearsal.models.hf_model_ids import is_repository_id
 from rehearsal.models.model import Model
-from rehearsal.models.repositories import is_repository_id
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.tables.index import BatchSection
 from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.section_registry import BatchSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import closest_catalogue_name, format_choices
 
@@ -38,10 +38,10 @@ def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssu
 
 def check_model(model: ModelSection) -> Iterator[PlanIssue]:
     """Yield the issues that prevent the model from being built."""
-    sources = [name for name in ("name", "family", "file") if getattr(model, name)]
-    if len(sources) > 1:
-        problem = f"{sources[0]} and {sources[1]} are both set"
-        related_keys = (f"model.{sources[1]}",)
+    given_keys = [name for name in ("name", "family", "file") if getattr(model, name)]
+    if len(given_keys) > 1:
+        problem = f"{given_keys[0]} and {given_keys[1]} are both set"
+        related_keys = (f"model.{given_keys[1]}",)
         yield PlanIssue("model", problem, "remove one of them", related_keys=related_keys)
     elif model.family:
         yield from _check_family(model, model.family)
@@ -54,7 +54,7 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
     elif model.name in model_catalogue.FAMILIES:
         problem = f"'{model.name}' is an architecture family, not a model name"
         yield PlanIssue("model.name", problem, f'set family = "{model.name}"')
-    elif not model_catalogue.is_published(model.name):
+    elif not model_catalogue.is_builtin_model(model.name):
         model_names = model_catalogue.model_names()
         hint = format_choices(
             model.name, model_names, _OTHER_MODELS_HINT, matcher=closest_catalogue_name
@@ -76,7 +76,7 @@ def _check_family(model: ModelSection, family: model_catalogue.Family) -> Iterat
 
 
 def _check_dimensions(model: ModelSection) -> Iterator[PlanIssue]:
-    """Convert a builder error, whose message starts with the key, to an issue."""
+    """Build the model and report a failure as an error at the plan key that it names."""
     try:
         build_model(model)
     except ValueError as error:

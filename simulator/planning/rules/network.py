@@ -1,6 +1,6 @@
 """Validate the inter-node topology and its parameters.
 
-A plan on a switch has no graph, so the graph modules are imported only on demand.
+The default non-blocking network needs no topology graph, so those modules load on demand.
 """
 
 # ruff: noqa: PLC0415 - a plan on a switch loads no graphs
@@ -29,35 +29,35 @@ from rehearsal.simulator.planning.topology_defaults import (
     explicit_topology_parameters,
     most_square_grid,
     resolve_topology_parameters,
-    smallest_fat_tree,
+    smallest_fat_tree_radix,
     suggest_parameter,
     topology_family,
 )
 
-_TABLE = "cluster.network"
-_TOPOLOGY_KEY = f"{_TABLE}.topology"
+_SECTION_KEY = "cluster.network"
+_TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
 
 
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    """Yield the issues of the inter-node graph; devices and links must be valid."""
+    """Yield the errors of the inter-node topology; devices and links must be valid."""
     network = cluster.network
     if network is None:
         return
-    foreign_issues = list(_check_foreign_parameters(network))
-    yield from foreign_issues
+    wrong_family_issues = list(_check_parameters_of_other_families(network))
+    yield from wrong_family_issues
     if network.topology == "switch":
         for name in ("failed", "degraded"):
             if getattr(network, name):
-                key = f"{_TABLE}.{name}"
+                key = f"{_SECTION_KEY}.{name}"
                 problem = 'topology = "switch" has no individual links'
-                hint = f'set topology = "star" in [{_TABLE}] to address links by name'
+                hint = f'set topology = "star" in [{_SECTION_KEY}] to address links by name'
                 yield PlanIssue(key, problem, hint, related_keys=(_TOPOLOGY_KEY,))
         if network.routing == "dimension-order" and cluster.node is not None:
             problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
-            yield PlanIssue(f"{_TABLE}.routing", problem, "remove it")
+            yield PlanIssue(f"{_SECTION_KEY}.routing", problem, "remove it")
         return
     # Each step needs the previous one to pass, and an oversized graph is never built.
-    if foreign_issues:
+    if wrong_family_issues:
         return
     missing_issues = list(_check_missing_parameters(cluster, network))
     yield from missing_issues
@@ -66,12 +66,12 @@ def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     size_issues = list(_check_network_size(cluster, network))
     yield from size_issues
     if not size_issues and cluster.nodes > 1:
-        yield from _check_graph(cluster, network)
+        yield from _check_topology_graph(cluster, network)
 
 
 def _family_parameters(family: str) -> dict[str, Any]:
     """Return the parameters of a topology family with their defaults, by plan key."""
-    from rehearsal.topologies.graphs.families import get_network_parameters
+    from rehearsal.topologies.graphs.topology_registry import get_network_parameters
 
     if family == "switch":
         return {}
@@ -85,10 +85,10 @@ def _family_parameters(family: str) -> dict[str, Any]:
     return parameters
 
 
-def _check_foreign_parameters(network: NetworkSection) -> Iterator[PlanIssue]:
+def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[PlanIssue]:
     """Report parameters that belong to other topology families."""
     if network.probability is not None and network.degree is not None:
-        key, probability_key = f"{_TABLE}.degree", f"{_TABLE}.probability"
+        key, probability_key = f"{_SECTION_KEY}.degree", f"{_SECTION_KEY}.probability"
         if network.topology == "random":
             problem = "probability and degree are both set"
             yield PlanIssue(key, problem, "remove one of them", related_keys=(probability_key,))
@@ -96,17 +96,19 @@ def _check_foreign_parameters(network: NetworkSection) -> Iterator[PlanIssue]:
     explicit_names = explicit_topology_parameters(network)
     if not explicit_names:
         return
-    from rehearsal.topologies.graphs.families import NETWORK_FAMILIES
+    from rehearsal.topologies.graphs.topology_registry import NETWORK_FAMILIES
 
     family = network.topology
-    accepted = _family_parameters(family)
-    accepted_text = ", ".join(accepted) or "no parameters"
+    accepted_parameters = _family_parameters(family)
+    accepted_text = ", ".join(accepted_parameters) or "no parameters"
     for name in explicit_names:
-        if name not in accepted:
-            owners = [other for other in NETWORK_FAMILIES if name in _family_parameters(other)]
-            problem = f"is a parameter of {' and '.join(owners)}, not of {family}"
+        if name not in accepted_parameters:
+            accepting_families = [
+                other for other in NETWORK_FAMILIES if name in _family_parameters(other)
+            ]
+            problem = f"is a parameter of {' and '.join(accepting_families)}, not of {family}"
             hint = f"{family} takes {accepted_text}"
-            yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
+            yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
 def _check_missing_parameters(
@@ -120,7 +122,7 @@ def _check_missing_parameters(
         if default is Parameter.empty and name not in parameters and not is_derived:
             problem = f"is required by the {family} topology"
             hint = f"add {suggest_parameter(family, name, cluster.nodes)}"
-            yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
+            yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
 def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
@@ -128,8 +130,12 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     family, num_nodes = topology_family(network), cluster.nodes
     parameters = resolve_topology_parameters(cluster, network)
     explicit_names = explicit_topology_parameters(network)
-    key = next((f"{_TABLE}.{name}" for name in explicit_names), _TOPOLOGY_KEY)
-    related_keys = (*(f"{_TABLE}.{name}" for name in parameters), "cluster.nodes", _TOPOLOGY_KEY)
+    key = next((f"{_SECTION_KEY}.{name}" for name in explicit_names), _TOPOLOGY_KEY)
+    related_keys = (
+        *(f"{_SECTION_KEY}.{name}" for name in parameters),
+        "cluster.nodes",
+        _TOPOLOGY_KEY,
+    )
     host_count = count_hosts(family, parameters)
     if host_count is None:
         hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
@@ -168,7 +174,7 @@ def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> st
                 return f"try dimension = {dimension}"
             return f"a hypercube needs a power of two, so try nodes = {2**dimension}"
         case "fat-tree":
-            return f"try k = {smallest_fat_tree(num_nodes)}"
+            return f"try k = {smallest_fat_tree_radix(num_nodes)}"
         case "leaf-spine":
             return f"try hosts_per_leaf = {ceil(num_nodes / parameters['leaves'])}"
         case "clos":
@@ -180,8 +186,8 @@ def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> st
             return f"try {assignments}"
 
 
-def _check_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
-    """Build the graph and check its hosts, named links and routing."""
+def _check_topology_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
+    """Build the network topology and check its hosts, failed or degraded links and routing."""
     from rehearsal.simulator.planning.cluster_graph import (
         build_network,
         datasheet_bandwidths,
@@ -197,24 +203,26 @@ def _check_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[P
         return
     if graph.num_hosts < cluster.nodes:
         problem = f"has {graph.num_hosts} hosts, but the plan has {cluster.nodes} nodes"
-        yield PlanIssue(f"{_TABLE}.file", problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
+        yield PlanIssue(
+            f"{_SECTION_KEY}.file", problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY)
+        )
     cables = [(f"failed[{i}]", endpoints) for i, endpoints in enumerate(network.failed)]
     cables += [(f"degraded[{i}].link", cable.link) for i, cable in enumerate(network.degraded)]
     for name, endpoints in cables:
         try:
             find_cable_links(graph, endpoints)
         except GraphError as error:
-            yield issue_from_error(f"{_TABLE}.{name}", error, (_TOPOLOGY_KEY,))
+            yield issue_from_error(f"{_SECTION_KEY}.{name}", error, (_TOPOLOGY_KEY,))
     try:
         if network.routing:
             RoutedNetwork(network=graph, paths=network.routing)
     except GraphError as error:
-        yield issue_from_error(f"{_TABLE}.routing", error, (_TOPOLOGY_KEY,))
+        yield issue_from_error(f"{_SECTION_KEY}.routing", error, (_TOPOLOGY_KEY,))
 
 
 def _graph_error_to_issue(error: Exception, network: NetworkSection) -> PlanIssue:
-    """Attribute a graph error to the plan key that its message mentions."""
-    keys = {name: f"{_TABLE}.{name}" for name in explicit_topology_parameters(network)}
+    """Attribute a topology error to the plan key that its message mentions."""
+    keys = {name: f"{_SECTION_KEY}.{name}" for name in explicit_topology_parameters(network)}
     if network.file is not None:
         # The path is relative to the plan's folder, so the file name is enough.
         name = format_value(Path(network.file).name)

@@ -1,4 +1,4 @@
-"""Validate group sizes, tensor parallelism and activation checkpointing."""
+"""Validate parallel group sizes, tensor parallelism and activation checkpointing."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from math import gcd, isqrt, prod
 from rehearsal.models.compressed_attention import OUTPUT_GROUPS
 from rehearsal.models.model import Model
 from rehearsal.models.operators import build_rank_grid
-from rehearsal.models.selective_recompute import has_module
+from rehearsal.models.selective_recompute import has_recompute_module
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import has_attention, tp_sharded_dimensions
-from rehearsal.simulator.planning.tables.index import ClusterSection, ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ClusterSection, ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, RECOMPUTE_MODES
 
 # The checkpointing modes of layers that save no attention scores.
-NON_SELECTIVE_MODES = ", ".join(kind for kind in RECOMPUTE_MODES if kind != "selective")
+NON_SELECTIVE_RECOMPUTE_MODES = ", ".join(kind for kind in RECOMPUTE_MODES if kind != "selective")
 
 
 def derive_dp_size(parallelism: ParallelismSection, cluster: ClusterSection) -> int | None:
@@ -105,7 +105,7 @@ def nearest_divisor(number: int, target: int) -> int:
     return min(sorted_divisors(number), key=lambda divisor: abs(divisor - target))
 
 
-def quotient_or_zero(num_devices: int | None, size: int) -> int:
+def exact_quotient_or_zero(num_devices: int | None, size: int) -> int:
     """Return `num_devices / size` if it is an integer, else 0, which `gcd` ignores."""
     return 0 if num_devices is None or num_devices % size else num_devices // size
 
@@ -140,7 +140,7 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
         problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"
         yield PlanIssue("parallelism.recompute", problem, "allowed: none, full")
     for module in parallelism.recompute_modules or ():
-        if not has_module(model, module):
+        if not has_recompute_module(model, module):
             problem = f"{model.name} has no {module} module"
             yield PlanIssue("parallelism.recompute_modules", problem, f"remove {module}")
     recomputes_core_attention = (
@@ -150,7 +150,7 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
         problem = (
             f"selective checkpointing recomputes attention scores, but {model.name} stores none"
         )
-        allowed_modes = "none, full" if model.attention == "none" else NON_SELECTIVE_MODES
+        allowed_modes = "none, full" if model.attention == "none" else NON_SELECTIVE_RECOMPUTE_MODES
         yield PlanIssue("parallelism.recompute", problem, f"allowed: {allowed_modes}")
 
 
@@ -197,12 +197,12 @@ def check_tensor_parallelism(
     if parallelism.sequence:
         dimensions["sequence_length"] = model.tokens_per_sample
     # 0 if the GPU count is unknown, which `gcd` ignores.
-    max_tp_size = quotient_or_zero(num_devices, parallelism.pipeline * parallelism.context)
+    max_tp_size = exact_quotient_or_zero(num_devices, parallelism.pipeline * parallelism.context)
     for name, dimension in dimensions.items():
         if dimension % tp_size:
             suggested_tp_size = nearest_divisor(gcd(max_tp_size, *dimensions.values()), tp_size)
-            padded = f"{name} = {-(-dimension // tp_size) * tp_size}"
-            padding_hint = f", or pad to {padded}" if name == "vocabulary" else ""
+            padded_assignment = f"{name} = {-(-dimension // tp_size) * tp_size}"
+            padding_hint = f", or pad to {padded_assignment}" if name == "vocabulary" else ""
             yield PlanIssue(
                 key,
                 f"{name} = {dimension} of {model.name} is not divisible by TP size {tp_size}",
@@ -212,14 +212,17 @@ def check_tensor_parallelism(
 
 
 def _check_spatial_tiles(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
-    """Check that the grid of TP ranks is no finer than the smallest feature map."""
+    """Check that spatial parallelism does not split a feature map finer than its pixels."""
     if model.smallest_spatial_output is None:
         return
     layer_name, (height, width) = model.smallest_spatial_output
-    rows, columns = build_rank_grid(parallelism.tensor)
-    if rows <= height and columns <= width:
+    num_tile_rows, num_tile_columns = build_rank_grid(parallelism.tensor)
+    if num_tile_rows <= height and num_tile_columns <= width:
         return
-    problem = f"TP size {parallelism.tensor} splits feature maps into {rows} x {columns} tiles"
+    problem = (
+        f"TP size {parallelism.tensor} splits feature maps into"
+        f" {num_tile_rows} x {num_tile_columns} tiles"
+    )
     problem += f", but {layer_name} of {model.name} has only {height} x {width} positions"
-    side = min(height, width, rows)
+    side = min(height, width, num_tile_rows)
     yield PlanIssue("parallelism.tensor", problem, f"try tensor = {side * side}")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.rules.cluster import check_catalogue_name
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     ParallelismSection,
     StageTimesSection,
@@ -26,7 +26,7 @@ def check_parameter_servers(
     cluster: ClusterSection | None,
     stage_times: StageTimesSection | None,
 ) -> Iterator[PlanIssue]:
-    """Yield the issues of a scheme that uses parameter servers."""
+    """Yield errors for invalid or unsupported settings of parameter-server training."""
     if not synchronization.spec.has_servers:
         return
     if synchronization.server_device is not None:
@@ -39,17 +39,21 @@ def check_parameter_servers(
     if not synchronization.spec.pushes_in_step:
         return
     if parallelism and parallelism.expert > 1:
-        yield _unsupported("expert parallelism", "parallelism.expert", "set expert = 1")
+        yield _unsupported_feature_issue(
+            "expert parallelism", "parallelism.expert", "set expert = 1"
+        )
     if parallelism and parallelism.layers:
         hint = "remove [[parallelism.layers]]"
-        yield _unsupported("per-layer overrides", "parallelism.layers", hint)
+        yield _unsupported_feature_issue("per-layer overrides", "parallelism.layers", hint)
     if parallelism and parallelism.zero:
-        yield _unsupported("ZeRO/FSDP sharding", "parallelism.zero", "set zero = 0")
+        yield _unsupported_feature_issue("ZeRO/FSDP sharding", "parallelism.zero", "set zero = 0")
     if stage_times:
-        yield _unsupported("[stage_times]", "stage_times", "use [device_step] instead")
+        yield _unsupported_feature_issue(
+            "[stage_times]", "stage_times", "use [device_step] instead"
+        )
 
 
-def _unsupported(feature: str, key: str, hint: str) -> PlanIssue:
+def _unsupported_feature_issue(feature: str, key: str, hint: str) -> PlanIssue:
     problem = f"parameter servers are not supported with {feature}"
     return PlanIssue(_SCHEME_KEY, problem, hint, related_keys=(key,))
 
@@ -57,7 +61,7 @@ def _unsupported(feature: str, key: str, hint: str) -> PlanIssue:
 def _check_server_device(
     synchronization: SynchronizationSection, device_name: str
 ) -> Iterator[PlanIssue]:
-    """Check the device type of dedicated servers."""
+    """Check that `server_device` names a valid device for dedicated parameter servers."""
     if not synchronization.dedicated_servers:
         problem = "applies only to dedicated parameter servers, but these run on the training nodes"
         hint = "set dedicated_servers = true, or remove server_device"
@@ -74,7 +78,7 @@ def _check_server_device(
 def check_server_hosts(
     synchronization: SynchronizationSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
-    """Check that a valid network graph has spare hosts for dedicated servers."""
+    """Check that the network topology has spare hosts for dedicated parameter servers."""
     section, network = synchronization, cluster.network
     if not section.spec.has_servers or not section.dedicated_servers:
         return
@@ -107,11 +111,13 @@ def check_server_hosts(
 def _check_server_count(
     synchronization: SynchronizationSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
-    """Check the number of servers against the copies and the nodes."""
+    """Check that there are enough parameter servers for shard copies, and nodes for them."""
     num_servers = synchronization.servers
-    copies, max_copies = synchronization.copies, num_servers or cluster.nodes
-    if "copies" in synchronization.spec.keys and copies > max_copies:
-        problem = f"{copies} copies need as many parameter servers, but there are {max_copies}"
+    num_shard_copies, max_copies = synchronization.copies, num_servers or cluster.nodes
+    if "copies" in synchronization.spec.keys and num_shard_copies > max_copies:
+        problem = (
+            f"{num_shard_copies} copies need as many parameter servers, but there are {max_copies}"
+        )
         hint, server_keys = f"use at most {max_copies}", ("synchronization.servers",)
         yield PlanIssue("synchronization.copies", problem, hint, related_keys=server_keys)
     if synchronization.dedicated_servers or num_servers is None:

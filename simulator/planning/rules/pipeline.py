@@ -8,8 +8,11 @@ from math import gcd
 from rehearsal.models.model import Model
 from rehearsal.models.multi_token_prediction import num_mtp_layers
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, quotient_or_zero
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.rules.parallel_sizes import (
+    exact_quotient_or_zero,
+    nearest_divisor,
+)
+from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ParallelismSection,
     SynchronizationSection,
@@ -68,7 +71,7 @@ def check_schedule(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
 def check_scatter_sends(
     parallelism: ParallelismSection, training: TrainingSection
 ) -> Iterator[PlanIssue]:
-    """Check `scatter_sends` against sequence parallelism and the framework."""
+    """Check that sending TP-sharded activations between stages suits the other settings."""
     key, is_scattered = "parallelism.scatter_sends", parallelism.scatter_sends
     if parallelism.sequence and is_scattered is False:
         problem = (
@@ -116,17 +119,17 @@ def check_batch(
     batch: BatchSection, parallelism: ParallelismSection, dp_size: int
 ) -> Iterator[PlanIssue]:
     """Check that the batch splits into a valid number of micro-batches."""
-    global_batch_size, samples_per_round = batch.global_, batch.micro * dp_size
+    global_batch_size, samples_per_micro_step = batch.global_, batch.micro * dp_size
     key = "batch.global"
     related_keys = ("batch.micro", "parallelism.data")
-    num_microbatches, remainder = divmod(global_batch_size, samples_per_round)
+    num_microbatches, remainder = divmod(global_batch_size, samples_per_micro_step)
     formula = f"{global_batch_size} / (micro-batch size {batch.micro} x DP {dp_size})"
     if remainder:
         problem = (
             f"the number of micro-batches must be an integer, but {formula} ="
-            f" {global_batch_size / samples_per_round:.4g}"
+            f" {global_batch_size / samples_per_micro_step:.4g}"
         )
-        hint = f"try global = {(num_microbatches + 1) * samples_per_round}"
+        hint = f"try global = {(num_microbatches + 1) * samples_per_micro_step}"
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
         return
     pp_size = parallelism.pipeline
@@ -136,9 +139,9 @@ def check_batch(
             "the interleaved schedule requires the number of micro-batches,"
             f" {formula} = {num_microbatches}, to be divisible by PP size {pp_size}"
         )
-        hint = f"try global = {rounded_up * samples_per_round}"
+        hint = f"try global = {rounded_up * samples_per_micro_step}"
         yield PlanIssue(key, problem, hint, related_keys=(*related_keys, "parallelism.pipeline"))
-    yield from _check_schedule_shape(parallelism, num_microbatches, key)
+    yield from _check_schedule_microbatch_count(parallelism, num_microbatches, key)
     num_stages = parallelism.num_stages
     if num_microbatches * num_stages > _MAX_PASSES_PER_STEP:
         problem = (
@@ -149,13 +152,15 @@ def check_batch(
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
-def _check_schedule_shape(
+def _check_schedule_microbatch_count(
     parallelism: ParallelismSection, num_microbatches: int, key: str
 ) -> Iterator[PlanIssue]:
-    """Check the micro-batch count against any schedule but the interleaved one."""
+    """Check that a non-interleaved pipeline schedule supports the micro-batch count."""
     name = parallelism.schedule
-    shape = ScheduleConfig(parallelism.pipeline, num_microbatches, parallelism.virtual_stages)
-    problem = SCHEDULES[name].validate(shape)
+    schedule_config = ScheduleConfig(
+        parallelism.pipeline, num_microbatches, parallelism.virtual_stages
+    )
+    problem = SCHEDULES[name].validate(schedule_config)
     if problem and name != "interleaved":
         problem = f"the {name} schedule {problem}, got {num_microbatches} micro-batches"
         hint = "change batch.global or batch.micro, or use another schedule, such as zb-h1"
@@ -183,7 +188,7 @@ def check_stages(
         layout_text += f" x {num_virtual_stages} virtual stages"
     problem = f"the {num_blocks} layers of {model.name} are not divisible by {layout_text}"
     if num_blocks % num_virtual_stages == 0:
-        max_pp_size = quotient_or_zero(num_devices, parallelism.tensor * parallelism.context)
+        max_pp_size = exact_quotient_or_zero(num_devices, parallelism.tensor * parallelism.context)
         common_divisor = gcd(num_blocks // num_virtual_stages, max_pp_size)
         hint = f"try pipeline = {nearest_divisor(common_divisor, pp_size)}"
         if num_blocks >= num_stages:
@@ -204,7 +209,7 @@ def check_stages(
 def _check_explicit_stages(
     parallelism: ParallelismSection, blocks_per_stage: tuple[int, ...], model: Model
 ) -> Iterator[PlanIssue]:
-    """Check the block counts in `parallelism.stages`."""
+    """Check that `parallelism.stages` gives each stage layers and covers the whole model."""
     key, num_stages = "parallelism.stages", parallelism.num_stages
     if parallelism.balance != "layers":
         problem = 'cannot be combined with balance = "time", which chooses the stages itself'

@@ -17,7 +17,7 @@ _ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIX
 
 
 def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
-    """Yield the issues of fixed-point precision and `training.fraction`."""
+    """Check a fixed-point format's fractional bits and that gradients use the same format."""
     compute_dtype, gradient_dtype = training.precision, training.gradient_precision
     bits, fraction_bits = _FIXED_POINT_BITS.get(compute_dtype), training.fraction
     related_keys = ("training.precision",)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     LayerSection,
     ParallelismSection,
     TrainingSection,
@@ -19,37 +19,43 @@ from rehearsal.simulator.planning.tables.index import (
 from rehearsal.simulator.planning.tables.value_types import format_value
 
 
-class _ZeroRequirement(NamedTuple):
-    """The ZeRO stages at which a key has an effect, and why it has none at others."""
+class _ZeroStageRequirement(NamedTuple):
+    """The ZeRO stages at which a plan key has an effect, and why it has none at others."""
 
     stages: tuple[int, ...]
     reason: str
 
 
 _ZERO_REQUIREMENTS = {
-    "shard": _ZeroRequirement((1, 2, 3), "zero = {} shards nothing"),
-    "prefetch": _ZeroRequirement((3,), "zero = {} does not all-gather parameters layer by layer"),
-    "reshard": _ZeroRequirement((3,), "zero = {} does not shard parameters"),
-    "reduce_each": _ZeroRequirement((2, 3), "zero = {} does not shard gradients"),
-    "gather": _ZeroRequirement((3,), "zero = {} does not all-gather parameters layer by layer"),
-    "sum_whole": _ZeroRequirement((1, 2), "zero = {} does not reduce gradient buckets into shards"),
-    "overlap_gather": _ZeroRequirement(
+    "shard": _ZeroStageRequirement((1, 2, 3), "zero = {} shards nothing"),
+    "prefetch": _ZeroStageRequirement(
+        (3,), "zero = {} does not all-gather parameters layer by layer"
+    ),
+    "reshard": _ZeroStageRequirement((3,), "zero = {} does not shard parameters"),
+    "reduce_each": _ZeroStageRequirement((2, 3), "zero = {} does not shard gradients"),
+    "gather": _ZeroStageRequirement(
+        (3,), "zero = {} does not all-gather parameters layer by layer"
+    ),
+    "sum_whole": _ZeroStageRequirement(
+        (1, 2), "zero = {} does not reduce gradient buckets into shards"
+    ),
+    "overlap_gather": _ZeroStageRequirement(
         (1, 2), "zero = {} has no parameter all-gather after the optimizer step"
     ),
 }
 
 
 def check_sharding(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    """Report keys without effect at the ZeRO stage, and an invalid shard group size."""
+    """Report options that the plan's ZeRO stage ignores, and an invalid shard group size."""
     zero_stage = parallelism.zero
     for name in _ineffective_keys(parallelism, zero_stage):
         requirement = _ZERO_REQUIREMENTS[name]
         *leading, last = map(str, requirement.stages)
-        stages = f"{', '.join(leading)} or {last}" if leading else last
+        zero_stages_text = f"{', '.join(leading)} or {last}" if leading else last
         value = getattr(parallelism, name)
         value_text = value if isinstance(value, str) else format_value(value)
         problem = f"{value_text} has no effect, because {requirement.reason.format(zero_stage)}"
-        hint = f"set zero = {stages}, or remove it"
+        hint = f"set zero = {zero_stages_text}, or remove it"
         yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=("parallelism.zero",))
     ep_size = parallelism.ep_replicas
     has_explicit_shard = zero_stage and "shard" in parallelism.model_fields_set
@@ -61,7 +67,7 @@ def check_sharding(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
 
 
 def check_sharding_with_stage_times(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    """Report per-layer sharding in a plan that has `[stage_times]`."""
+    """Reject per-layer ZeRO overrides in a plan that gives measured `[stage_times]`."""
     for index, rule in enumerate(parallelism.layers):
         for name in ("zero", "reshard"):
             if getattr(rule, name) is not None:
@@ -109,7 +115,7 @@ def has_effect_at_zero_stage(name: str, zero_stage: int) -> bool:
 
 
 def overrides_for_zero_stage(parallelism: ParallelismSection, zero_stage: int) -> dict[str, Any]:
-    """Return the overrides that remove the keys that are invalid at `zero_stage`."""
+    """Return plan changes that remove the options that do not apply at `zero_stage`."""
     changes: dict[str, Any] = {
         f"parallelism.{name}": None for name in _ineffective_keys(parallelism, zero_stage)
     }
@@ -137,7 +143,7 @@ def _rule_values_at_stage(rule: LayerSection, zero_stage: int) -> dict[str, Any]
 
 
 def _ineffective_keys(parallelism: ParallelismSection, zero_stage: int) -> list[str]:
-    """Return the explicit keys that have no effect at a ZeRO stage."""
+    """Return the user-set `[parallelism]` keys that have no effect at a ZeRO stage."""
     fields = ParallelismSection.model_fields
     return [
         name

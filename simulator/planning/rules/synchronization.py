@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
     ParallelismSection,
     StageTimesSection,
     SynchronizationSection,
 )
-from rehearsal.simulator.planning.tables.schemes import schemes_accepting
+from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
 
 _SCHEME_KEY = "synchronization.scheme"
 _WORKERS_KEY = "synchronization.workers"
@@ -25,7 +25,7 @@ _SOCKET_LINKS = ("qpi", "upi")  # cache-coherent links between CPU sockets
 
 
 def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
-    """Report keys that belong only to other schemes."""
+    """Report `[synchronization]` keys that the selected synchronization scheme does not use."""
     scheme = synchronization.scheme
     explicit_keys = synchronization.model_fields_set
     for name, field in SynchronizationSection.model_fields.items():
@@ -42,7 +42,7 @@ def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanI
 
 
 def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
-    """Report keys that have no effect with the chosen centre of elastic averaging."""
+    """Report EASGD keys that do not apply to its centre: parameter servers or neighbours."""
     if "centre" not in synchronization.spec.keys:
         return
     unused_keys: tuple[str, ...] = ("neighbors",)
@@ -62,7 +62,7 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
 
 
 def check_fragments(synchronization: SynchronizationSection, model: Model) -> Iterator[PlanIssue]:
-    """Check that there are no more fragments than layers with parameters."""
+    """Check that Streaming DiLoCo has no more fragments than layers with parameters."""
     if not synchronization.by_layer:
         return
     num_layers = sum(layer.parameters > 0 for layer in model.layers)
@@ -113,7 +113,7 @@ def check_workers(
 def check_worker_groups(
     synchronization: SynchronizationSection, parallelism: ParallelismSection, dp_size: int
 ) -> Iterator[PlanIssue]:
-    """Check that the groups that communicate in every step fit inside a worker."""
+    """Check that EP groups, shard groups and the all-reduce algorithm fit within one worker."""
     num_workers = synchronization.workers or dp_size
     if not synchronization.spec.has_independent_workers or dp_size % num_workers:
         return
@@ -145,7 +145,7 @@ def check_batch_portions(
     batch: BatchSection,
     dp_size: int,
 ) -> Iterator[PlanIssue]:
-    """Check that the batch splits evenly across threads and into `portions`."""
+    """Check that the global batch splits evenly over CPU threads and Sandblaster portions."""
     num_workers = synchronization.workers or dp_size
     num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
     if synchronization.has_threads and _has_shared_memory(cluster, num_devices):
@@ -183,16 +183,18 @@ def check_batch_portions(
 def _check_worker_cluster(
     scheme: str, cluster: ClusterSection, devices_per_worker: int
 ) -> Iterator[PlanIssue]:
-    """Report cluster features that these schemes do not support."""
-    template = f"{scheme} is not supported with {{}}"
-    features = {"background": "background traffic", "shared_cores": "shared CPU cores"}
-    for name, feature in features.items():
+    """Report cluster features that asynchronous and local-update training do not support."""
+    problem_template = f"{scheme} is not supported with {{}}"
+    feature_by_key = {"background": "background traffic", "shared_cores": "shared CPU cores"}
+    for name, feature in feature_by_key.items():
         if getattr(cluster, name):
             hint, related_keys = "remove it", (_SCHEME_KEY,)
-            problem = template.format(feature)
+            problem = problem_template.format(feature)
             yield PlanIssue(f"cluster.{name}", problem, hint, related_keys=related_keys)
     if devices_per_worker < cluster.devices_per_node and cluster.node is not None:
-        problem = template.format("an explicit intra-node topology and several workers per node")
+        problem = problem_template.format(
+            "an explicit intra-node topology and several workers per node"
+        )
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
         yield PlanIssue(key, problem, "remove it")
 
@@ -215,7 +217,7 @@ def _has_shared_memory(cluster: ClusterSection, num_devices: int) -> bool:
 def _check_shared_memory(
     synchronization: SynchronizationSection, cluster: ClusterSection, num_replicas: int
 ) -> Iterator[PlanIssue]:
-    """Check that the scheme's threads share memory and each hold the whole model."""
+    """Check that Hogwild-style threads share memory and each hold the whole model."""
     subject, devices_per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
     num_workers = synchronization.workers or num_replicas
     num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
@@ -234,7 +236,7 @@ def _check_shared_memory(
 def _check_scheme_limits(
     synchronization: SynchronizationSection, num_workers: int
 ) -> Iterator[PlanIssue]:
-    """Check a scheme's keys against the number of workers and the period."""
+    """Check backup, quorum and group counts against the workers, and steps against the period."""
     settings = synchronization
     if settings.backups >= num_workers:
         problem = (

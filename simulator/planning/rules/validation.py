@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
 from rehearsal.simulator.planning.model_builder import build_model
@@ -17,13 +17,13 @@ from rehearsal.simulator.planning.rules.compression import (
     check_inter_node_compression,
     replicas_per_node,
 )
-from rehearsal.simulator.planning.rules.context_and_expert import (
+from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
     check_expert_parallelism,
 )
 from rehearsal.simulator.planning.rules.layer_overrides import check_layer_overrides
 from rehearsal.simulator.planning.rules.model import check_model, check_sample_lengths
-from rehearsal.simulator.planning.rules.node import check_ring_order, check_topology_file
+from rehearsal.simulator.planning.rules.node_topology import check_ring_order, check_topology_file
 from rehearsal.simulator.planning.rules.parallel_sizes import (
     check_group_sizes,
     check_recompute,
@@ -61,7 +61,7 @@ from rehearsal.simulator.planning.rules.synchronization import (
     check_worker_groups,
     check_workers,
 )
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     DERIVED,
     BatchSection,
     ClusterSection,
@@ -81,8 +81,8 @@ RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
 """The keys that set the length of a run. Exactly one is required."""
 
 
-def check_run(run: RunSection) -> Iterator[PlanIssue]:
-    """Yield the issues of the run length and the electricity region."""
+def check_run_section(run: RunSection) -> Iterator[PlanIssue]:
+    """Check that `[run]` sets exactly one run length and a valid electricity grid region."""
     length_keys = [name for name in RUN_LENGTH_KEYS if getattr(run, name) is not None]
     if not length_keys:
         hint = f"add one of {', '.join(RUN_LENGTH_KEYS)}"
@@ -127,12 +127,12 @@ class ValidSections(NamedTuple):
 
 
 def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
-    """Return the issues of all cross-key rules that apply to the given sections."""
-    present = {name: sections[name] for name in ValidSections._fields if name in sections}
-    valid_sections = ValidSections(**present)  # type: ignore[arg-type]
+    """Return the errors of all validation rules that involve several keys of a plan."""
+    present_sections = {name: sections[name] for name in ValidSections._fields if name in sections}
+    valid_sections = ValidSections(**present_sections)  # type: ignore[arg-type]
     issues: list[PlanIssue] = []
     if valid_sections.run:
-        issues += check_run(valid_sections.run)
+        issues += check_run_section(valid_sections.run)
     cluster = valid_sections.cluster
     if (
         cluster
@@ -175,7 +175,7 @@ def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
             yield from check_recompute(sections.parallelism, model)
             yield from check_context_parallelism(sections.parallelism, model, num_devices)
             yield from check_expert_parallelism(sections.parallelism, model, num_devices)
-            yield from _check_lengths_and_layers(sections.parallelism, model, sections)
+            yield from _check_sample_lengths_and_layer_rules(sections.parallelism, model, sections)
 
 
 def _check_training(training: TrainingSection, sections: ValidSections) -> Iterator[PlanIssue]:
@@ -195,7 +195,7 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
         yield from check_scatter_sends(sections.parallelism, training)
 
 
-def _check_lengths_and_layers(
+def _check_sample_lengths_and_layer_rules(
     parallelism: ParallelismSection, model: Model, sections: ValidSections
 ) -> Iterator[PlanIssue]:
     if sections.batch:
@@ -270,7 +270,7 @@ def resolve_parallelism(
     cluster: ClusterSection,
     synchronization: SynchronizationSection,
 ) -> ParallelismSection:
-    """Derive `data` and `shard`, without marking them as set by the user."""
+    """Derive the DP size and ZeRO shard group size, without marking them as user-set."""
     dp_size = derive_dp_size(parallelism, cluster)
     num_replicas = (dp_size or DERIVED) * parallelism.context
     if synchronization.compression_between_nodes:

@@ -1,1 +1,1 @@
-"""The tables of a plan, as pydantic models."""
+"""The config sections (TOML tables) of a plan, as pydantic models."""

@@ -1,4 +1,4 @@
-"""`[cluster]` and its subtables: nodes, interconnects and stragglers.
+"""The plan's `[cluster]` section and its subsections: nodes, links and stragglers.
 
 The parameters of all topologies share `[cluster.network]`. Their defaults, derived from the node
 count, are in `planning/topology_defaults.py`.
@@ -474,6 +474,6 @@ class ClusterSection(DerivingSection):
 
     @property
     def has_graph(self) -> bool:
-        """Whether the plan names an inter-node or intra-node topology graph."""
+        """Whether the plan sets an explicit inter-node or intra-node network topology."""
         has_network_graph = self.network is not None and self.network.topology != "switch"
         return self.node is not None or (has_network_graph and self.nodes > 1)

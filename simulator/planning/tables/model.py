@@ -1,4 +1,4 @@
-"""`[model]`: the architecture and its dimensions."""
+"""The plan's `[model]` section: the architecture and its dimensions."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from rehearsal.models.lora import LoraTargetGroup, LoraTargets
 from rehearsal.models.quantization import WeightFormat
 from rehearsal.models.transformer_shape import AttentionKind
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
-from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY, MAX_LAYERS
-from rehearsal.topologies.section import FieldCodec, InvalidValueError, format_value
+from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
+from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
 
 _MAX_LORA_TARGETS = 100
 
@@ -161,7 +161,7 @@ class ModelSection(Section):
     dense_layers: DimensionOrZero | None = Field(
         default=None, description="Number of initial layers with a dense MLP instead of experts."
     )
-    capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY)] | None = Field(
+    capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY_FACTOR)] | None = Field(
         default=None,
         description="Expert capacity factor: tokens processed per expert, relative to"
         " perfectly balanced routing. Default: 1.",

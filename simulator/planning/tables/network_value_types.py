@@ -1,4 +1,4 @@
-"""Value types of the network tables: names, link endpoints and ring orders."""
+"""Value types of the network settings: topology names, link endpoints and ring orders."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from typing_extensions import override
 
-from rehearsal.topologies.section import FieldCodec, InvalidValueError, format_value
+from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
 
 # Listed here so that a plan on a switch imports no graph modules. A test keeps the list in sync
 # with the generators.
@@ -63,7 +63,7 @@ class EndpointsParser(FieldCodec):
 
     @override
     def schema(self) -> dict[str, Any]:
-        """Return the JSON Schema of the pair."""
+        """Return the JSON Schema of a pair of link endpoints."""
         index_schema = {"type": "integer", "minimum": 0}
         endpoint_schema = {"anyOf": [{"type": "string"}, index_schema]}
         return {"type": "array", "items": endpoint_schema, "minItems": 2, "maxItems": 2}
@@ -71,7 +71,7 @@ class EndpointsParser(FieldCodec):
 
 @dataclass(frozen=True, slots=True)
 class RingOrderParser(FieldCodec):
-    """Parses a ring order: `auto`, `rank`, or a list of all node indices."""
+    """Parses the node order of a ring all-reduce: `auto`, `rank` or a list of node indices."""
 
     @override
     def parse(self, value: object) -> RingOrder:

@@ -1,4 +1,4 @@
-"""`[parallelism]`: the parallel layout."""
+"""The plan's `[parallelism]` section: parallel sizes, ZeRO, pipeline and checkpointing."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from rehearsal.simulator.planning.tables.section import (
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import (
-    MAX_CAPACITY,
+    MAX_CAPACITY_FACTOR,
     MAX_LAYERS,
     ContextMethod,
-    DenseScheme,
-    DenseUpdates,
     GatherGranularity,
     LayerSplit,
+    NeuronSplitInputScheme,
+    NeuronSplitUpdateTiming,
     RankOrder,
     Recompute,
     RecomputedModule,
@@ -62,13 +62,13 @@ class LayerSection(Section):
         " parallelism), or by `neurons` (model parallelism for the final fully"
         " connected layers, as in Krizhevsky's hybrid). Default: samples.",
     )
-    scheme: DenseScheme | None = Field(
+    scheme: NeuronSplitInputScheme | None = Field(
         default=None,
         description="How layers with split = neurons receive their inputs: the batches"
         " of all ranks at once, one rank's batch at a time, or an equal slice of every"
         " rank's batch at a time (Krizhevsky's schemes a, b and c). Default: in-turn.",
     )
-    updates: DenseUpdates | None = Field(
+    updates: NeuronSplitUpdateTiming | None = Field(
         default=None,
         description="Whether layers with split = neurons update their weights once per"
         " step or after each sub-batch. Default: once.",
@@ -111,7 +111,7 @@ class LayerSection(Section):
 
     @property
     def selects_blocks(self) -> bool:
-        """Whether the rule selects blocks by index."""
+        """Whether this per-layer override selects transformer blocks by index."""
         return self.blocks is not None or self.stage_blocks is not None
 
 
@@ -228,7 +228,7 @@ class ParallelismSection(DerivingSection):
         description="Whether each CP rank gets one chunk from each end of the sequence,"
         " which balances the load of causal attention.",
     )
-    expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY)] = Field(
+    expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY_FACTOR)] = Field(
         default=1.0,
         description="Token load of the busiest EP rank relative to the mean. No tokens"
         " are dropped, so the other ranks wait for it.",

@@ -1,4 +1,4 @@
-"""`[run]`: run length, prices, power and failure rates."""
+"""The plan's `[run]` section: training length, prices, power and failure rates."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Base classes and field types of plan tables: frozen, strict pydantic models.
-
-class BatchSection(Section): micro: Dimension = Field(default=1, description="Micro-batch size.")
-"""
+"""Base classes and field types of plan sections: frozen, strict pydantic models."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from typing import Annotated, Any, Self
 from pydantic import Field, ModelWrapValidatorHandler, model_validator
 
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
-from rehearsal.topologies.section import Section
+from rehearsal.topologies.toml_section import Section
 
 __all__ = ["Section"]  # declared below `simulator`, for profiles too
 

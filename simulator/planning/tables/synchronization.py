@@ -1,7 +1,4 @@
-"""`[synchronization]`: how replicas synchronize gradients or parameters.
-
-`schemes.py` lists the keys of each scheme; validation rejects them for all others.
-"""
+"""The plan's `[synchronization]` section: how replicas exchange gradients or parameters."""
 
 from __future__ import annotations
 
@@ -10,8 +7,12 @@ from typing import Annotated
 from pydantic import Field
 
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
-from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS, Scheme, SchemeSpec
 from rehearsal.simulator.planning.tables.section import PositiveCount, Section
+from rehearsal.simulator.planning.tables.synchronization_schemes import (
+    SCHEME_SPECS,
+    Scheme,
+    SchemeSpec,
+)
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_DEVICES,
     MAX_LAYERS,
@@ -261,23 +262,23 @@ class SynchronizationSection(Section):
 
     @property
     def spec(self) -> SchemeSpec:
-        """The properties of the selected scheme."""
+        """The properties of the selected synchronization scheme."""
         return SCHEME_SPECS[self.scheme]
 
     @property
     def has_central_servers(self) -> bool:
-        """Whether workers push to and pull from servers independently."""
+        """Whether workers exchange with parameter servers without waiting for each other."""
         spec = self.spec
         return spec.has_independent_workers and spec.has_servers and self.centre == "servers"
 
     @property
     def exchanges_in_background(self) -> bool:
-        """Whether parameters are averaged continuously, overlapped with the steps."""
+        """Whether parameters are averaged in the background during training steps (AD-PSGD)."""
         return self.exchange == "ad-psgd"
 
     @property
     def has_threads(self) -> bool:
-        """Whether each core trains independently on shared weights."""
+        """Whether each CPU core trains independently on shared weights, as in Hogwild."""
         return self.spec.shares_memory or self.threads
 
     @property

@@ -1,4 +1,4 @@
-"""`[training]`: library, precision and optimizer."""
+"""The plan's `[training]` section: training library, precision and optimizer."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_LAYERS,
+    AmaxReductionGroup,
     ConvolutionAlgorithm,
     DispatchPrecision,
     Framework,
@@ -18,7 +19,6 @@ from rehearsal.simulator.planning.tables.value_types import (
     Optimizer,
     Precision,
     QuantizedGemms,
-    ScaleGroup,
 )
 from rehearsal.topologies.layers import AttentionKernel
 
@@ -73,7 +73,7 @@ class TrainingSection(Section):
         " precision (fp32 for tf32, bf16 for FP8 and FP4). With framework = megatron, these and"
         " bf16 default to fp32, but bf16 is kept on a single GPU without gradient accumulation.",
     )
-    scale_group: ScaleGroup = Field(
+    scale_group: AmaxReductionGroup = Field(
         default="none",
         description="FP8 amax reduction group for Transformer Engine's delayed scaling:"
         " the TP ranks, or all ranks of the pipeline stage. The reduction runs after"
@@ -218,5 +218,5 @@ class TrainingSection(Section):
 
     @property
     def offloads(self) -> bool:
-        """Whether anything is offloaded to the host."""
+        """Whether optimizer state, parameters or activations are offloaded to host memory."""
         return self.has_cpu_optimizer or self.offload_activations

@@ -14,7 +14,7 @@ from typing import Any, Literal, get_args
 
 from typing_extensions import override
 
-from rehearsal.topologies.section import (
+from rehearsal.topologies.toml_section import (
     FieldCodec,
     InvalidValueError,
     Quantity,
@@ -77,10 +77,10 @@ Library = Literal[
     "torchtitan-compiled",
 ]
 DispatchPrecision = Literal["compute", "fp8"]
-ScaleGroup = Literal["none", "tensor", "stage"]
+AmaxReductionGroup = Literal["none", "tensor", "stage"]
 LayerSplit = Literal["samples", "neurons"]
-DenseScheme = Literal["all-at-once", "in-turn", "in-slices"]
-DenseUpdates = Literal["once", "each-portion"]
+NeuronSplitInputScheme = Literal["all-at-once", "in-turn", "in-slices"]
+NeuronSplitUpdateTiming = Literal["once", "each-portion"]
 GatherGranularity = Literal["layer", "weight"]
 PayloadDtype = Literal["fp32", "fp16", "bf16", "int8", "int4"]
 Compression = Literal["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
@@ -116,7 +116,7 @@ ALL_GATHER_COMPRESSIONS: tuple[Compression, ...] = ("sign", "one-bit", "top-k")
 
 MAX_DEVICES = 16_777_216  # 2 ** 24; the largest clusters have about 2 ** 18
 MAX_LAYERS = 1_048_576  # 2 ** 20
-MAX_CAPACITY = 1_048_576.0  # 2 ** 20: that many experts, all tokens sent to one
+MAX_CAPACITY_FACTOR = 1_048_576.0  # 2 ** 20: that many experts, all tokens sent to one
 MAX_AMOUNT = 1e15  # tokens, steps or dollars
 MAX_DIMENSION = 1_073_741_824  # 2 ** 30, for any layer or batch dimension
 
@@ -142,7 +142,7 @@ _EXAMPLE_BOUNDS = {"s": "< 60 s", "B": "< 80 GB", "1": "> 0.4"}
 
 
 _COMPARATORS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
-_THRESHOLD = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
+_THRESHOLD_PATTERN = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,8 +175,8 @@ class ThresholdParser(FieldCodec):
 
     @override
     def parse(self, text: object) -> Threshold:
-        """Return the threshold that `text` states."""
-        match = _THRESHOLD.fullmatch(text.strip()) if isinstance(text, str) else None
+        """Parse a bound such as `< 60 s` into a `Threshold`."""
+        match = _THRESHOLD_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
         example = _EXAMPLE_BOUNDS[self.unit]
         if match is None:
             problem = f"expected a bound, got {format_value(text)}"

@@ -69,8 +69,8 @@ _SHELL_SCRIPT = _FILE_TYPE_PATTERNS[1]
 _COMMAND_LINE_OPTION = re.compile(r"^[ \t\w./-]{0,80}?--[a-z][\w-]*[ =\n]", re.MULTILINE)
 
 
-def detect_other_toml(tables: Mapping[str, object]) -> PlanIssue | None:
-    """Return an issue if the tables are those of a torchtitan config."""
+def detect_torchtitan_config(tables: Mapping[str, object]) -> PlanIssue | None:
+    """Return an error if the parsed TOML is a torchtitan config instead of a plan."""
     if {"job", "training"} <= tables.keys() and "cluster" not in tables:
         hint = "convert it with `simulate import`"
         return PlanIssue("file", "is a torchtitan config, not a plan", hint, 1, 1)
@@ -78,7 +78,7 @@ def detect_other_toml(tables: Mapping[str, object]) -> PlanIssue | None:
 
 
 def detect_other_file_type(text: str) -> PlanIssue | None:
-    """Return an issue if the text starts like another known file type."""
+    """Return an error if the text looks like JSON, YAML, a script or another non-plan file."""
     lines = (line.strip() for line in text.splitlines()[:20])
     first_line = next((line for line in lines if line), "")
     for pattern, problem, hint in _FILE_TYPE_PATTERNS:
@@ -95,36 +95,36 @@ def read_text(path: str | os.PathLike[str]) -> str:
     Raises:
         PlanError: If the file is missing, unreadable, empty or not UTF-8 text.
     """
-    source = os.fspath(path)
+    file_name = os.fspath(path)
     try:
         with Path(path).open("rb") as file:
             content = file.read(_MAX_SIZE_BYTES + 1)
     except (OSError, ValueError) as error:
-        raise PlanError([_unreadable_issue(Path(path), error)], source) from None
+        raise PlanError([_unreadable_issue(Path(path), error)], file_name) from None
     if len(content) > _MAX_SIZE_BYTES:
         problem = f"exceeds the size limit of {_MAX_SIZE_TEXT} for a plan"
-        raise PlanError([PlanIssue("file", problem, "", 1, 1)], source)
+        raise PlanError([PlanIssue("file", problem, "", 1, 1)], file_name)
     try:
         text = decode_text(content)
     except UnicodeDecodeError as error:
-        raise PlanError([_encoding_issue(content, error)], source) from None
+        raise PlanError([_encoding_issue(content, error)], file_name) from None
     if "\0" in text:
-        raise PlanError([_encoding_issue(content, None)], source)
+        raise PlanError([_encoding_issue(content, None)], file_name)
     if not text.strip():
         hint = "a plan needs the tables [model], [batch] and [cluster]"
-        raise PlanError([PlanIssue("file", "is empty", hint, 1, 1)], source)
+        raise PlanError([PlanIssue("file", "is empty", hint, 1, 1)], file_name)
     return text
 
 
 def _encoding_issue(content: bytes, error: UnicodeDecodeError | None) -> PlanIssue:
     """Locate the first zero byte or invalid UTF-8 byte of a file."""
     offset = content.find(b"\0")
-    culprit = "a zero byte"
+    invalid_byte_text = "a zero byte"
     if offset < 0 and error is not None:
-        offset, culprit = error.start, f"byte 0x{content[error.start]:02x}"
+        offset, invalid_byte_text = error.start, f"byte 0x{content[error.start]:02x}"
     preceding_text = content[:offset].decode("utf-8", errors="replace")
     line, column = preceding_text.count("\n") + 1, len(preceding_text) - preceding_text.rfind("\n")
-    problem = f"is not UTF-8 text: {culprit} at offset {offset}"
+    problem = f"is not UTF-8 text: {invalid_byte_text} at offset {offset}"
     return PlanIssue("file", problem, "a plan is a TOML file", line, column)
 
 
@@ -144,11 +144,11 @@ def _unreadable_issue(path: Path, error: OSError | ValueError) -> PlanIssue:
 def _suggest_plan_file(path: Path) -> str:
     """Suggest a plan in the same folder that the user may have meant."""
     try:
-        plans = sorted(entry.name for entry in path.parent.glob("*.toml"))
-        plans = [name for name in plans if name != "pyproject.toml"]
+        plan_file_names = sorted(entry.name for entry in path.parent.glob("*.toml"))
+        plan_file_names = [name for name in plan_file_names if name != "pyproject.toml"]
     except OSError:
         return ""
-    plan_by_stem = {Path(plan).stem: plan for plan in plans}
+    plan_by_stem = {Path(plan).stem: plan for plan in plan_file_names}
     if closest := closest_name(path.stem, plan_by_stem):
         return f"did you mean '{path.parent / plan_by_stem[closest]}'?"
-    return f"plans in that directory: {', '.join(plans[:8])}" if plans else ""
+    return f"plans in that directory: {', '.join(plan_file_names[:8])}" if plan_file_names else ""

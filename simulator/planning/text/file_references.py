@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.planning.model_source import resolve_config_path
-from rehearsal.simulator.planning.tables.aliases import canonical_key
-from rehearsal.topologies.profile_file import is_file_name, parse_toml_cached
-from rehearsal.topologies.section import Section
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached
 from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
+from rehearsal.topologies.toml_section import Section
 
-Tables = dict[str, Any]
+RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]
-_TABLES_WITH_FILES = ("model", "synchronization", "cluster")
+_SECTIONS_WITH_FILES = ("model", "synchronization", "cluster")
 _MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
 _MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
 
-def resolve_paths(mapping: Mapping[str, Any], folder: Path) -> Tables:
-    """Return a plan's raw tables with their file paths resolved against `folder`."""
+def resolve_paths(mapping: Mapping[str, Any], folder: Path) -> RawSections:
+    """Return a plan's raw sections with their file paths resolved against `folder`."""
     return _map_paths(mapping, lambda name: os.fspath(folder.absolute() / name))
 
 
@@ -48,31 +48,31 @@ def resolve_override_paths(overrides: Mapping[str, Any], folder: Path) -> dict[s
     return resolved
 
 
-def with_file_digests(tables: Mapping[str, Any]) -> Tables:
-    """Return the tables with each file path replaced by a hash of its contents."""
+def with_file_digests(tables: Mapping[str, Any]) -> RawSections:
+    """Return a plan's sections with each file path replaced by a hash of its contents."""
     return _map_paths(tables, _file_digest)
 
 
 def referenced_files(tables: Mapping[str, Any]) -> list[str]:
-    """Return the paths of all files that a plan's tables refer to."""
-    names: list[str] = []
+    """Return the paths of all files that a plan's sections refer to."""
+    paths: list[str] = []
 
-    def collect(name: str) -> str:
-        names.append(name)
+    def collect_path(name: str) -> str:
+        paths.append(name)
         return name
 
-    _map_paths(tables, collect)
-    return names
+    _map_paths(tables, collect_path)
+    return paths
 
 
 def has_files(tables: Mapping[str, Any]) -> bool:
-    """Return whether the tables refer to any file."""
+    """Return whether a plan's sections refer to any file."""
     return bool(referenced_files(tables))
 
 
 def section_files(name: str, table: object) -> tuple[str, ...]:
-    """Return the paths that the validated table `name` refers to."""
-    if name not in _TABLES_WITH_FILES or not isinstance(table, Section):
+    """Return the file paths that one validated plan section refers to."""
+    if name not in _SECTIONS_WITH_FILES or not isinstance(table, Section):
         return ()
     # Every `Plan.replace` gets here, and `vars` is much faster than `model_dump`.
     values = dict(vars(table))
@@ -84,9 +84,9 @@ def section_files(name: str, table: object) -> tuple[str, ...]:
 
 
 def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:
-    """Keep the files that validated tables refer to readable after their deletion."""
+    """Snapshot the files that a plan refers to, so that it can read them after deletion."""
     snapshots = []
-    names = [file for key in _TABLES_WITH_FILES for file in section_files(key, tables.get(key))]
+    names = [file for key in _SECTIONS_WITH_FILES for file in section_files(key, tables.get(key))]
     for name in names:
         with suppress(OSError, ValueError):
             snapshots.append(pin_file(Path(resolve_config_path(name)), _MAX_FILE_SIZE))
@@ -100,58 +100,60 @@ def _file_digest(name: str, depth: int = 0) -> str:
     except (OSError, ValueError):
         return name
     digest = hashlib.sha256(content)
-    if depth < _MAX_REFERENCE_DEPTH and is_file_name(name):
+    if depth < _MAX_REFERENCE_DEPTH and is_toml_path(name):
         for nested_path in _nested_references(content, Path(name).parent):
             digest.update(_file_digest(nested_path, depth + 1).encode())
     return digest.hexdigest()
 
 
 def _nested_references(content: bytes, folder: Path) -> list[str]:
-    """Return the files that a profile (its base) or a background plan refers to."""
+    """Return the files that a calibration profile or a background job's plan refers to."""
     try:
-        tables = parse_toml_cached(decode_text(content))
+        sections = parse_toml_cached(decode_text(content))
     except (ValueError, RecursionError):
         return []
-    base = str(tables.get("base"))
-    names = referenced_files(resolve_paths(tables, folder))
-    return [*dict.fromkeys(names), *[base] * is_file_name(base)]
+    base = str(sections.get("base"))
+    names = referenced_files(resolve_paths(sections, folder))
+    return [*dict.fromkeys(names), *[base] * is_toml_path(base)]
 
 
-def _map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> Tables:
+def _map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> RawSections:
     """Return a copy of `mapping` with `transform` applied to every file path."""
     content = dict(mapping)
     if "model" in content:
-        content["model"] = _map_key(content["model"], "file", transform)
+        content["model"] = _transform_string_value(content["model"], "file", transform)
     if "synchronization" in content:
-        table = content["synchronization"]
-        content["synchronization"] = _map_if_path(table, "server_device", transform)
+        section = content["synchronization"]
+        content["synchronization"] = _transform_if_path(section, "server_device", transform)
     cluster = content.get("cluster")
     if not isinstance(cluster, Mapping):
         return content
     cluster = dict(cluster)
     for key in ("device", "profile"):
-        cluster = _map_if_path(cluster, key, transform)
-    cluster = _map_key(cluster, "topology_file", transform)
+        cluster = _transform_if_path(cluster, key, transform)
+    cluster = _transform_string_value(cluster, "topology_file", transform)
     content["cluster"] = cluster
     stragglers = cluster.get("stragglers")
     if isinstance(stragglers, list | tuple):
-        cluster["stragglers"] = [_map_if_path(entry, "device", transform) for entry in stragglers]
+        cluster["stragglers"] = [
+            _transform_if_path(entry, "device", transform) for entry in stragglers
+        ]
     if "network" in cluster:
-        cluster["network"] = _map_key(cluster["network"], "file", transform)
+        cluster["network"] = _transform_string_value(cluster["network"], "file", transform)
     jobs = cluster.get("background")
     if isinstance(jobs, list | tuple):
-        cluster["background"] = [_map_key(job, "plan", transform) for job in jobs]
+        cluster["background"] = [_transform_string_value(job, "plan", transform) for job in jobs]
     return content
 
 
-def _map_if_path(table: Any, key: str, transform: _PathTransform) -> Any:
+def _transform_if_path(section: Any, key: str, transform: _PathTransform) -> Any:
     """Transform the value of `key` if it is a file path and not a catalogue name."""
-    name = table.get(key) if isinstance(table, Mapping) else None
-    is_file = isinstance(name, str) and is_file_name(name)
-    return _map_key(table, key, transform) if is_file else table
+    name = section.get(key) if isinstance(section, Mapping) else None
+    is_file = isinstance(name, str) and is_toml_path(name)
+    return _transform_string_value(section, key, transform) if is_file else section
 
 
-def _map_key(table: Any, key: str, transform: _PathTransform) -> Any:
-    if not isinstance(table, Mapping) or not isinstance(table.get(key), str):
-        return table
-    return {**table, key: transform(table[key])}
+def _transform_string_value(section: Any, key: str, transform: _PathTransform) -> Any:
+    if not isinstance(section, Mapping) or not isinstance(section.get(key), str):
+        return section
+    return {**section, key: transform(section[key])}

@@ -1,4 +1,4 @@
-"""Overrides of plan values: `--set`, dotted keys in Python, and score rows."""
+"""Parse and apply overrides of plan values, from `--set`, Python calls or score files."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 
 
 class Override(NamedTuple):
-    """A value that replaces the one in the file; None removes the key.
+    """A value that replaces one key of the plan file; None removes the key.
 
     Fields:
         key: The canonical dotted key, such as `parallelism.tensor`.
@@ -57,7 +57,7 @@ def parse_override(text: str, option: str = "--set") -> Override:
 
 
 def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:
-    """Build overrides from values by dotted key, given in Python or a score file."""
+    """Convert a `{dotted key: value}` mapping to a list of plan overrides."""
     pairs = to_builtin_types(values).items()
     return [Override(canonical_key(k), v, f"override {k}={format_value(v)}", k) for k, v in pairs]
 
@@ -65,38 +65,38 @@ def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:
 def apply_overrides(
     mapping: Mapping[str, Any], overrides: Sequence[Override]
 ) -> tuple[dict[str, Any], list[PlanIssue]]:
-    """Return a copy of `mapping` with the overrides applied, and their issues.
+    """Return a copy of a plan's sections with the overrides applied, and any errors.
 
     Aliases are resolved, so an override replaces a key under any of its names.
     """
-    content = canonical_tables(mapping)
+    content = resolve_aliases(mapping)
     issues: list[PlanIssue] = []
     first_by_key: dict[str, Override] = {}
     for override in overrides:
-        earlier = first_by_key.setdefault(override.key, override)
-        if earlier.raw_key != override.raw_key:
-            problem = f"sets the same key as {earlier.origin}"
+        first_override = first_by_key.setdefault(override.key, override)
+        if first_override.raw_key != override.raw_key:
+            problem = f"sets the same key as {first_override.origin}"
             hint = "remove one of them"
             issues.append(PlanIssue(override.raw_key, problem, hint, override=override.origin))
-        *tables, name = override.key.split(".")
-        table = content
-        for depth, part in enumerate(tables, start=1):
-            subtable = table.get(part, {})
-            if not isinstance(subtable, Mapping):
-                path = ".".join(tables[:depth])
+        *section_path, name = override.key.split(".")
+        section = content
+        for depth, part in enumerate(section_path, start=1):
+            subsection = section.get(part, {})
+            if not isinstance(subsection, Mapping):
+                path = ".".join(section_path[:depth])
                 problem = f"'{path}' holds a value, not a table"
                 issues.append(PlanIssue(override.key, problem, override=override.origin))
                 break
             # Copy each table on the path, so that the caller's mapping is not modified.
-            table[part] = dict(subtable)
-            table = table[part]
+            section[part] = dict(subsection)
+            section = section[part]
         else:
             if override.value is None:
-                table.pop(name, None)
+                section.pop(name, None)
             else:
-                table[name] = override.value
+                section[name] = override.value
     # Resolve aliases again: an override's value may be a table or a boolean.
-    return canonical_tables(content), issues
+    return resolve_aliases(content), issues
 
 
 def attribute_to_overrides(
@@ -114,5 +114,5 @@ def attribute_to_overrides(
 
 
 def _is_nested_key(key: str, other_key: str) -> bool:
-    """Return whether one of two keys is a table or array that contains the other."""
+    """Return whether one dotted key lies inside the section or array that the other names."""
     return key.startswith((f"{other_key}.", f"{other_key}[")) or other_key.startswith(f"{key}.")

@@ -1,4 +1,4 @@
-"""Parse a plan and its overrides into validated sections, or located errors."""
+"""Parse a plan and its overrides into validated sections, or errors with line numbers."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries import with_library_defaults
 from rehearsal.simulator.planning.rules.validation import validate_sections
-from rehearsal.simulator.planning.tables.aliases import canonical_key, key_and_aliases
-from rehearsal.simulator.planning.tables.index import SECTIONS, TEXT_KEYS, table_keys
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS, table_keys
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_reader import (
     detect_other_file_type,
-    detect_other_toml,
+    detect_torchtitan_config,
     read_text,
 )
 from rehearsal.simulator.planning.text.overrides import (
@@ -30,26 +30,26 @@ from rehearsal.simulator.planning.text.overrides import (
     apply_overrides,
     attribute_to_overrides,
 )
-from rehearsal.simulator.planning.text.positions import (
-    KeyPath,
-    Position,
-    build_key_locator,
-    explain_syntax_error,
-    split_key,
-)
 from rehearsal.simulator.planning.text.suggestions import (
     guess_intended_key,
     join_key,
     unknown_key_issue,
 )
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
+from rehearsal.simulator.planning.text.toml_positions import (
+    KeyPath,
+    Position,
+    build_key_locator,
+    explain_syntax_error,
+    split_key,
+)
 from rehearsal.simulator.planning.text.validation_messages import (
     allowed_values,
     issues_from_validation_error,
     missing_key_issue,
     not_a_table_issue,
 )
-from rehearsal.topologies.names import match_name
+from rehearsal.topologies.name_matching import match_name
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
@@ -93,7 +93,7 @@ def _size_limit_issue(problem: str, line: int) -> PlanIssue:
 def normalize_values(
     table: str, values: Mapping[str, Any], error: ValidationError
 ) -> dict[str, Any]:
-    """Return a table's values with the unambiguous spellings in `error` corrected.
+    """Correct the unambiguously misspelled values that a section's validation rejected.
 
     These are integers as pandas and spreadsheets write them, capitals, and exact synonyms. An
     ambiguous value is left unchanged, so validation still rejects it.
@@ -120,7 +120,7 @@ def strip_control_characters(text: str) -> str:
 
 def normalize_model_name(name: str) -> str:
     """Return the catalogue's spelling of a model name, or the name unchanged."""
-    if model_catalogue.is_published(name):
+    if model_catalogue.is_builtin_model(name):
         return name
     return match_name(name, model_catalogue.model_names()) or name
 
@@ -145,7 +145,7 @@ def _set_nested(values: Any, location: Sequence[int | str], value: object) -> No
 
 
 class PlanKind(NamedTuple):
-    """The tables that a kind of plan requires and forbids.
+    """The sections that a plan type (training, collective, search) requires and forbids.
 
     Fields:
         mixed_tables_hint: Shown if a forbidden table appears with the required ones.
@@ -196,7 +196,11 @@ def load_toml(path: str | os.PathLike[str]) -> tuple[str, dict[str, Any]]:
         syntax_issue = detect_other_file_type(text) or explain_syntax_error(text, str(error))
         raise PlanError([syntax_issue], os.fspath(path)) from None
     # A script or log that consists of `#` lines parses as empty TOML.
-    if file_type_issue := detect_other_toml(mapping) if mapping else detect_other_file_type(text):
+    if (
+        file_type_issue := detect_torchtitan_config(mapping)
+        if mapping
+        else detect_other_file_type(text)
+    ):
         raise PlanError([file_type_issue], os.fspath(path))
     return text, mapping
 
@@ -218,18 +222,24 @@ def parse_sections(
                 problem = f"expected a string, got {format_value(value)}"
                 issues.append(PlanIssue(name, problem, "put it in quotes"))
         elif name in kind.forbidden_tables:
-            own_tables = set(kind.required_tables) - {"cluster"}
-            hint = kind.mixed_tables_hint if own_tables & content.keys() else kind.wrong_kind_hint
+            identifying_sections = set(kind.required_tables) - {"cluster"}
+            hint = (
+                kind.mixed_tables_hint
+                if identifying_sections & content.keys()
+                else kind.wrong_kind_hint
+            )
             issues.append(PlanIssue(name, "this table belongs to a different kind of plan", hint))
         elif name in _TOP_LEVEL_KEYS:
             issues += _parse_section(name, value, sections)
         else:
             issues.append(unknown_key_issue("", str(name)))
     # A misspelled table is reported as unknown, and must not be reported as missing too.
-    intended_tables = {_intended_table(str(name)) for name in content}
-    if not intended_tables & set(kind.forbidden_tables):
+    intended_sections = {_guess_section_name(str(name)) for name in content}
+    if not intended_sections & set(kind.forbidden_tables):
         issues += [
-            missing_key_issue(name) for name in kind.required_tables if name not in intended_tables
+            missing_key_issue(name)
+            for name in kind.required_tables
+            if name not in intended_sections
         ]
     if issues:
         # Report cross-key issues too, so that one run shows every error.
@@ -238,8 +248,8 @@ def parse_sections(
     return sections
 
 
-def _intended_table(name: str) -> str:
-    """Return the table that a top-level name stands for, allowing for typos."""
+def _guess_section_name(name: str) -> str:
+    """Return the plan section that a top-level name stands for, allowing for typos."""
     return name if name in _TOP_LEVEL_KEYS else (guess_intended_key("", name) or name)
 
 
@@ -284,7 +294,7 @@ def locate_issues(issues: Sequence[PlanIssue], text: str) -> list[PlanIssue]:
 def _describe_duplicate_alias(
     alias: str, locate: Callable[[KeyPath], tuple[Position, bool]]
 ) -> str:
-    """Say where the file also sets the key of `alias`; empty if it is no alias."""
+    """Return a note with the line that sets the same key under another name, or ""."""
     key = canonical_key(alias)
     if key == alias:
         return ""

@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.aliases import ALIASES, canonical_key, key_and_aliases
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.key_aliases import ALIASES, canonical_key, key_and_aliases
+from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
     plan_keys,
@@ -16,9 +16,9 @@ from rehearsal.simulator.planning.tables.index import (
     table_keys,
 )
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.text.positions import split_key
 from rehearsal.simulator.planning.text.synonyms import advice_for_option, key_for_synonym
-from rehearsal.topologies.names import suggest_names
+from rehearsal.simulator.planning.text.toml_positions import split_key
+from rehearsal.topologies.name_matching import suggest_names
 
 MAX_LISTED_CHOICES = 12
 _MIN_TYPO_SIMILARITY = 0.72  # between a misspelled key and the intended one
@@ -89,7 +89,7 @@ def join_key(*parts: str | int) -> str:
 
 
 def unknown_key_issue(table: str, name: str) -> PlanIssue:
-    """Build the issue for a key that `table` does not have."""
+    """Build the error, with a suggestion, for a key that a plan section does not have."""
     allowed_keys = table_keys(table)
     problem = f"unknown key {format_value(name)}"
     key = join_key(*split_key(table), name)
@@ -99,52 +99,54 @@ def unknown_key_issue(table: str, name: str) -> PlanIssue:
     if hint := advice_for_option(table, name):
         return PlanIssue(key, problem, hint)
     intended_key = guess_intended_key(table, name)
-    intended_table, _, intended_name = (intended_key or "").rpartition(".")
-    if intended_key is None or intended_table == strip_array_indices(table):
+    intended_section, _, intended_name = (intended_key or "").rpartition(".")
+    if intended_key is None or intended_section == strip_array_indices(table):
         hint = format_choices(name, allowed_keys, suggestion=intended_name, matcher=lambda *_: None)
         return PlanIssue(key, problem, hint)
     if intended_key in SECTIONS:
         return PlanIssue(key, problem, f"did you mean [{intended_key}]?")
     if name in (intended_name, *ALIASES.get(intended_key, ())):
         header = (
-            f"[[{intended_table}]]" if intended_table in ARRAY_TABLES else f"[{intended_table}]"
+            f"[[{intended_section}]]"
+            if intended_section in ARRAY_TABLES
+            else f"[{intended_section}]"
         )
         return PlanIssue(key, problem, f"it belongs in {header}")
     return PlanIssue(key, problem, f"did you mean {intended_key}?")
 
 
 def unknown_dotted_key_issue(key: str) -> PlanIssue:
-    """Build the issue for a dotted key that no plan has."""
+    """Build the error, with a suggestion, for an unknown dotted plan key."""
     if key in SECTIONS:
         examples = ", ".join(f"{key}.{name}" for name in table_keys(key)[:2])
         return PlanIssue(key, "is a table, not a key", f"use one of its keys: {examples}, ...")
-    table, _, name = key.rpartition(".")
-    valid_table = table if table in SECTIONS else ""
+    section_name, _, name = key.rpartition(".")
+    valid_section = section_name if section_name in SECTIONS else ""
     hint = "`simulate schema --markdown` lists all keys"
-    if advice := advice_for_option(table, name):
+    if advice := advice_for_option(section_name, name):
         hint = advice
-    elif intended_key := guess_intended_key(valid_table, name):
+    elif intended_key := guess_intended_key(valid_section, name):
         hint = f"did you mean {intended_key}?"
     return PlanIssue(key, f"unknown key {format_value(key)}", hint)
 
 
 def guess_intended_key(table: str, name: str) -> str | None:
-    """Return the dotted key that an unknown name in `table` probably means.
+    """Return the dotted plan key that an unknown name in a section probably means.
 
-    Another library's name for a key comes first, then the same key in another table, then the
-    closest spelling, preferably in this table.
+    Another library's name for a key comes first, then the same key in another section, then the
+    closest spelling, preferably in this section.
     """
     if key := key_for_synonym(name):
         return key
     if len(name) > 1:
-        for other_table in SECTIONS:
-            if name in table_keys(other_table):
-                return f"{other_table}.{name}"
+        for other_section in SECTIONS:
+            if name in table_keys(other_section):
+                return f"{other_section}.{name}"
     table = strip_array_indices(table)
-    table_paths = [f"{table}.{key}" if table else key for key in table_keys(table)]
+    section_key_paths = [f"{table}.{key}" if table else key for key in table_keys(table)]
     key_by_name = {
         spelling.rpartition(".")[2]: spelling
-        for key in table_paths
+        for key in section_key_paths
         for spelling in key_and_aliases(key)
     }
     if closest := _correct_typo(name, key_by_name):
@@ -173,7 +175,7 @@ def _correct_typo(name: str, candidates: Iterable[str]) -> str | None:
 
 
 def intended_key_at(table: str, loc: tuple[int | str, ...]) -> str | None:
-    """Return the intended key for an unknown one, keeping its array indices."""
+    """Guess the plan key meant by the unknown key at pydantic error location `loc`."""
     parent_path = join_key(*table.split("."), *loc[:-1])
     intended_key = canonical_key(guess_intended_key(parent_path, str(loc[-1])) or "")
     table, _, name = intended_key.rpartition(".")

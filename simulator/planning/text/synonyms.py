@@ -1,14 +1,14 @@
 """Option names of Megatron, DeepSpeed, torchtitan and transformers, for suggestions.
 
-Names are compared in lower case, with `_` for `-`. They are written from memory of
-those projects' options. The key names that a plan accepts are in `tables/aliases.py`.
+Names are compared in lower case, with `_` for `-`. They are written from memory of those projects'
+options. Unlike key aliases, a plan does not accept them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rehearsal.simulator.planning.tables.aliases import ALIASES
+from rehearsal.simulator.planning.tables.key_aliases import ALIASES
 
 KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.layers": ("n_layers", "n_layer", "depth", "num_blocks", "n_blocks"),
@@ -142,7 +142,7 @@ _OPTIONS_BY_SETTING: dict[str, tuple[str, ...]] = {
 }
 
 _NO_EFFECT_ADVICE = "it does not affect step time, so remove it"
-ADVICE: dict[str, str] = {
+ADVICE_BY_OPTION: dict[str, str] = {
     **{
         name: f"set {setting} instead"
         for setting, names in _OPTIONS_BY_SETTING.items()
@@ -255,7 +255,7 @@ _KEY_BY_SYNONYM: Mapping[str, str] = {
 
 
 def key_for_synonym(name: str) -> str | None:
-    """Return the dotted key or table that other libraries call `name`.
+    """Return the dotted plan key or section that other libraries call `name`.
 
     >>> key_for_synonym("TP"), key_for_synonym("colour")
     ('parallelism.tensor', None)
@@ -264,8 +264,10 @@ def key_for_synonym(name: str) -> str | None:
 
 
 def advice_for_option(table: str, name: str) -> str | None:
-    """Return advice for an option in `table` that has no equivalent plan key."""
-    return ADVICE.get(f"{table}.{normalize_option(name)}") or ADVICE.get(normalize_option(name))
+    """Return advice for another library's option that has no equivalent plan key."""
+    return ADVICE_BY_OPTION.get(f"{table}.{normalize_option(name)}") or ADVICE_BY_OPTION.get(
+        normalize_option(name)
+    )
 
 
 def value_for_synonym(key: str, value: str) -> str | None:

@@ -38,14 +38,14 @@ def to_toml(
     [batch]
     global = 8  # assumed
     """
-    lines = [*map(toml_comment, header), *toml_lines(mapping, comments)]
+    lines = [*map(toml_comment, header), *iter_toml_lines(mapping, comments)]
     return "\n".join(lines) + "\n"
 
 
-def toml_lines(
+def iter_toml_lines(
     mapping: Mapping[str, Any], comments: Mapping[str, str] | None = None, prefix: str = ""
 ) -> Iterator[str]:
-    """Yield the lines of `to_toml` for a table with a prefix such as `cluster.`."""
+    """Yield the TOML lines of a mapping nested under a key prefix such as `cluster.`."""
     tables = {k: v for k, v in mapping.items() if isinstance(v, Mapping)}
     arrays = {k: v for k, v in mapping.items() if _is_array_of_tables(v)}
     for key, value in mapping.items():
@@ -58,7 +58,7 @@ def toml_lines(
         for table in [value] if key in tables else value:
             yield ""
             yield f"[{name}]" if key in tables else f"[[{name}]]"
-            yield from toml_lines(table, comments, f"{name}.")
+            yield from iter_toml_lines(table, comments, f"{name}.")
 
 
 def toml_comment(text: str) -> str:
@@ -100,7 +100,7 @@ def toml_value(value: Any) -> str:
 
 
 def drop_empty_arrays(value: Any) -> Any:
-    """Return a table without its empty arrays."""
+    """Return a nested dict without its empty-tuple values; other values are unchanged."""
     if not isinstance(value, dict):
         return value
     return {k: drop_empty_arrays(v) for k, v in value.items() if v != ()}

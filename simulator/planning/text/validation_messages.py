@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, get_args
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.tables.index import (
+from rehearsal.simulator.planning.tables.section_registry import (
     ARRAY_TABLES,
     SECTIONS,
     strip_array_indices,
@@ -29,16 +29,16 @@ from rehearsal.simulator.planning.text.suggestions import (
     unknown_key_issue,
 )
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
-from rehearsal.topologies.validation import explain_error
+from rehearsal.topologies.validation_errors import explain_error
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
     from pydantic_core import ErrorDetails
 
-_Context = dict[str, Any]
-_IssueBuilder = Callable[[str, Any, _Context], PlanIssue]
+_PydanticErrorContext = dict[str, Any]
+_IssueBuilder = Callable[[str, Any, _PydanticErrorContext], PlanIssue]
 
-_EXAMPLES = {
+_EXAMPLE_BY_REQUIRED_KEY = {
     "stage_times.forward": 'forward = "18.5 ms"',
     "stage_times.backward_input": 'backward_input = "18.1 ms"',
     "stage_times.backward_weight": 'backward_weight = "9.3 ms"',
@@ -81,14 +81,14 @@ _FOLLOW_UP_ERRORS = {"default_factory_not_called"}
 
 
 def missing_key_issue(key: str) -> PlanIssue:
-    """Build the issue for a required key or table that is missing."""
+    """Build the error for a required plan key or section that is missing."""
     is_table = key in SECTIONS
     problem = "the table is missing" if is_table else "is missing"
-    return PlanIssue(key, problem, f"add {_EXAMPLES[strip_array_indices(key)]}")
+    return PlanIssue(key, problem, f"add {_EXAMPLE_BY_REQUIRED_KEY[strip_array_indices(key)]}")
 
 
 def not_a_table_issue(table: str, value: object) -> PlanIssue:
-    """Build the issue for a value in the place of a table."""
+    """Build the error for a plain value where the plan needs a TOML section."""
     allowed_keys = table_keys(table)
     ellipsis = ", ..." if len(allowed_keys) > MAX_LISTED_CHOICES else ""
     keys = ", ".join(allowed_keys[:MAX_LISTED_CHOICES]) + ellipsis
@@ -96,36 +96,40 @@ def not_a_table_issue(table: str, value: object) -> PlanIssue:
 
 
 def issues_from_validation_error(table: str, error: ValidationError) -> Iterator[PlanIssue]:
-    """Yield one issue for each mistake that pydantic found in `table`."""
+    """Yield one plan error for each mistake that pydantic found in a plan section."""
     details = error.errors(include_url=False)[:_MAX_ERRORS_PER_SECTION]
-    parents = {entry["loc"][:-1] for entry in details}
-    unknown_key_errors = [entry for entry in details if entry["type"] == "extra_forbidden"]
-    intended_keys = {intended_key_at(table, entry["loc"]) for entry in unknown_key_errors}
+    parent_locations = {error_detail["loc"][:-1] for error_detail in details}
+    unknown_key_errors = [
+        error_detail for error_detail in details if error_detail["type"] == "extra_forbidden"
+    ]
+    intended_keys = {
+        intended_key_at(table, error_detail["loc"]) for error_detail in unknown_key_errors
+    }
     for detail in details:
         key = join_key(*table.split("."), *detail["loc"])
         if detail["type"] in _FOLLOW_UP_ERRORS:
             continue
-        if detail["type"] == "too_short" and detail["loc"] in parents:
+        if detail["type"] == "too_short" and detail["loc"] in parent_locations:
             continue  # pydantic did not count the invalid items, which are reported
         if detail["type"] == "missing" and key in intended_keys:
             continue  # already reported as a misspelled key
         yield _issue_from_detail(table, key, detail)
 
 
-def _issue_from_detail(table: str, key: str, detail: ErrorDetails) -> PlanIssue:
-    kind, value = detail["type"], detail["input"]
-    if kind in {"extra_forbidden", "invalid_key"}:
-        parent_path = join_key(*table.split("."), *detail["loc"][:-1])
+def _issue_from_detail(section_name: str, key: str, detail: ErrorDetails) -> PlanIssue:
+    error_type, value = detail["type"], detail["input"]
+    if error_type in {"extra_forbidden", "invalid_key"}:
+        parent_path = join_key(*section_name.split("."), *detail["loc"][:-1])
         return unknown_key_issue(parent_path, str(detail["loc"][-1]))
-    if kind not in _ISSUE_BUILDERS:
+    if error_type not in _ISSUE_BUILDERS:
         return PlanIssue(key, *explain_error(detail))
-    return _ISSUE_BUILDERS[kind](key, value, detail.get("ctx", {}))
+    return _ISSUE_BUILDERS[error_type](key, value, detail.get("ctx", {}))
 
 
-def _length_issue_builder(bound: str, name: str) -> _IssueBuilder:
-    """Return an issue builder for an array that violates the length limit `name`."""
+def _length_issue_builder(bound_text: str, name: str) -> _IssueBuilder:
+    """Return a function that reports an array that violates a pydantic length limit."""
     return lambda key, value, context: PlanIssue(
-        key, f"expected {bound} {context[name]} numbers, got {len(value)}"
+        key, f"expected {bound_text} {context[name]} numbers, got {len(value)}"
     )
 
 
@@ -141,17 +145,17 @@ def _invalid_choice_issue(key: str, value: object) -> PlanIssue:
     if value.lower() in UNSUPPORTED_VALUES.get(key, ()):
         problem = f"{format_value(value)} is not supported"
         return PlanIssue(key, problem, f"allowed: {', '.join(allowed)}")
-    label = name.replace("_", " ")
+    key_display_name = name.replace("_", " ")
     list_command = "`simulate list topologies`" if name == "topology" else ""
     synonym = value_for_synonym(name, value)
     hint = format_choices(value, allowed, list_command, synonym if synonym in allowed else None)
-    return PlanIssue(key, f"unknown {label} {format_value(value)}", hint)
+    return PlanIssue(key, f"unknown {key_display_name} {format_value(value)}", hint)
 
 
 def allowed_values(key: str) -> list[str]:
-    """Return the strings that a key's literal type allows."""
-    table, _, name = strip_array_indices(key).rpartition(".")
-    annotation = SECTIONS[table].model_fields[name].annotation
+    """Return the strings that the `Literal` type of a dotted plan key allows."""
+    section_name, _, name = strip_array_indices(key).rpartition(".")
+    annotation = SECTIONS[section_name].model_fields[name].annotation
     values: list[str] = []
     pending = list(get_args(annotation))
     while pending:
@@ -162,7 +166,7 @@ def allowed_values(key: str) -> list[str]:
     return values
 
 
-def _not_an_array_issue(key: str, value: object, _: _Context) -> PlanIssue:
+def _not_an_array_issue(key: str, value: object, _: _PydanticErrorContext) -> PlanIssue:
     name = strip_array_indices(key)
     if name in ARRAY_TABLES:
         problem = f"expected an array of tables, got {format_value(value)}"
@@ -174,7 +178,7 @@ def _not_an_array_issue(key: str, value: object, _: _Context) -> PlanIssue:
     )
 
 
-def _too_long_issue(key: str, value: Any, context: _Context) -> PlanIssue:
+def _too_long_issue(key: str, value: Any, context: _PydanticErrorContext) -> PlanIssue:
     is_table_array = strip_array_indices(key) in ARRAY_TABLES
     item_kind = "tables" if is_table_array else "numbers"
     return PlanIssue(key, f"expected at most {context['max_length']} {item_kind}, got {len(value)}")

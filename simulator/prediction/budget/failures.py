@@ -61,9 +61,9 @@ def optimal_checkpoint_interval(checkpoint_pause: Seconds, mtbf: Seconds) -> Sec
         return inf
     if checkpoint_pause >= 2 * mtbf:
         return mtbf
-    ratio = checkpoint_pause / (2 * mtbf)
-    first_order = sqrt(2 * checkpoint_pause * mtbf)
-    return first_order * (1 + sqrt(ratio) / 3 + ratio / 9) - checkpoint_pause
+    pause_ratio = checkpoint_pause / (2 * mtbf)
+    young_interval = sqrt(2 * checkpoint_pause * mtbf)
+    return young_interval * (1 + sqrt(pause_ratio) / 3 + pause_ratio / 9) - checkpoint_pause
 
 
 def wall_time_factor(interval: Seconds, failure_model: FailureModel) -> Ratio:
@@ -113,17 +113,21 @@ def simulate_failures(
         interval: Training time between two checkpoints.
     """
     rng = Random(seed)  # noqa: S311 - not cryptographic
-    remaining, now = training_time, 0.0
+    remaining_training_time, now = training_time, 0.0
     repair_end_times: list[Seconds] = []  # a heap
     for _ in range(_MAX_SAMPLED_FAILURES):
         time_to_node_failure = _sample_time_to_failure(rng, failure_model.node_mtbf)
         time_to_job_failure = _sample_time_to_failure(rng, failure_model.job_mtbf)
         time_to_failure = min(time_to_node_failure, time_to_job_failure)
-        time_to_finish = remaining + failure_model.checkpoint_pause * ceil(remaining / interval)
+        time_to_finish = remaining_training_time + failure_model.checkpoint_pause * ceil(
+            remaining_training_time / interval
+        )
         if time_to_failure >= time_to_finish:
             return now + time_to_finish
         # Only whole checkpoint intervals survive a failure.
-        remaining -= time_to_failure // (interval + failure_model.checkpoint_pause) * interval
+        remaining_training_time -= (
+            time_to_failure // (interval + failure_model.checkpoint_pause) * interval
+        )
         now += time_to_failure
         if time_to_node_failure < time_to_job_failure and failure_model.repair_time:
             heappush(repair_end_times, now + failure_model.repair_time)
@@ -132,7 +136,11 @@ def simulate_failures(
             if len(repair_end_times) > failure_model.num_spares:
                 now = heappop(repair_end_times)
         now += failure_model.restart_time
-    return now * training_time / (training_time - remaining) if remaining < training_time else inf
+    return (
+        now * training_time / (training_time - remaining_training_time)
+        if remaining_training_time < training_time
+        else inf
+    )
 
 
 def _sample_time_to_failure(rng: Random, mtbf: Seconds) -> Seconds:

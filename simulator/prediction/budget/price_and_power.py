@@ -30,8 +30,8 @@ def mean_device_price(plan: ResolvedPlan) -> price_and_carbon.CitedRate | None:
             return None
         mean_price += rate.value * (num_nodes / plan.cluster.nodes)
         used_rates.append(rate)
-    sources = "; ".join(dict.fromkeys(rate.source for rate in used_rates))
-    return price_and_carbon.CitedRate(mean_price, min(rate.date for rate in used_rates), sources)
+    citations = "; ".join(dict.fromkeys(rate.source for rate in used_rates))
+    return price_and_carbon.CitedRate(mean_price, min(rate.date for rate in used_rates), citations)
 
 
 def mean_device_power(plan: ResolvedPlan) -> Watts | None:
@@ -39,10 +39,12 @@ def mean_device_power(plan: ResolvedPlan) -> Watts | None:
     assert plan.run
     if plan.run.power:
         return plan.run.power
-    counts = count_nodes_by_device(plan.cluster)
-    if not all(device.power for device, _ in counts):
+    nodes_by_device = count_nodes_by_device(plan.cluster)
+    if not all(device.power for device, _ in nodes_by_device):
         return None
-    return sum(device.power * (num_nodes / plan.cluster.nodes) for device, num_nodes in counts)
+    return sum(
+        device.power * (num_nodes / plan.cluster.nodes) for device, num_nodes in nodes_by_device
+    )
 
 
 def count_dedicated_servers(plan: ResolvedPlan) -> int:

@@ -17,27 +17,29 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.index import CollectiveSection
+from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
 from rehearsal.simulator.planning.text.parser import COLLECTIVE_PLAN
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.prediction.collective_benchmark.checks import validate_collective_plan
+from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
+    validate_collective_plan,
+)
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["CollectivePlan", "is_collective"]
 
 
 def is_collective(mapping: Mapping[str, Any]) -> bool:
-    """Return whether unvalidated tables are meant as a collective plan."""
+    """Return whether parsed TOML describes a single collective rather than training."""
     return "collective" in mapping
 
 
 class CollectivePlan(PlanFile):
-    """One collective on a cluster; every number in SI base units.
+    """A plan to benchmark one collective on a cluster, with numbers in SI base units.
 
     Fields:
-        title, description: for people.
-        collective: what is run.
-        cluster: the hardware.
+        title, description: Free text for readers of the plan.
+        collective: The collective to run, and its size.
+        cluster: The devices and network that it runs on.
     """
 
     kind: ClassVar = COLLECTIVE_PLAN
@@ -63,5 +65,5 @@ class CollectivePlan(PlanFile):
 
     def dump(self) -> str:
         """Return the plan as TOML text, including defaults."""
-        tables = self.model_dump(by_alias=True, exclude_none=True)
-        return to_toml(self.written(tables))
+        sections = self.model_dump(by_alias=True, exclude_none=True)
+        return to_toml(self.written(sections))

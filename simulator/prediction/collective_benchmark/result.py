@@ -1,8 +1,4 @@
-"""The predicted time and bandwidth of a single collective.
-
-Plans with a graph use `network.py`, and all others `patterns.py`. The time excludes the host's
-launch overhead.
-"""
+"""The predicted time and bandwidth of a single collective, without launch overhead."""
 
 from __future__ import annotations
 
@@ -10,9 +6,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.prediction.collective_benchmark.patterns import (
-    CollectivePart,
-    predict_on_switches,
+from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
+    PatternPrediction,
+    predict_on_non_blocking_network,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
@@ -22,26 +18,28 @@ from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.collective_benchmark.network import CollectiveNetwork
+    from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (
+        CollectiveLinkLoad,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveResult:
-    """The prediction for a collective.
+    """The predicted time, bandwidth and link load of a collective benchmark.
 
     Fields:
-        parts: One entry per pattern, in execution order.
-        network: Load on the links of a graph; None on ideal switches.
+        parts: One prediction per collective pattern, in execution order.
+        network: Load on the links of the network topology; None if the plan has none.
     """
 
     plan: CollectivePlan
     profile: Profile
-    parts: tuple[CollectivePart, ...]
-    network: CollectiveNetwork | None = None
+    parts: tuple[PatternPrediction, ...]
+    network: CollectiveLinkLoad | None = None
 
     @property
     def time_s(self) -> Seconds:
-        """The total time of all patterns [s]."""
+        """The total time of the benchmark's collectives [s]."""
         return sum(part.time_s for part in self.parts)
 
     @property
@@ -62,7 +60,7 @@ class CollectiveResult:
         return collective_interval(self.plan)
 
     def to_json(self) -> dict[str, Any]:
-        """Return JSON data in SI units."""
+        """Return the predicted time, its interval and the bandwidths as JSON in SI units."""
         interval = self.interval
         return {
             "collective_time_s": self.time_s,
@@ -118,9 +116,11 @@ def predict_collective(
         if f"links.{cluster.network.name}" not in profile.stated:
             profile = with_measured_links(profile, cluster.device)
     if plan.cluster.has_graph:
-        from rehearsal.simulator.prediction.collective_benchmark.network import predict_on_graph  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (  # noqa: PLC0415 - NumPy
+            predict_on_topology,
+        )
 
-        parts, network = predict_on_graph(plan, profile, seed)
-        return CollectiveResult(plan=plan, profile=profile, parts=parts, network=network)
-    parts = predict_on_switches(plan, profile)
-    return CollectiveResult(plan=plan, profile=profile, parts=parts)
+        predictions, link_load = predict_on_topology(plan, profile, seed)
+        return CollectiveResult(plan=plan, profile=profile, parts=predictions, network=link_load)
+    predictions = predict_on_non_blocking_network(plan, profile)
+    return CollectiveResult(plan=plan, profile=profile, parts=predictions)

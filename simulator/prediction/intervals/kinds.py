@@ -2,8 +2,8 @@
 
 Each kind's interval is as wide as the errors of the published measurements of that kind. What
 matters most is how well the kernels are known: from a measured single-device step, or from a
-profile fitted to similar models. Transformers that use the software and site layers are classified
-by `regimes` instead.
+calibration profile fitted to similar models. Transformers with fitted software and site slowdowns
+are classified by workload category instead.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Literal
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.regimes import REGIMES, Regime
-from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES, Regime
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
@@ -52,7 +52,7 @@ _PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})
 
 
 def kernel_family(model: Model) -> str:
-    """Return the group of models with the same kernels: `transformer` or a family."""
+    """Return `transformer` for a model with attention, and otherwise the model's family."""
     return model.family if model.attention == "none" else "transformer"
 
 
@@ -63,7 +63,7 @@ def classify_prediction(
     profile: Profile,
     fitted_profiles: Mapping[str, frozenset[str]],
 ) -> IntervalKind:
-    """Return the interval kind of a step prediction that has no regime.
+    """Return the error category of a step prediction that has no transformer workload class.
 
     Args:
         plan: The whole plan, not one worker's, in an asynchronous run.
@@ -88,7 +88,7 @@ def has_measured_compute_time(plan: ResolvedPlan) -> bool:
 
 
 def collective_kind(num_nodes: Count) -> IntervalKind:
-    """Return the interval kind of a standalone collective.
+    """Return the prediction-interval category of a collective: intra-node or inter-node.
 
     Inter-node networks vary more than intra-node fabrics.
     """
@@ -98,13 +98,13 @@ def collective_kind(num_nodes: Count) -> IntervalKind:
 def has_fitted_kernels(
     model: Model, profile: Profile, fitted_profiles: Mapping[str, frozenset[str]]
 ) -> bool:
-    """Return whether the profile or a base was fitted to steps of similar models."""
+    """Return whether a calibration profile or its base was fitted to similar models' steps."""
     names = fitted_profiles.get(kernel_family(model), frozenset())
     return not names.isdisjoint((profile.name, *profile.bases))
 
 
 def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
-    """Return whether the profile has measurements for the cluster's links.
+    """Return whether the calibration profile has measurements for the cluster's links.
 
     RDMA networks need none: all libraries reach a similar fraction of their data-sheet rate.
     """

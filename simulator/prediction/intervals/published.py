@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibrated import (
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     get_calibration_runs,
     narrowing_factor,
 )
@@ -22,14 +22,17 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     classify_prediction,
     collective_kind,
 )
-from rehearsal.simulator.prediction.intervals.regimes import classify_regime, has_regime
 from rehearsal.simulator.prediction.intervals.sensitivity import compute_sensitivities
+from rehearsal.simulator.prediction.intervals.workload_categories import (
+    classify_workload,
+    has_workload_category,
+)
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.topologies.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.prediction.results.metrics import Breakdown
+    from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 
 FORMAT_VERSION = 2
 """The only supported version of the file format."""
@@ -55,7 +58,7 @@ class Interval:
 
     @property
     def basis(self) -> str:
-        """Either `measured` or `assumed`."""
+        """Whether the interval comes from measurements, as the word `measured` or `assumed`."""
         return "measured" if self.is_measured else "assumed"
 
     def contains(self, error: float) -> bool:
@@ -79,7 +82,7 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class PublishedIntervals:
-    """The contents of the intervals file.
+    """The stored prediction intervals and the errors on published runs behind them.
 
     Fields:
         fitted: Names of the profiles fitted to step times, by kernel family.
@@ -99,7 +102,7 @@ class PublishedIntervals:
 
 @cache
 def published() -> PublishedIntervals:
-    """Load the stored intervals."""
+    """Load the prediction intervals derived from the errors on published measurements."""
     return parse_intervals(json.loads(INTERVALS_FILE.read_text("utf-8")))
 
 
@@ -117,14 +120,18 @@ def parse_intervals(content: Mapping[str, Any]) -> PublishedIntervals:
     return PublishedIntervals(
         fitted={family: frozenset(names) for family, names in content["fitted"].items()},
         intervals={
-            kind: Interval(kind, entry["low"], entry["high"], kind != "assumed")
-            for kind, entry in kinds.items()
+            kind: Interval(kind, kind_data["low"], kind_data["high"], kind != "assumed")
+            for kind, kind_data in kinds.items()
         },
-        twice_at={kind: entry["twice_at"] for kind, entry in kinds.items() if "twice_at" in entry},
-        covered={kind: entry["covered"] for kind, entry in kinds.items()},
+        twice_at={
+            kind: kind_data["twice_at"]
+            for kind, kind_data in kinds.items()
+            if "twice_at" in kind_data
+        },
+        covered={kind: kind_data["covered"] for kind, kind_data in kinds.items()},
         errors={
-            kind: {source: tuple(errors) for source, errors in entry["errors"].items()}
-            for kind, entry in kinds.items()
+            kind: {source: tuple(errors) for source, errors in kind_data["errors"].items()}
+            for kind, kind_data in kinds.items()
         },
     )
 
@@ -163,8 +170,8 @@ def _uncalibrated_interval(
     if profile_error is not None:
         is_measured = job.model.family in profile_error.families
         return Interval("profile", profile_error.low, profile_error.high, is_measured)
-    if has_regime(plan, job.profile):
-        return stored.intervals[classify_regime(job)]
+    if has_workload_category(plan, job.profile):
+        return stored.intervals[classify_workload(job)]
     kind = classify_prediction(plan, job.model, job.cluster, job.profile, stored.fitted)
     interval, doubling_fraction = stored.intervals[kind], stored.twice_at.get(kind)
     if not doubling_fraction:

@@ -7,13 +7,13 @@ from dataclasses import replace
 from math import exp, log
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
-from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
-from rehearsal.simulator.pricing.profile_layers import FIELDS_BY_PARAMETER, scale_profile
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER, scale_profile
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
@@ -30,7 +30,7 @@ LINK_PARAMETERS = frozenset({*_PARAMETER_BY_LINK_KIND.values(), _DEFAULT_LINK_PA
 
 
 def profile_with_parameters(plan: ResolvedPlan, values: ParameterValues) -> Profile:
-    """Return a plan's profile as if its file set the parameters to `values`."""
+    """Return a plan's calibration profile with the given software and site parameters."""
     profile = build_plan_profile(plan, values)
     return profile if profile.is_layered else scale_profile(profile, values)
 
@@ -44,7 +44,7 @@ def step_time_with_profile(plan: ResolvedPlan, profile: Profile) -> Seconds:
 def compute_sensitivities(
     plan: ResolvedPlan, values: ParameterValues, timer: StepTimer = step_time_with_profile
 ) -> tuple[Seconds, dict[str, Ratio]]:
-    """Return the step time and the change in its log per sigma of each parameter.
+    """Return the step time, and how much its log changes per std. dev. of each parameter.
 
     Unlike a derivative, a full standard deviation also exposes host or network time that is only
     just hidden at `values`.
@@ -62,7 +62,7 @@ def compute_sensitivities(
 
 
 def link_parameters(cluster: Cluster) -> set[str]:
-    """Return the names of the parameters of the links that a cluster uses."""
+    """Return the names of the site slowdown parameters for the links that a cluster uses."""
     links = [cluster.fabric] * (cluster.devices_per_node > 1)
     links += [cluster.network] * (cluster.num_nodes > 1)
     return {_PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER) for link in links}
@@ -81,5 +81,5 @@ def _relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
         name
         for name, parameter in layer_parameters().items()
         if parameter.between and is_applicable[parameter.needs] and name not in unused
-        if profile.is_layered or name in FIELDS_BY_PARAMETER
+        if profile.is_layered or name in PROFILE_FIELDS_BY_PARAMETER
     ]

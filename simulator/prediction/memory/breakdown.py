@@ -48,12 +48,12 @@ class MemoryBreakdown:
 
     @property
     def states(self) -> Bytes:
-        """The model states at their own peak, during the optimizer step [B]."""
+        """The memory of weights, gradients and optimizer state during the optimizer step [B]."""
         return self.weights + self.gradients + self.optimizer + self.updating
 
     @property
     def allocated(self) -> Bytes:
-        """All tensors [B]."""
+        """The memory of all live tensors, as in `torch.cuda.max_memory_allocated` [B]."""
         transient = self.activations + self.working + self.workspace + self.buffers
         return self.weights + self.gradients + self.optimizer + transient
 
@@ -64,7 +64,7 @@ class MemoryBreakdown:
 
     @property
     def total(self) -> Bytes:
-        """The sum of all parts [B]."""
+        """The GPU memory in use, including allocator cache, CUDA context and libraries [B]."""
         transient = self.activations, self.working, self.workspace, self.buffers
         states = self.weights, self.gradients, self.optimizer
         return float(sum((*states, *transient, self.allocator, self.overhead)))

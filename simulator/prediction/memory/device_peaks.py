@@ -32,7 +32,7 @@ class DevicePeak(NamedTuple):
 
     @property
     def utilization(self) -> Ratio:
-        """The peak as a fraction of capacity; above 1 means OOM."""
+        """The peak memory as a fraction of the GPU's capacity; above 1 means out of memory."""
         return self.peak.breakdown.total / self.device.memory
 
 
@@ -44,15 +44,15 @@ def find_worst_device(plan: ResolvedPlan, *, stops_at_oom: bool = False) -> Devi
     peaks = []
     for job, ranks in iter_plans_by_device(plan):
         device = job.cluster.device
-        limit = device.memory if stops_at_oom else inf
-        peaks.append(DevicePeak(find_step_peak(job, limit, ranks), device))
+        memory_limit = device.memory if stops_at_oom else inf
+        peaks.append(DevicePeak(find_step_peak(job, memory_limit, ranks), device))
     return max(peaks, key=lambda device_peak: device_peak.utilization)
 
 
 def iter_plans_by_device(
     plan: ResolvedPlan,
 ) -> Iterator[tuple[ScheduledPlan, tuple[int, ...] | None]]:
-    """Yield the plan on each GPU type with its pipeline ranks (None for all)."""
+    """Yield `(partitioned plan, pipeline ranks)` per GPU type; None means all ranks."""
     cluster = plan.cluster
     if not has_mixed_devices(cluster):
         yield partition_plan(plan), None

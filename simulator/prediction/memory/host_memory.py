@@ -19,13 +19,13 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     count_params_by_zero_stage,
     cpu_optimizer_precision,
 )
-from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.offload import (
     offloaded_activation_bytes,
     weight_shard_bytes,
 )
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.topologies.units import Bytes
@@ -42,7 +42,7 @@ class HostMemory:
 
     @property
     def total(self) -> Bytes:
-        """The sum of all parts [B]."""
+        """The host RAM of all offloaded weights, gradients, optimizer state and activations [B]."""
         return float(sum(astuple(self)))
 
 
@@ -52,9 +52,9 @@ def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
     if not plan.training.offloads:
         return HostMemory()
     rank_memories = (_rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
-    worst = max(rank_memories, key=lambda memory: memory.total)
+    largest_memory = max(rank_memories, key=lambda memory: memory.total)
     gpus_per_node = min(plan.cluster.devices_per_node, plan.world_size)
-    return HostMemory(*(gpus_per_node * size for size in astuple(worst)))
+    return HostMemory(*(gpus_per_node * size for size in astuple(largest_memory)))
 
 
 def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
@@ -65,8 +65,8 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     state_bytes = optimizer_state_bytes(
         training.optimizer, precision, training.history, has_master=False
     )
-    runs = [run for lowered in rank_stages for run in lowered.stage.layer_runs()]
-    weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in runs)
+    layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
+    weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in layer_runs)
     # Without master weights, offloaded parameters are the optimizer's own copy.
     is_shared = training.offload_parameters and precision != "fp32"
     return HostMemory(
@@ -82,7 +82,7 @@ def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     plan, shard = job.resolved, build_shard_spec(job.resolved)
 
     def layer_bytes(layer: Layer) -> Bytes:
-        layer_shard = layer_shard_spec(plan.parallelism, layer, shard)
+        layer_shard = apply_layer_overrides(plan.parallelism, layer, shard)
         return offloaded_activation_bytes(plan, layer, layer_shard)
 
     stages = (lowered.stage for lowered in get_rank_stages(job.stages, rank))

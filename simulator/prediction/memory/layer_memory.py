@@ -16,13 +16,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from rehearsal.models.attention_softmax import MaskedSoftmax
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.quantization import Dequantize
-from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.saved_activations import (
@@ -30,7 +30,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
-from rehearsal.simulator.prediction.memory.logits import LossSetup, logits_memory
+from rehearsal.simulator.prediction.memory.loss_memory import LossSetup, logits_memory
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -88,14 +88,14 @@ def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `estimate_layer_memory`
     shards_saved_input: bool,
     setup: LossSetup,
 ) -> LayerMemory:
-    saved = saved_activation_bytes(layer, shard, recompute)
+    saved_bytes = saved_activation_bytes(layer, shard, recompute)
     if shards_saved_input and layer.role == "block" and recompute == "full":
-        saved /= shard.tp_size
+        saved_bytes /= shard.tp_size
     ulysses_saved = _saved_by_ulysses(layer, shard) if cp_method == "ulysses" else 0.0
     if recompute in {"none", "selective"}:
-        saved += ulysses_saved
+        saved_bytes += ulysses_saved
     if layer.measurements:
-        return _captured_layer_memory(layer, shard, saved)
+        return _captured_layer_memory(layer, shard, saved_bytes)
     activation_grads = weight_grad = backward_peak = 0.0
     for operator, operator_shard in iter_operator_shards(layer, shard):
         transient_bytes = activation_grad_bytes(operator, operator_shard, cp_method)
@@ -106,8 +106,8 @@ def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `estimate_layer_memory`
     logits = logits_memory(layer, shard, loss_copies, setup)
     loss_bytes = logits.temporaries + logits.gather_buffers - logits.chunking_savings
     return LayerMemory(
-        saved + logits.extra_saved,
-        max(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved, 0.0),
+        saved_bytes + logits.extra_saved,
+        max(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved_bytes, 0.0),
         wgrad_saved_bytes(layer, shard),
         activation_grads + loss_bytes,
         weight_grad,
@@ -135,13 +135,13 @@ def _captured_layer_memory(layer: Layer, shard: ShardSpec, saved: Bytes) -> Laye
 
 
 def _saved_by_ulysses(layer: Layer, shard: ShardSpec) -> Bytes:
-    """Return the bytes of the pre-all-to-all output and of replicated KV heads."""
-    total = 0.0
+    """Return the extra bytes that Ulysses attention saves: its output and repeated KV heads."""
+    saved_bytes = 0.0
     for operator in layer.operators:
         if isinstance(operator, FlashAttention) and shard.cp_size > 1:
-            _, keys, values, output = ulysses_bytes(operator, shard).values()
-            total += output + keys + values - operator.key_value_bytes(shard)
-    return total
+            _, key_bytes, value_bytes, output_bytes = ulysses_bytes(operator, shard).values()
+            saved_bytes += output_bytes + key_bytes + value_bytes - operator.key_value_bytes(shard)
+    return saved_bytes
 
 
 def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) -> Bytes:
@@ -170,12 +170,12 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
 
 def _linear_grad_bytes(operator: Linear, shard: ShardSpec) -> Bytes:
     """Return a GEMM's gradient bytes, plus its input if SP all-gathers it again."""
-    inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
-    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
-    rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
-    elements = rows * (inner + columns)
+    in_features = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
+    out_features = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
+    num_rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
+    elements = num_rows * (in_features + out_features)
     if operator.split is Split.COLUMN and shard.sp_size > 1:
-        elements += rows * inner
+        elements += num_rows * in_features
     return shard.dtype_bytes * shard.samples * elements
 
 

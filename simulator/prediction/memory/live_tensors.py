@@ -26,15 +26,21 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Embedding
-from rehearsal.simulator.lowering.data_parallel.pass_segments import LiveBuffers, PassSegment
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers, PassSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.config import (
     ShardingConfig,
     get_sharding_config,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.units import ShardingUnit, get_unit_spans
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
+    ShardingUnit,
+    get_unit_spans,
+)
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
-from rehearsal.simulator.lowering.layers.layer_shard_spec import block_input_bytes, layer_shard_spec
+from rehearsal.simulator.lowering.layers.per_layer_sharding import (
+    apply_layer_overrides,
+    block_input_bytes,
+)
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
@@ -45,7 +51,11 @@ from rehearsal.simulator.prediction.memory.layer_memory import (
     weight_grad_bytes,
 )
 from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
-from rehearsal.simulator.prediction.memory.logits import LogitsMemory, get_loss_setup, logits_memory
+from rehearsal.simulator.prediction.memory.loss_memory import (
+    LogitsMemory,
+    get_loss_setup,
+    logits_memory,
+)
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.prediction.memory.tracker import MemoryTracker
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
@@ -56,7 +66,7 @@ _XLA_GATHERED_MATRICES = 3
 
 
 class _LayerCall(NamedTuple):
-    """One call of a layer in its FSDP unit.
+    """The activation, parameter and gradient bytes of one layer call under FSDP.
 
     Fields:
         gathered_bytes: The unit's unsharded parameters; 0 for the root unit.
@@ -87,7 +97,7 @@ def is_captured_fsdp(plan: ResolvedPlan) -> bool:
 def iter_fsdp_snapshots(
     tracker: MemoryTracker, rank_schedule: RankSchedule, new_grad_bytes: Mapping[Layer, Bytes]
 ) -> Iterator[MemorySnapshot]:
-    """Yield the memory snapshots of the last micro-batch.
+    """Yield the live GPU memory at each FSDP event of the last micro-batch.
 
     An all-gather fills a flat buffer, which is then copied out into the parameters. The forward
     pass keeps that buffer until the next unit's copy-out. The backward pass frees it after the copy
@@ -102,13 +112,13 @@ def iter_fsdp_snapshots(
     assert sharding
     parallelism, default_shard = plan.parallelism, build_shard_spec(plan)
     spans = get_unit_spans(plan, sharding, tracker.stages)[0]
-    calls = []
+    layer_calls = []
     for layer, span in zip(tracker.stages[0].stage.layers, spans, strict=True):
-        shard = layer_shard_spec(parallelism, layer, default_shard)
+        shard = apply_layer_overrides(parallelism, layer, default_shard)
         num_params = count_layer_params(
             layer, parallelism.tensor, parallelism.expert, is_tied_copy=False
         )
-        calls.append(
+        layer_calls.append(
             _LayerCall(
                 layer,
                 tracker.layer_memory[layer],
@@ -119,10 +129,10 @@ def iter_fsdp_snapshots(
                 new_grad_bytes.get(layer, 0.0),
             )
         )
-    root = next((span.unit for span in spans if span.unit.is_root), ShardingUnit("root", 0.0))
+    root_unit = next((span.unit for span in spans if span.unit.is_root), ShardingUnit("root", 0.0))
     forward = next(action for action in reversed(rank_schedule) if action.kind == "F")
-    yield from _forward_snapshots(calls, _gathered_bytes(sharding, root), forward)
-    yield from _backward_snapshots(calls, sharding, root, rank_schedule[-1])
+    yield from _forward_snapshots(layer_calls, _gathered_bytes(sharding, root_unit), forward)
+    yield from _backward_snapshots(layer_calls, sharding, root_unit, rank_schedule[-1])
 
 
 def _gathered_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
@@ -132,17 +142,19 @@ def _gathered_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
 def _forward_snapshots(
     calls: Sequence[_LayerCall], root_bytes: Bytes, action: Action
 ) -> Iterator[MemorySnapshot]:
-    saved_bytes, gathered_bytes, flat_buffer = 0.0, root_bytes, root_bytes
-    for call in calls:
-        unit_bytes, name = call.gathered_bytes, call.layer.name
+    saved_bytes, gathered_bytes, flat_buffer_bytes = 0.0, root_bytes, root_bytes
+    for layer_call in calls:
+        unit_bytes, name = layer_call.gathered_bytes, layer_call.layer.name
         if unit_bytes:
-            buffers = gathered_bytes + flat_buffer + 2 * unit_bytes
-            yield MemorySnapshot(saved_bytes, 0.0, 0.0, buffers, action, name)
-            flat_buffer = unit_bytes
-        buffers = gathered_bytes + flat_buffer + unit_bytes
-        yield MemorySnapshot(saved_bytes, call.memory.forward_peak, 0.0, buffers, action, name)
-        saved_bytes += call.memory.saved
-        gathered_bytes += unit_bytes * _stays_gathered(call)
+            buffer_bytes = gathered_bytes + flat_buffer_bytes + 2 * unit_bytes
+            yield MemorySnapshot(saved_bytes, 0.0, 0.0, buffer_bytes, action, name)
+            flat_buffer_bytes = unit_bytes
+        buffer_bytes = gathered_bytes + flat_buffer_bytes + unit_bytes
+        yield MemorySnapshot(
+            saved_bytes, layer_call.memory.forward_peak, 0.0, buffer_bytes, action, name
+        )
+        saved_bytes += layer_call.memory.saved
+        gathered_bytes += unit_bytes * _stays_gathered(layer_call)
 
 
 def _stays_gathered(call: _LayerCall) -> bool:
@@ -151,10 +163,10 @@ def _stays_gathered(call: _LayerCall) -> bool:
 
 
 def _backward_snapshots(
-    calls: Sequence[_LayerCall], sharding: ShardingConfig, root: ShardingUnit, action: Action
+    calls: Sequence[_LayerCall], sharding: ShardingConfig, root_unit: ShardingUnit, action: Action
 ) -> Iterator[MemorySnapshot]:
     saved_bytes = sum(call.memory.saved for call in calls)
-    gathered_bytes = _gathered_bytes(sharding, root) + sum(
+    gathered_bytes = _gathered_bytes(sharding, root_unit) + sum(
         other_call.gathered_bytes * _stays_gathered(other_call) for other_call in calls
     )
     prefetches = _iter_prefetch_bytes(calls)
@@ -196,18 +208,18 @@ def _backward_snapshots(
             yield snapshot(call, input_grad_bytes, buffers)
             grad_shards += call.new_grad_bytes
     gathered_bytes = 0.0
-    reduce_input = _reduce_scatter_input_bytes(sharding, root)
+    reduce_input = _reduce_scatter_input_bytes(sharding, root_unit)
     unsharded_grads = max(root_grads, reduce_input / sharding.num_shards)
     yield snapshot(calls[0], 0.0, flat_buffer + reduce_input + unsharded_grads)
 
 
 def _iter_prefetch_bytes(calls: Sequence[_LayerCall]) -> Iterator[Bytes]:
-    """Yield the flat buffer sizes in backward order; 0 for a repeated block."""
+    """Yield each FSDP all-gather buffer's size in backward order; 0 for a repeated block."""
     previous_block = None
-    for index, call in reversed([*enumerate(calls)]):
-        if call.layer.measurements and _is_regathered(call):
-            block = call.layer.measurements.reused_layer or index
-            yield call.gathered_bytes * (block != previous_block)
+    for index, layer_call in reversed([*enumerate(calls)]):
+        if layer_call.layer.measurements and _is_regathered(layer_call):
+            block = layer_call.layer.measurements.reused_layer or index
+            yield layer_call.gathered_bytes * (block != previous_block)
             previous_block = block
 
 
@@ -221,7 +233,7 @@ def _reduce_scatter_input_bytes(sharding: ShardingConfig, unit: ShardingUnit) ->
 
 
 def supports_live_peak(plan: ResolvedPlan) -> bool:
-    """Return whether `find_live_peak` supports the plan."""
+    """Return whether the plan's live tensors can be told apart from the allocator's cache."""
     parallelism = plan.parallelism
     is_native = plan.training.framework == "torch" or plan.model.kernels == "xla"
     has_standard_passes = not (
@@ -234,7 +246,7 @@ def supports_live_peak(plan: ResolvedPlan) -> bool:
     return model.shape is not None or bool(model.layers[0].measurements and parallelism.zero == 3)
 
 
-class _OperatorStep(NamedTuple):
+class _OperatorBackwardMemory(NamedTuple):
     """The memory during the backward pass of one operator.
 
     Fields:
@@ -248,7 +260,7 @@ class _OperatorStep(NamedTuple):
 
 
 class _BackwardPeaks(NamedTuple):
-    """The peaks of a layer's backward pass, on top of its saved activations.
+    """The peak memory of a layer's backward pass, on top of its saved activations.
 
     Fields:
         loss: The backward pass of the loss, if the layer ends in one.
@@ -256,16 +268,16 @@ class _BackwardPeaks(NamedTuple):
         allocating: The peak if the new weight gradients stay allocated.
     """
 
-    loss: _OperatorStep | None
-    accumulating: _OperatorStep
-    allocating: _OperatorStep
+    loss: _OperatorBackwardMemory | None
+    accumulating: _OperatorBackwardMemory
+    allocating: _OperatorBackwardMemory
     wgrad_bytes: Bytes
 
 
 def find_live_peak(
     tracker: MemoryTracker, rank_schedule: RankSchedule
 ) -> tuple[MemorySnapshot, Bytes]:
-    """Return the peak snapshot and the gradient bytes that the passes allocate."""
+    """Return the live tensors at their peak, and the bytes of lazily allocated gradients."""
     new_grad_bytes = _new_grad_bytes_by_layer(tracker)
     iter_snapshots = iter_fsdp_snapshots if is_captured_fsdp(tracker.plan) else _iter_snapshots
     snapshots = iter_snapshots(tracker, rank_schedule, new_grad_bytes)
@@ -287,9 +299,9 @@ def _iter_snapshots(
     is_sharded = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
     saved_bytes = allocated_grads = pending_tied_grads = 0.0
     for segment in tracker.scheme.pass_segments(rank_schedule, tracker.stages).iter_segments():
-        first, last = segment.layer_range or (0, len(layers) - 1)
+        first_layer, last_layer = segment.layer_range or (0, len(layers) - 1)
         if segment.action.kind == "F":
-            for layer in layers[first : last + 1]:
+            for layer in layers[first_layer : last_layer + 1]:
                 if working := memory_by_layer[layer].forward_peak:
                     snapshot = MemorySnapshot(
                         saved_bytes,
@@ -301,21 +313,25 @@ def _iter_snapshots(
                 saved_bytes += memory_by_layer[layer].saved
             continue
         buffers = _capped_buffers(segment, max_buffer_bytes)
-        for layer in reversed(layers[first : last + 1]):
+        for layer in reversed(layers[first_layer : last_layer + 1]):
             peaks = peaks_by_layer[layer]
             keeps_grads = layer in new_grad_bytes or not segment.has_separate_wgrads
-            peak_step = peaks.allocating if keeps_grads else peaks.accumulating
+            peak_operator_memory = peaks.allocating if keeps_grads else peaks.accumulating
             # Autograd adds the two gradients of a tied table into a third tensor.
             is_table = layer.role == "embedding" and not layer.measurements
             tied_sum_bytes = pending_tied_grads * is_table
-            for step, buffer_bytes in (
+            for operator_memory, buffer_bytes in (
                 (peaks.loss, buffers.before_prefetch),
-                (peak_step, buffers.during_compute),
+                (peak_operator_memory, buffers.during_compute),
             ):
-                if step:
+                if operator_memory:
                     yield MemorySnapshot(
-                        saved_bytes + memory_by_layer[layer].recomputed - step.freed_bytes,
-                        step.transient_bytes + step.wgrad_bytes + tied_sum_bytes,
+                        saved_bytes
+                        + memory_by_layer[layer].recomputed
+                        - operator_memory.freed_bytes,
+                        operator_memory.transient_bytes
+                        + operator_memory.wgrad_bytes
+                        + tied_sum_bytes,
                         buffers=buffer_bytes + pending_tied_grads,
                         action=segment.action,
                         layer=layer.name,
@@ -325,13 +341,13 @@ def _iter_snapshots(
             allocated_grads += new_grad_bytes.get(layer, 0.0)
             if is_sharded and layer.tied_to:  # reduced with the embedding's
                 pending_tied_grads += peaks.wgrad_bytes
-        if first == 0:
+        if first_layer == 0:
             pending_tied_grads = 0.0
         yield MemorySnapshot(
             saved_bytes,
             buffers=buffers.during_reduce,
             action=segment.action,
-            layer=layers[first].name,
+            layer=layers[first_layer].name,
             gradients=allocated_grads,
         )
 
@@ -375,43 +391,48 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
 
 
 def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> _BackwardPeaks:
-    """Return the peaks of a layer's backward pass on one GPU."""
+    """Return the peak memory of a layer's backward pass on one GPU."""
     parallelism = plan.parallelism
-    shard = layer_shard_spec(parallelism, layer, build_shard_spec(plan))
+    shard = apply_layer_overrides(parallelism, layer, build_shard_spec(plan))
     if layer.measurements:
         accumulating, allocating = (
-            _OperatorStep(0.0, layer.measurements.peak_bytes(kind, shard), 0.0)
+            _OperatorBackwardMemory(0.0, layer.measurements.peak_bytes(kind, shard), 0.0)
             for kind in ("accumulating", "allocating")
         )
         num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
         return _BackwardPeaks(None, accumulating, allocating, shard.dtype_bytes * num_params)
     logits = logits_memory(layer, shard, plan.training.loss_copies, get_loss_setup(plan))
-    method = resolve_layer_settings(parallelism, layer).context_method
-    steps = list(_iter_operator_steps(layer, shard, method, logits))
-    loss = steps.pop(0) if logits.temporaries else None
-    total_wgrad_bytes = sum(step.wgrad_bytes for step in steps)
+    cp_method = resolve_layer_settings(parallelism, layer).context_method
+    operator_memories = list(_iter_operator_memory(layer, shard, cp_method, logits))
+    loss = operator_memories.pop(0) if logits.temporaries else None
+    total_wgrad_bytes = sum(operator_memory.wgrad_bytes for operator_memory in operator_memories)
     # Under autocast, each 16-bit gradient is replaced by its cast to fp32.
     upcast_factor = max(new_grad_bytes / total_wgrad_bytes, 1.0) if total_wgrad_bytes else 1.0
-    retained_bytes, allocating_steps = 0.0, []
-    for step in steps:
-        allocating_steps.append(step._replace(wgrad_bytes=retained_bytes + step.wgrad_bytes))
-        retained_bytes += upcast_factor * step.wgrad_bytes
+    retained_bytes, allocating_memories = 0.0, []
+    for operator_memory in operator_memories:
+        allocating_memories.append(
+            operator_memory._replace(wgrad_bytes=retained_bytes + operator_memory.wgrad_bytes)
+        )
+        retained_bytes += upcast_factor * operator_memory.wgrad_bytes
     return _BackwardPeaks(
-        loss, max(steps, key=_net_bytes), max(allocating_steps, key=_net_bytes), total_wgrad_bytes
+        loss,
+        max(operator_memories, key=_net_bytes),
+        max(allocating_memories, key=_net_bytes),
+        total_wgrad_bytes,
     )
 
 
-def _iter_operator_steps(
+def _iter_operator_memory(
     layer: Layer, shard: ShardSpec, method: str, logits: LogitsMemory
-) -> Iterator[_OperatorStep]:
+) -> Iterator[_OperatorBackwardMemory]:
     """Yield the memory of each operator of a layer, in backward order."""
     is_block = layer.role == "block"
-    residual = is_block * shard.dtype_bytes * shard.samples * layer.output_elements
+    residual_bytes = is_block * shard.dtype_bytes * shard.samples * layer.output_elements
     freed_bytes = 0.0
     operators = list(iter_operator_shards(layer, shard))
     for index, (operator, operator_shard) in enumerate(reversed(operators)):
         transient_bytes = activation_grad_bytes(operator, operator_shard, method)
-        transient_bytes += residual / shard.sp_size
+        transient_bytes += residual_bytes / shard.sp_size
         wgrad_bytes = weight_grad_bytes(operator, operator_shard)
         if isinstance(operator, Embedding):
             num_params = count_operator_params(operator, operator_shard.tp_size)
@@ -420,9 +441,11 @@ def _iter_operator_steps(
             transient_bytes += logits.temporaries
         else:
             transient_bytes = max(transient_bytes - logits.chunking_savings, 0.0)
-        yield _OperatorStep(freed_bytes, transient_bytes, wgrad_bytes)
+        yield _OperatorBackwardMemory(freed_bytes, transient_bytes, wgrad_bytes)
         freed_bytes += operator.saved_bytes(operator_shard) + logits.extra_saved * (index == 0)
 
 
-def _net_bytes(step: _OperatorStep) -> Bytes:
-    return step.transient_bytes + step.wgrad_bytes - step.freed_bytes
+def _net_bytes(operator_memory: _OperatorBackwardMemory) -> Bytes:
+    return (
+        operator_memory.transient_bytes + operator_memory.wgrad_bytes - operator_memory.freed_bytes
+    )

@@ -29,26 +29,29 @@ from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, iter_plans_by_device
 from rehearsal.simulator.prediction.memory.peak import find_peak, min_required_bytes
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.scheduling import choose_schedule
+from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.topologies.units import Bytes
 
 _MIN_ACTIVATIONS: dict[str, Any] = {"parallelism.recompute": "full", "batch.micro": 1}
 
 
 def suggest_memory_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
-    """Return the first change that makes `plan` fit and its peak bytes, or None."""
-    for change in _iter_changes(plan):
-        zero = change.get("parallelism.zero", plan.parallelism.zero)
+    """Return the cheapest plan overrides that avoid OOM, with the new peak bytes, or None."""
+    for overrides in _iter_memory_saving_overrides(plan):
+        zero_stage = overrides.get("parallelism.zero", plan.parallelism.zero)
         # The DP size must be derived again, because the change may alter the other sizes.
-        reset_keys = {"parallelism.data": None, **overrides_for_zero_stage(plan.parallelism, zero)}
+        reset_keys = {
+            "parallelism.data": None,
+            **overrides_for_zero_stage(plan.parallelism, zero_stage),
+        }
         try:
-            candidate = plan.source.replace({**reset_keys, **change})
+            candidate = plan.source.replace({**reset_keys, **overrides})
         except PlanError:
             continue
         # The user's edited plan would get new automatic defaults, so this one must too.
         peak_bytes = _peak_if_fits(resolve_plan(candidate, plan.explicit_profile))
         if peak_bytes is not None:
-            return change, peak_bytes
+            return overrides, peak_bytes
     return None
 
 
@@ -62,12 +65,12 @@ def _peak_if_fits(plan: ResolvedPlan) -> Bytes | None:
         schedule = choose_schedule(job.resolved, job.stages, job.cost_model)
         peak_memory = find_peak(replace(job, schedule=schedule), device.memory, ranks)
         peaks.append(DevicePeak(peak_memory, device))
-    worst = max(peaks, key=lambda device_peak: device_peak.utilization)
-    return worst.peak.breakdown.total if worst.utilization <= 1 else None
+    worst_peak = max(peaks, key=lambda device_peak: device_peak.utilization)
+    return worst_peak.peak.breakdown.total if worst_peak.utilization <= 1 else None
 
 
-def _iter_changes(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
-    """Yield plan changes, cheapest first: single keys, then combinations."""
+def _iter_memory_saving_overrides(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
+    """Yield plan overrides that save memory, cheapest first, then their combinations."""
     parallelism = plan.parallelism
     max_zero_stage = 3 if parallelism.num_replicas > 1 else 0
     higher_zero_stages = range(parallelism.zero + 1, max_zero_stage + 1)
@@ -75,34 +78,36 @@ def _iter_changes(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
         yield {"parallelism.reshard": True}
     if parallelism.zero and parallelism.shard != parallelism.num_replicas:
         yield {"parallelism.shard": parallelism.num_replicas}
-    yield from ({"parallelism.zero": stage} for stage in higher_zero_stages if stage < 3)
-    micro = plan.batch.micro
-    while micro > 1:
-        micro //= 2
-        yield {"batch.micro": micro}
+    yield from (
+        {"parallelism.zero": zero_stage} for zero_stage in higher_zero_stages if zero_stage < 3
+    )
+    microbatch_size = plan.batch.micro
+    while microbatch_size > 1:
+        microbatch_size //= 2
+        yield {"batch.micro": microbatch_size}
     has_scores = materializes_attention_scores(plan.built_model)
     for recompute in ("selective", "full") if has_scores else ("full",):
         yield {"parallelism.recompute": recompute}
         yield {"parallelism.recompute": recompute, "batch.micro": 1}
     if 3 in higher_zero_stages:
         yield {"parallelism.zero": 3}
-    for stage in higher_zero_stages:
-        yield {"parallelism.zero": stage, **_MIN_ACTIVATIONS}
+    for zero_stage in higher_zero_stages:
+        yield {"parallelism.zero": zero_stage, **_MIN_ACTIVATIONS}
     max_sharding = {"parallelism.zero": 3} if 3 in higher_zero_stages else {}
-    for layout in _iter_larger_layouts(plan):
-        yield layout
-        yield {**layout, **_MIN_ACTIVATIONS}
+    for parallel_override in _iter_larger_parallel_sizes(plan):
+        yield parallel_override
+        yield {**parallel_override, **_MIN_ACTIVATIONS}
         if max_sharding:
-            yield {**layout, **_MIN_ACTIVATIONS, **max_sharding}
+            yield {**parallel_override, **_MIN_ACTIVATIONS, **max_sharding}
 
 
-def _iter_larger_layouts(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
-    """Yield changes that increase one parallel size, smallest first."""
+def _iter_larger_parallel_sizes(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
+    """Yield overrides that multiply one parallel size (TP, PP, CP or EP) by 2, 4 or 8."""
     parallelism = plan.parallelism
-    axes = {axis: getattr(parallelism, axis) for axis in ("tensor", "pipeline", "context")}
+    size_by_axis = {axis: getattr(parallelism, axis) for axis in ("tensor", "pipeline", "context")}
     layers = plan.built_model.layer_counts
     if any(isinstance(op, ExpertLinear) for layer in layers for op in layer.operators):
-        axes["expert"] = parallelism.expert
+        size_by_axis["expert"] = parallelism.expert
     for factor in (2, 4, 8):
-        for axis, size in axes.items():
+        for axis, size in size_by_axis.items():
             yield {f"parallelism.{axis}": size * factor}

@@ -3,7 +3,7 @@
 A predicted peak implies an interval of measured peaks. The verdict is "yes" if the capacity is
 above that interval, "no" if it is below, and "close" otherwise.
 
-Source: all measured peaks in `calibration/published`, weighted by source.
+Source: all measured peaks in `calibration/published`, weighted by publication.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PEAK_ERROR: tuple[Ratio, Ratio] = (0.91, 1.16)
 
 
 def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
-    """Return the 90 % prediction interval of the measured peak [B].
+    """Return the 90 % prediction interval of the peak GPU memory that a run would measure [B].
 
     The allocator releases cached blocks before it raises OOM, so a run may need only its tensors,
     CUDA context and libraries.
@@ -31,7 +31,7 @@ def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
 
 
 def fit_verdict(memory: MemoryBreakdown, capacity: Bytes) -> FitVerdict:
-    """Return whether a predicted peak fits into `capacity`."""
+    """Return "yes", "close" or "no": whether the predicted peak memory fits in `capacity`."""
     low, high = peak_interval(memory)
     if high <= capacity:
         return "yes"

@@ -21,7 +21,7 @@ from rehearsal.topologies.units import Bytes
 
 
 class MemorySnapshot(NamedTuple):
-    """The bytes beyond the resident model states at one point of a step.
+    """The GPU memory in use at one moment of a step, excluding resident model states.
 
     Fields:
         working: Transient tensors of the pass.
@@ -40,12 +40,12 @@ class MemorySnapshot(NamedTuple):
 
     @property
     def total(self) -> Bytes:
-        """The sum of all sizes [B]."""
+        """The sum of activations, transient tensors, workspace, buffers and gradients [B]."""
         transient = self.activations + self.working + self.workspace + self.buffers
         return transient + self.gradients
 
 
-class LayerEntry(NamedTuple):
+class LayerWithMemory(NamedTuple):
     """A layer, its memory, and the gradients that its backward pass allocates."""
 
     layer: Layer
@@ -53,12 +53,12 @@ class LayerEntry(NamedTuple):
     new_grad_bytes: Bytes = 0.0
 
 
-class MemoryEffect(NamedTuple):
-    """The effect of a pass segment on memory.
+class PassMemoryChange(NamedTuple):
+    """The net and peak memory change while a pass runs through a range of layers.
 
     Fields:
         saved_delta: The net change in saved activation bytes.
-        peak: Relative to the memory before the segment.
+        peak: Relative to the memory before these layers run.
     """
 
     saved_delta: Bytes
@@ -67,14 +67,14 @@ class MemoryEffect(NamedTuple):
     new_grad_bytes: Bytes
 
 
-def compute_memory_effect(
-    entries: tuple[LayerEntry, ...],
+def compute_pass_memory_change(
+    entries: tuple[LayerWithMemory, ...],
     kind: PassKind,
     workspaces: Mapping[tuple[Layer, PassKind], Bytes],
     *,
     has_separate_wgrads: bool,
-) -> MemoryEffect:
-    """Return the memory effect of a pass through `entries`, given in forward order.
+) -> PassMemoryChange:
+    """Return the net and peak memory change of a pass through layers given in forward order.
 
     `has_separate_wgrads` is False if the communication buffers include new weight gradients.
     """
@@ -109,21 +109,21 @@ def compute_memory_effect(
         for snapshot in (during_layer, after_layers):
             if (total := snapshot.total) > peak_bytes:
                 peak, peak_bytes = snapshot, total
-    return MemoryEffect(saved_bytes, peak, peak.total, allocated_grads)
+    return PassMemoryChange(saved_bytes, peak, peak.total, allocated_grads)
 
 
 def _iter_layer_runs(
-    entries: tuple[LayerEntry, ...], kind: PassKind
-) -> Iterator[tuple[LayerEntry, int]]:
+    layer_memories: tuple[LayerWithMemory, ...], kind: PassKind
+) -> Iterator[tuple[LayerWithMemory, int]]:
     """Yield each run of identical layers with its length, in execution order."""
-    ordered = entries if kind == "F" else tuple(reversed(entries))
-    for _, run in groupby(ordered, key=attrgetter("layer")):
-        equal_layers = list(run)
+    ordered_layers = layer_memories if kind == "F" else tuple(reversed(layer_memories))
+    for _, layer_group in groupby(ordered_layers, key=attrgetter("layer")):
+        equal_layers = list(layer_group)
         yield equal_layers[0], len(equal_layers)
 
 
 def _saved_delta(memory: LayerMemory, kind: PassKind) -> Bytes:
-    """Return the change in saved bytes that a layer's pass causes."""
+    """Return the change in saved activation bytes that one pass through a layer causes."""
     match kind:
         case "F":
             return memory.saved

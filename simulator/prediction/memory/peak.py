@@ -22,9 +22,9 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import conv_workspace_bytes
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
-from rehearsal.simulator.cost_models.convolutions.selection import conv_workspace_bytes
-from rehearsal.simulator.lowering.data_parallel.embedding_tables import table_state_bytes
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
     count_params_by_zero_stage,
@@ -32,15 +32,15 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     optimizer_temp_bytes,
     param_storage_precision,
 )
-from rehearsal.simulator.lowering.data_parallel.scheme import (
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import (
     DataParallelScheme,
     select_scheme,
     total_state_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_shard_spec,
@@ -74,7 +74,7 @@ _SUB_GROUP_SIZE: Count = 2 * _REDUCE_BUCKET_SIZE
 
 
 def num_updated_at_once(plan: ResolvedPlan, shard_params: Count) -> Count:
-    """Return how many parameters of a shard are copied and updated together.
+    """Return how many parameters of an optimizer shard are copied and updated together.
 
     DeepSpeed's ZeRO-3 updates one sub-group at a time (`sub_group_size`).
     """
@@ -83,7 +83,7 @@ def num_updated_at_once(plan: ResolvedPlan, shard_params: Count) -> Count:
 
 
 def update_temp_bytes_per_param(plan: ResolvedPlan) -> Bytes:
-    """Return the temporary bytes of the optimizer step, including `foreach`.
+    """Return the optimizer step's temporary bytes per parameter, including `foreach` buffers.
 
     Adam's foreach implementation takes the square root of all second moments at once.
 
@@ -99,7 +99,7 @@ def update_temp_bytes_per_param(plan: ResolvedPlan) -> Bytes:
 def grad_copy_block_bytes(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], shard_params: Count
 ) -> Bytes:
-    """Return the bytes of the blocks that the copies of one update occupy.
+    """Return the memory reserved for DeepSpeed's gradient copies in an optimizer step [B].
 
     At the end of a step, ZeRO-1 and ZeRO-2 copy gradients into buckets for the reduction. They then
     copy each tensor of the local shard to fp32 for the fp16 overflow check, and to fp64 for the
@@ -161,34 +161,36 @@ def peak_breakdown_and_rank(job: ScheduledPlan) -> tuple[MemoryBreakdown, int]:
 def find_peak(
     job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
 ) -> PeakMemory:
-    """Return the peak memory of a scheduled plan, cached across networks.
+    """Return the peak GPU memory of a plan under its pipeline schedule.
 
     The search covers the pipeline `ranks`, by default all of them. It ends at the first rank that
-    needs more than `limit` bytes.
+    needs more than `limit` bytes. The result is cached across networks.
     """
     profile = job.cost_model.profile
-    algorithms = job.cost_model.device_rates.convolution_rates, profile.convolutions
-    constants = job.profile.allocator_share, job.profile.device_overhead
+    conv_settings = job.cost_model.device_rates.convolution_rates, profile.convolutions
+    allocator_constants = job.profile.allocator_share, job.profile.device_overhead
     scheduled_plan = job.with_schedule(job.schedule)
-    key = _PeakKey(job.stages, job.schedule, algorithms, constants, limit, scheduled_plan)
-    return _cached_peak(key, ranks)
+    cache_key = _PeakKey(
+        job.stages, job.schedule, conv_settings, allocator_constants, limit, scheduled_plan
+    )
+    return _cached_peak(cache_key, ranks)
 
 
 def find_step_peak(
-    partitioned: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+    partitioned_plan: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
 ) -> PeakMemory:
-    """Like `find_peak`, for a plan that has no schedule yet.
+    """Return the peak GPU memory of an unscheduled plan, using few micro-batches if possible.
 
     A short step already fills the pipeline. If its last round of micro-batches does not change the
     peak, later rounds do not either. If it exceeds `limit`, so does the full step.
     """
-    partitioned = partitioned.with_schedule(())
-    for shorter, short, _ in islice(iter_short_steps(partitioned), _MAX_SHORT_STEPS):
-        short_peak = find_peak(short, limit, ranks)
+    partitioned_plan = partitioned_plan.with_schedule(())
+    for shorter_step, short_step, _ in islice(iter_short_steps(partitioned_plan), _MAX_SHORT_STEPS):
+        short_peak = find_peak(short_step, limit, ranks)
         is_over_limit = short_peak.breakdown.total > limit
-        if is_over_limit or short_peak == find_peak(shorter, limit, (short_peak.rank,)):
+        if is_over_limit or short_peak == find_peak(shorter_step, limit, (short_peak.rank,)):
             return short_peak
-    return find_peak(add_schedule(partitioned), limit, ranks)
+    return find_peak(add_schedule(partitioned_plan), limit, ranks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +229,7 @@ def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
 
 
 class _RankFootprints(NamedTuple):
-    """The schedule-independent memory data of all ranks.
+    """The resident memory of every pipeline rank, and the tracker of its activations.
 
     `candidate_ranks` are the ranks that can have the highest peak.
     """
@@ -245,11 +247,11 @@ def _build_footprints(key: _PeakKey) -> _RankFootprints:
     resident: list[_ResidentMemory] = []
     for rank in range(job.resolved.parallelism.pipeline):
         rank_stages = get_rank_stages(job.stages, rank)
-        twin_rank = first_rank_by_layers.setdefault(get_stage_layers(rank_stages), rank)
-        if twin_rank == rank:
+        identical_rank = first_rank_by_layers.setdefault(get_stage_layers(rank_stages), rank)
+        if identical_rank == rank:
             resident.append(_resident_memory(job.resolved, scheme, rank_stages))
         else:
-            resident.append(_ResidentMemory(rank_stages, *resident[twin_rank][1:]))
+            resident.append(_ResidentMemory(rank_stages, *resident[identical_rank][1:]))
     tracker = MemoryTracker.build(job.resolved, scheme, job.stages, _workspace_bytes(job))
     is_decreasing = _later_ranks_need_less(job.resolved, tracker)
     ranks = first_rank_by_layers.values() if is_decreasing else range(len(resident))
@@ -257,7 +259,7 @@ def _build_footprints(key: _PeakKey) -> _RankFootprints:
 
 
 def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
-    """Return whether no rank needs more than an earlier one with the same layers.
+    """Return whether no rank needs more memory than an earlier one with the same layers.
 
     That holds if ranks differ only in their warm-up, forward passes only allocate, backward passes
     only free, and buffers do not depend on the order. ZeRO-1 reduces gradients in place, but the
@@ -276,7 +278,7 @@ def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
 
 
 def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
-    """Return a lower bound on the peak under any schedule.
+    """Return a lower bound on the peak GPU memory under any pipeline schedule.
 
     It covers model states, CUDA context and libraries.
     """
@@ -290,7 +292,7 @@ def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None)
 
 
 class _ResidentMemory(NamedTuple):
-    """The schedule-independent memory of one rank."""
+    """A rank's model states and optimizer temporaries, which no pipeline schedule changes."""
 
     stages: tuple[LoweredStage, ...]
     states: ModelStateBytes
@@ -311,18 +313,18 @@ def _resident_memory(
 def _model_state_bytes(
     plan: ResolvedPlan, scheme: DataParallelScheme, stages: tuple[LoweredStage, ...]
 ) -> ModelStateBytes:
-    """Return a GPU's model states, including frozen weights and sparse tables."""
+    """Return a GPU's model-state bytes, including frozen weights and embedding tables."""
     weights, gradients, optimizer = total_state_bytes(scheme, count_params_by_zero_stage(stages))
-    tables = table_state_bytes(plan, [lowered.stage for lowered in stages])
+    embedding_table_bytes = embedding_table_state_bytes(plan, [lowered.stage for lowered in stages])
     return ModelStateBytes(
-        weights + frozen_bytes(plan, stages) + tables.weights,
-        gradients + tables.gradients,
-        optimizer + tables.optimizer,
+        weights + frozen_bytes(plan, stages) + embedding_table_bytes.weights,
+        gradients + embedding_table_bytes.gradients,
+        optimizer + embedding_table_bytes.optimizer,
     )
 
 
 def _peak_snapshot(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> MemorySnapshot:
-    """Return the snapshot at which a rank's passes need the most memory.
+    """Return the memory in use at the moment when a rank's passes need the most.
 
     Overlapped passes of one stage alternate layer by layer, so the backward pass frees what the
     forward pass allocates. They need one layer more than sequential passes.
@@ -379,13 +381,13 @@ def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> Pe
 def _with_live_tensors(
     job: ScheduledPlan, footprints: _RankFootprints, reserved_peak: PeakMemory
 ) -> PeakMemory:
-    """Split the same reserved memory into live tensors and allocator cache."""
+    """Split the peak reserved memory into live tensors and unused allocator cache."""
     _, states, _, optimizer_temp = footprints.resident[0]
     snapshot, lazy_grad_bytes = find_live_peak(footprints.tracker, job.schedule[0])
     optimizer_snapshot = MemorySnapshot(working=optimizer_temp, gradients=lazy_grad_bytes)
     snapshot = optimizer_snapshot if optimizer_snapshot.total > snapshot.total else snapshot
     unallocated_grads = lazy_grad_bytes - snapshot.gradients
-    live = replace(
+    live_breakdown = replace(
         reserved_peak.breakdown,
         gradients=states.gradients - unallocated_grads,
         activations=snapshot.activations,
@@ -393,10 +395,10 @@ def _with_live_tensors(
         buffers=snapshot.buffers,
         updating=optimizer_temp + unallocated_grads,
     )
-    unused = max(reserved_peak.breakdown.reserved - live.allocated, 0.0)
+    cached_bytes = max(reserved_peak.breakdown.reserved - live_breakdown.allocated, 0.0)
     if job.resolved.model.kernels == "xla":
-        unused = job.profile.allocator_share * live.allocated
-    breakdown = replace(live, allocator=unused)
+        cached_bytes = job.profile.allocator_share * live_breakdown.allocated
+    breakdown = replace(live_breakdown, allocator=cached_bytes)
     return PeakMemory(breakdown, reserved_peak.rank, _describe_snapshot(snapshot))
 
 
@@ -405,7 +407,7 @@ def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     parallelism = job.resolved.parallelism
     workspaces: dict[tuple[Layer, PassKind], Bytes] = {}
     for layer in filter(_has_convolutions, distinct_layers(job.stages)):
-        shard = layer_shard_spec(parallelism, layer, build_shard_spec(job.resolved))
+        shard = apply_layer_overrides(parallelism, layer, build_shard_spec(job.resolved))
         recompute = resolve_layer_settings(parallelism, layer).recompute
         is_recomputed = layer.role == "block" and recompute == "full"
         for direction, kernel in _iter_conv_kernels(layer, shard):
@@ -435,7 +437,7 @@ def _iter_conv_kernels(layer: Layer, shard: ShardSpec) -> Iterator[tuple[PassKin
 
 
 def _passes_running(direction: PassKind, *, is_recomputed: bool) -> tuple[PassKind, ...]:
-    """Return the pass kinds that run the kernels of `direction`."""
+    """Return the pass kinds that run a convolution's fprop, dgrad or wgrad kernel."""
     if direction == "F":
         return ("F", "B", "I") if is_recomputed else ("F",)
     return ("B", "I") if direction == "I" else ("B", "W")

@@ -1,7 +1,7 @@
-"""Track a rank's memory along its schedule, segment by segment.
+"""Track a rank's GPU memory through the passes of its pipeline schedule.
 
-A pass has the same effect for every micro-batch, so that is computed once. In an overlapped pair
-the forward pass is counted first, which bounds any interleaving.
+A pass changes the memory equally for every micro-batch, so that is computed once. In an overlapped
+pair the forward pass is counted first, which bounds any interleaving.
 
 With early recomputation a stage saves only its input, and holds all activations once its backward
 pass starts. A micro-batch that skips recomputation saves everything.
@@ -20,11 +20,11 @@ from itertools import accumulate
 from operator import add
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.pass_segments import PassSegment
-from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import PassSegment
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
 from rehearsal.simulator.lowering.early_recomputation import first_microbatch_skips_recompute
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_shard_spec,
@@ -34,12 +34,12 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
 from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
-from rehearsal.simulator.prediction.memory.logits import get_loss_setup
+from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.prediction.memory.pass_memory import (
-    LayerEntry,
-    MemoryEffect,
+    LayerWithMemory,
     MemorySnapshot,
-    compute_memory_effect,
+    PassMemoryChange,
+    compute_pass_memory_change,
 )
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes
@@ -75,7 +75,7 @@ def estimate_memory_by_layer(
         settings = resolve_layer_settings(parallelism, layer)
         memory = estimate_layer_memory(
             layer,
-            layer_shard_spec(parallelism, layer, shard),
+            apply_layer_overrides(parallelism, layer, shard),
             recompute or settings.recompute,
             loss_copies=plan.training.loss_copies,
             cp_method=settings.context_method,
@@ -88,7 +88,7 @@ def estimate_memory_by_layer(
 
 @dataclass(frozen=True, slots=True)
 class MemoryTracker:
-    """Follows the memory of a rank's passes, caching the effect of each.
+    """Accumulates the memory that a rank's passes allocate and free, to find the peak.
 
     Fields:
         memory_without_recompute: None if no micro-batch needs it.
@@ -107,7 +107,7 @@ class MemoryTracker:
     retained_output_bytes: Mapping[int, Bytes]
     workspaces: Mapping[tuple[Layer, PassKind], Bytes]
     new_grad_bytes: Mapping[Layer, Bytes]
-    effect_cache: dict[tuple[object, ...], MemoryEffect] = field(default_factory=dict)
+    effect_cache: dict[tuple[object, ...], PassMemoryChange] = field(default_factory=dict)
 
     @classmethod
     def build(
@@ -117,7 +117,7 @@ class MemoryTracker:
         stages: tuple[LoweredStage, ...],
         workspaces: Mapping[tuple[Layer, PassKind], Bytes],
     ) -> MemoryTracker:
-        """Build the tracker of a plan."""
+        """Estimate the memory of each layer of a plan, and return a tracker that uses it."""
         default_memory = estimate_memory_by_layer(plan, stages)
         is_early = plan.parallelism.recompute_early
         skips_first = first_microbatch_skips_recompute(plan)
@@ -157,42 +157,47 @@ class MemoryTracker:
     def find_peak_snapshot(
         self, rank_stages: tuple[LoweredStage, ...], rank_schedule: RankSchedule
     ) -> MemorySnapshot:
-        """Return the first snapshot at which a rank's passes need the most memory."""
-        actions, distinct, indices = self.scheme.pass_segments(rank_schedule, rank_stages)
-        effects = [self._get_effect(segment, skips_recompute=False) for segment in distinct]
-        buffers = [segment.buffer_bytes for segment in distinct]
+        """Return the memory in use at the first moment when a rank's passes need the most."""
+        actions, distinct_segments, indices = self.scheme.pass_segments(rank_schedule, rank_stages)
+        memory_changes = [
+            self._get_memory_change(segment, skips_recompute=False) for segment in distinct_segments
+        ]
+        buffer_sizes = [segment.buffer_bytes for segment in distinct_segments]
         if first_microbatch_skips_recompute(self.plan):
             # Micro-batch 0 skips recomputation, so it indexes a second copy of the tables.
-            effects += [self._get_effect(segment, skips_recompute=True) for segment in distinct]
-            buffers *= 2
+            memory_changes += [
+                self._get_memory_change(segment, skips_recompute=True)
+                for segment in distinct_segments
+            ]
+            buffer_sizes *= 2
             indices = [
-                index + len(distinct) * (action.microbatch == 0)
+                index + len(distinct_segments) * (action.microbatch == 0)
                 for action, index in zip(actions, indices, strict=True)
             ]
-        changes, snapshots, peak_sizes, new_grads = zip(*effects, strict=True)
-        saved_bytes = list(accumulate([changes[i] for i in indices], initial=0.0))
+        saved_deltas, snapshots, peak_sizes, new_grads = zip(*memory_changes, strict=True)
+        saved_bytes = list(accumulate([saved_deltas[i] for i in indices], initial=0.0))
         resident_bytes = saved_bytes
         allocated_grads = [0.0] * len(saved_bytes)
         if self.new_grad_bytes:
             allocated_grads = list(accumulate([new_grads[i] for i in indices], initial=0.0))
             resident_bytes = list(map(add, saved_bytes, allocated_grads))
-        totals = [
-            current_bytes + peak_sizes[i] + buffers[i]
+        total_bytes = [
+            current_bytes + peak_sizes[i] + buffer_sizes[i]
             for current_bytes, i in zip(resident_bytes, indices, strict=False)
         ]
-        peak_bytes, peak_index = _max_with_index(totals)
+        peak_bytes, peak_index = _max_with_index(total_bytes)
         all_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
         dense_chunk_bytes = max((chunks.activation_bytes for chunks in all_chunks), default=0.0)
         if dense_chunk_bytes:
             dense_totals = [
-                current_bytes + dense_chunk_bytes + buffers[i] if action.kind == "F" else 0.0
+                current_bytes + dense_chunk_bytes + buffer_sizes[i] if action.kind == "F" else 0.0
                 for current_bytes, action, i in zip(saved_bytes[1:], actions, indices, strict=True)
             ]
             dense_peak, dense_index = _max_with_index(dense_totals)
             # On a tie, the earlier segment wins.
             if (dense_peak, -dense_index) > (peak_bytes, -peak_index):
                 activations = saved_bytes[dense_index + 1] + dense_chunk_bytes
-                buffer_bytes = buffers[indices[dense_index]]
+                buffer_bytes = buffer_sizes[indices[dense_index]]
                 return MemorySnapshot(
                     activations, buffers=buffer_bytes, action=actions[dense_index]
                 )
@@ -203,24 +208,26 @@ class MemoryTracker:
             activations=saved_bytes[peak_index] + segment_peak.activations,
             working=segment_peak.working,
             workspace=segment_peak.workspace,
-            buffers=buffers[indices[peak_index]],
+            buffers=buffer_sizes[indices[peak_index]],
             action=actions[peak_index],
             layer=segment_peak.layer,
             gradients=allocated_grads[peak_index] + segment_peak.gradients,
         )
 
-    def _get_effect(self, segment: PassSegment, *, skips_recompute: bool) -> MemoryEffect:
-        """Return the cached memory effect of a segment."""
+    def _get_memory_change(
+        self, segment: PassSegment, *, skips_recompute: bool
+    ) -> PassMemoryChange:
+        """Return the cached net and peak memory change of a pass through a range of layers."""
         (stage, kind, _), layer_range, _, has_separate_wgrads, _ = segment
         layers = self.stages[stage].stage.layers
         last_index = len(layers) - 1
-        first, end = layer_range or (0, last_index)
-        segment_layers = layers[first : end + 1]
+        first_layer, last_layer = layer_range or (0, last_index)
+        segment_layers = layers[first_layer : last_layer + 1]
         early_input = None
         if self.early_input_bytes and not skips_recompute:
-            early_input = self.early_input_bytes[stage] if end == last_index else 0.0
-        retained_output = self.retained_output_bytes.get(stage) if first == 0 else None
-        key = (
+            early_input = self.early_input_bytes[stage] if last_layer == last_index else 0.0
+        retained_output = self.retained_output_bytes.get(stage) if first_layer == 0 else None
+        cache_key = (
             segment_layers,
             kind,
             has_separate_wgrads,
@@ -228,34 +235,37 @@ class MemoryTracker:
             early_input,
             retained_output,
         )
-        effect = self.effect_cache.get(key)
-        if effect is None:
+        memory_change = self.effect_cache.get(cache_key)
+        if memory_change is None:
             memory_by_layer = self.layer_memory
             if skips_recompute and self.memory_without_recompute:
                 memory_by_layer = self.memory_without_recompute
             entry_by_layer = {
-                layer: LayerEntry(
+                layer: LayerWithMemory(
                     layer, memory_by_layer[layer], self.new_grad_bytes.get(layer, 0.0)
                 )
                 for layer in set(segment_layers)
             }
-            entries = tuple(map(entry_by_layer.__getitem__, segment_layers))
+            layer_memories = tuple(map(entry_by_layer.__getitem__, segment_layers))
             if early_input is not None:
-                entries = _merge_for_early_recompute(entries, early_input)
+                layer_memories = _merge_for_early_recompute(layer_memories, early_input)
             if retained_output is not None:
-                entries = (_retained_output_entry(entries[0].layer, retained_output), *entries)
-            effect = compute_memory_effect(
-                entries, kind, self.workspaces, has_separate_wgrads=has_separate_wgrads
+                layer_memories = (
+                    _retained_output_entry(layer_memories[0].layer, retained_output),
+                    *layer_memories,
+                )
+            memory_change = compute_pass_memory_change(
+                layer_memories, kind, self.workspaces, has_separate_wgrads=has_separate_wgrads
             )
-            self.effect_cache[key] = effect
-        return effect
+            self.effect_cache[cache_key] = memory_change
+        return memory_change
 
 
 def _merge_for_early_recompute(
-    entries: tuple[LayerEntry, ...], input_bytes: Bytes
-) -> tuple[LayerEntry, ...]:
+    layer_memories: tuple[LayerWithMemory, ...], input_bytes: Bytes
+) -> tuple[LayerWithMemory, ...]:
     """Merge layers into one that saves its input and is recomputed as a whole."""
-    memories = [entry.memory for entry in entries]
+    memories = [layer_memory.memory for layer_memory in layer_memories]
     stage_memory = LayerMemory(
         saved=input_bytes,
         recomputed=sum(memory.saved for memory in memories),
@@ -264,14 +274,14 @@ def _merge_for_early_recompute(
         weight_grad=max(memory.weight_grad for memory in memories),
         backward_peak=max(memory.backward_peak for memory in memories),
     )
-    new_grad_bytes = sum(entry.new_grad_bytes for entry in entries)
-    return (LayerEntry(entries[-1].layer, stage_memory, new_grad_bytes),)
+    new_grad_bytes = sum(layer_memory.new_grad_bytes for layer_memory in layer_memories)
+    return (LayerWithMemory(layer_memories[-1].layer, stage_memory, new_grad_bytes),)
 
 
-def _retained_output_entry(layer: Layer, size: Bytes) -> LayerEntry:
-    """Model a retained output as a leading layer, whose backward pass runs last."""
+def _retained_output_entry(layer: Layer, size: Bytes) -> LayerWithMemory:
+    """Model a stage output that stays allocated as an extra layer before the first one."""
     memory = LayerMemory(size, 0.0, 0.0, 0.0, 0.0, 0.0)  # only `saved`
-    return LayerEntry(replace(layer, name="output"), memory)
+    return LayerWithMemory(replace(layer, name="output"), memory)
 
 
 def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:

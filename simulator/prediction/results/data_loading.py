@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Seconds
 
 

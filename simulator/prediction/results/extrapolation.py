@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, lower_and_time
 from rehearsal.simulator.prediction.step.op_timings import estimate_timings
-from rehearsal.simulator.prediction.step.scheduling import choose_schedule
+from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.schedules.actions import Schedule
@@ -33,7 +33,7 @@ JobTimeline = tuple[Job, Timeline]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StepExtrapolation:
-    """Two short steps that determine a long one, or the step itself twice.
+    """Two short simulated steps, from which one with more micro-batches is extrapolated.
 
     Fields:
         shorter: A step with few rounds of micro-batches.
@@ -57,7 +57,7 @@ class StepExtrapolation:
         return StepExtrapolation, args
 
     def memoize(self, function: Callable[[StepExtrapolation], T]) -> T:
-        """Return `function(self)`, computed once, because it reads every op."""
+        """Return `function(self)`, cached per function."""
         if function not in self._cache:
             self._cache[function] = function(self)
         value: T = self._cache[function]
@@ -66,7 +66,7 @@ class StepExtrapolation:
     def extrapolate_totals(
         self, compute_totals: Callable[[Job, Timeline], Mapping[K, Any]]
     ) -> dict[K, Any]:
-        """Extrapolate per-step totals to the full step, keeping integers exact."""
+        """Extrapolate the result of `compute_totals` from the two short steps to the full step."""
         if compute_totals not in self._cache:
             self._cache[compute_totals] = self._extrapolate_totals(compute_totals)
         return dict(self._cache[compute_totals])
@@ -88,7 +88,7 @@ class StepExtrapolation:
 def extrapolate_long_step(
     base: ScheduledPlan, steady: SteadyState, run_job: Callable[[Job], Timeline], seed: int = 0
 ) -> tuple[JobTimeline, StepExtrapolation]:
-    """Return the lazily simulated long step and its extrapolation.
+    """Return a step with many micro-batches, simulated on demand, and its extrapolation.
 
     Args:
         base: The long step, not yet scheduled.

@@ -1,6 +1,6 @@
-"""The link traffic of a step on a topology graph, and its approximations.
+"""Per-link traffic of a step on a network topology, and notes on approximated messages.
 
-This module needs NumPy, so it is imported only for results on a graph.
+This module needs NumPy, so it is imported only if the plan has a topology.
 
 Limits: byte counts exclude background traffic.
 """
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
 from rehearsal.simulator.prediction.results.timeline import Timeline
@@ -45,7 +45,7 @@ def compute_link_bytes(result: Prediction) -> FloatArray:
 
 
 def _sum_link_bytes(job: Job, _: Timeline) -> dict[str, FloatArray]:
-    """Return a job's bytes per link, under the single key `""`."""
+    """Return a job's bytes per link, in the one-key dict that `extrapolate_totals` needs."""
     assert job.routed is not None, "only results on a graph have a network"
     traffic = job.routed.traffic
     calls = Counter(traffic[op.sequence] for op in job.workload.ops if op.sequence in traffic)
@@ -61,7 +61,7 @@ def utilization(result: Prediction) -> FloatArray:
 
 
 def busiest_links(result: Prediction, count: int) -> list[LinkUsage]:
-    """Return the `count` most utilized links of a result, busiest first."""
+    """Return the `count` most utilized links of a prediction, busiest first."""
     router = get_routed_workload(result).builder.router
     return rank_links_by_utilization(router, compute_link_bytes(result), result.step_time_s, count)
 
@@ -110,7 +110,7 @@ def list_approximations(result: Prediction) -> list[str]:
 
 
 def _flow_sharing_notes(result: Prediction) -> list[str]:
-    """Return a note if collectives contended for links as flows, not as messages."""
+    """Return a report note if contending collectives were simplified to continuous flows."""
     if result.engine != "event":
         return []
     routed = get_routed_workload(result)
@@ -148,7 +148,7 @@ def describe_approximation(collective: str, traffic: Traffic) -> str:
 
 
 def get_routed_workload(result: Prediction) -> RoutedWorkload:
-    """Return the routed messages of a result on a graph."""
+    """Return the routed messages of a prediction that was made on a network topology."""
     routed = result.routed
     assert routed is not None, "only results on a graph have a network"
     return routed

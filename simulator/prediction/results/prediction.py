@@ -10,17 +10,20 @@ from typing_extensions import override
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
-from rehearsal.simulator.prediction.results.messages import MessageStats, extrapolate_message_stats
-from rehearsal.simulator.prediction.results.metrics import Breakdown, CommTableRow
+from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
+from rehearsal.simulator.prediction.results.message_stats import (
+    MessageStats,
+    extrapolate_message_stats,
+)
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
-from rehearsal.simulator.prediction.results.utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
@@ -34,7 +37,7 @@ from rehearsal.topologies.units import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
+    from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -174,8 +177,8 @@ class Prediction:
     @property
     def messages(self) -> tuple[list[MessageStats], Seconds]:
         """Communication by kind, and the compute slowdown from overlap [s]."""
-        rows, slowdown_time = self.known_from.memoize(extrapolate_message_stats)
-        return [*rows, *(self.run.messages if self.run else ())], slowdown_time
+        message_stats, slowdown_time = self.known_from.memoize(extrapolate_message_stats)
+        return [*message_stats, *(self.run.messages if self.run else ())], slowdown_time
 
     def to_json(self) -> dict[str, Any]:
         """Return the object that `--json` prints, in SI base units."""
@@ -225,7 +228,7 @@ class Prediction:
         }
 
     def _staleness_json(self) -> dict[str, float]:
-        """Return the gradient staleness in updates, which is 0 if synchronous."""
+        """Return the mean, percentiles and maximum of gradient staleness; 0 if synchronous."""
         if self.run is None:
             return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
         return self.run.all_staleness._asdict()
@@ -248,10 +251,10 @@ class Prediction:
 
 # Functions rather than properties, because every member of `Result` is public API.
 def get_resolved_plan(result: Prediction) -> ResolvedPlan:
-    """Return the resolved form of `result.plan`."""
+    """Return the whole job's plan with all automatic defaults filled in."""
     return result.job.resolved if result.run is None else result.run.resolved
 
 
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
-    """Return the resolved form of `result.memory_plan`."""
+    """Return the plan that `result.memory` describes, with all automatic defaults filled in."""
     return result.job.resolved if result.run is None else result.run.resolved_memory_plan

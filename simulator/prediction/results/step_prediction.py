@@ -7,21 +7,25 @@ from collections import Counter
 from dataclasses import fields, replace
 
 from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sample_lengths import useful_fill
+from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.peak import find_peak, find_step_peak
 from rehearsal.simulator.prediction.results.data_loading import add_data_loader_wait
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
+from rehearsal.simulator.prediction.results.flops_utilization import (
+    hardware_flop_utilization,
+    model_flop_utilization,
+)
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, compute_once
-from rehearsal.simulator.prediction.results.metrics import (
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
     comm_table_from_calls,
     compute_breakdowns,
     count_calls,
 )
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.timed_step import (
     TimedStep,
     run_ops,
@@ -29,10 +33,6 @@ from rehearsal.simulator.prediction.results.timed_step import (
     time_step,
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
-from rehearsal.simulator.prediction.results.utilization import (
-    hardware_flop_utilization,
-    model_flop_utilization,
-)
 from rehearsal.simulator.prediction.step.job import Job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
@@ -48,7 +48,7 @@ def predict_step(
     is_folded: bool = True,
     is_expanded: bool = False,
 ) -> Prediction:
-    """Predict one step of a plan. See `simulate`."""
+    """Predict the time and memory of one synchronous step. See `simulate` for the options."""
     # On a graph, the analytical engine needs all spans to find overloaded links.
     needs_all_spans = plan.cluster.has_graph and (is_expanded or engine == "analytical")
     timed_step = time_step(
@@ -71,7 +71,7 @@ def simulate_job(job: Job, engine: Engine, seed: int, *, is_expanded: bool = Fal
 def build_prediction(
     timed_step: TimedStep, engine: Engine, seed: int, *, is_expanded: bool = False
 ) -> Prediction:
-    """Build the prediction of a timed step.
+    """Build the `Prediction` for a step whose time has already been simulated.
 
     Step time and throughput are set at once. All other fields are computed on first access.
     """
@@ -79,7 +79,9 @@ def build_prediction(
     plan, dims = job.resolved, job.resolved.parallelism.parallel_dims
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
-    tokens_per_sample = job.model.tokens_per_sample * useful_fill(plan).token_fraction
+    tokens_per_sample = (
+        job.model.tokens_per_sample * non_padding_work_fractions(plan).token_fraction
+    )
     get_peak = compute_once(
         lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
     )
@@ -131,14 +133,14 @@ class _LazyPrediction(LazyFields, Prediction):
 
 
 def _step_breakdown(timed_step: TimedStep) -> Breakdown:
-    """Return the breakdown of the full step, including its stalls."""
+    """Return the full step's time breakdown, including NIC and data loader waits."""
     _, extrapolation, nic_wait, input_wait = timed_step
     breakdown = split_out_offload_time(_extrapolate_breakdown(extrapolation), extrapolation)
     return add_data_loader_wait(_add_nic_wait(breakdown, nic_wait), input_wait)
 
 
 def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
-    """Return the breakdown of the short step plus that of each further round."""
+    """Extrapolate a short step's time breakdown to the full number of micro-batches."""
     _, step_timeline = extrapolation.longer
     breakdown, *window_breakdowns = compute_breakdowns(step_timeline, extrapolation.windows)
     if not window_breakdowns:
@@ -146,9 +148,12 @@ def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
     per_round = _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round)
     # The breakdown is that of the longer step, which already has one extra round.
     num_rounds = extrapolation.num_extra_rounds - 1
-    names = [field.name for field in fields(Breakdown)]
+    component_names = [field.name for field in fields(Breakdown)]
     return Breakdown(
-        *(getattr(breakdown, name) + num_rounds * getattr(per_round, name) for name in names)
+        *(
+            getattr(breakdown, name) + num_rounds * getattr(per_round, name)
+            for name in component_names
+        )
     )
 
 
@@ -171,13 +176,13 @@ def _run_engine(job: Job, engine: Engine, *, is_expanded: bool = False) -> Simul
     from rehearsal.simulator.prediction.background_traffic import simulate_contended  # noqa: PLC0415 - NumPy
 
     # Rule out a deadlock before messages share the network.
-    graph = run_ops(job, lambda graph: longest_path(replace(graph, overlap=None))).graph
+    graph = run_ops(job, lambda graph: compute_longest_path(replace(graph, overlap=None))).graph
     times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
     return SimulatedStep(job, graph, times)
 
 
 def build_provenance(plan: ResolvedPlan, job: Job, seed: int) -> dict[str, str | int]:
-    """Return the versions, profile and seed needed to reproduce a prediction."""
+    """Return the versions, plan hash, calibration profile and seed behind a prediction."""
     return {
         "rehearsal": VERSION,
         "python": sys.version.split()[0],
@@ -201,7 +206,7 @@ def split_out_offload_time(breakdown: Breakdown, extrapolation: StepExtrapolatio
 
 
 def _offload_wait_times(job: Job) -> dict[str, Seconds]:
-    """Return the mean time per GPU by kind of host task."""
+    """Return the mean time that a GPU waits for the CPU optimizer and for host copies."""
     sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
     num_gpus = sum(sim_rank.multiplicity for sim_rank in sim_ranks)
     op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)

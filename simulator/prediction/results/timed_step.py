@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes, raise_deadlock
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.extrapolation import (
     JobTimeline,
@@ -21,13 +21,13 @@ from rehearsal.simulator.prediction.step.job import (
     build_job_graph,
     lower_and_time,
 )
-from rehearsal.simulator.prediction.step.nic_limit import nic_wait_time
+from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
 from rehearsal.topologies.units import Seconds
 
 
 class TimedStep(NamedTuple):
-    """A simulated step, and the stalls that are added to its timeline.
+    """A simulated step, and its waits for shared NICs and for the data loader.
 
     Fields:
         step: The job and its timeline.
@@ -43,11 +43,11 @@ class TimedStep(NamedTuple):
 
     @property
     def step_time(self) -> Seconds:
-        """The step time including stalls."""
+        """The step time, including the waits for shared NICs and for the data loader."""
         return self.step[1].step_time + self.nic_wait + self.input_wait
 
 
-def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = longest_path) -> SimulatedStep:
+def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_path) -> SimulatedStep:
     """Simulate every op of a job.
 
     Raises:
@@ -69,7 +69,7 @@ def time_step(
     is_folded: bool = True,
     may_extrapolate: bool = True,
 ) -> TimedStep:
-    """Time a step, extrapolating if its pipeline reaches a steady state."""
+    """Simulate a step's time, extrapolating from a few micro-batches in a steady pipeline."""
 
     def simulate_timeline(job: Job) -> Timeline:
         return build_timeline(job, run_job(job).times)
@@ -85,7 +85,7 @@ def time_step(
 
 
 def time_full_step(job: Job, step_timeline: Timeline) -> TimedStep:
-    """Add the stalls to a step in which every op was simulated."""
+    """Add the NIC and data loader waits to a step in which every op was simulated."""
     step = (job, step_timeline)
     return _add_stalls(step, StepExtrapolation(step, step, 0))
 

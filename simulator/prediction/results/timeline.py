@@ -1,4 +1,4 @@
-"""The timeline of a step: the spans that engines produce and reports read."""
+"""The timeline of a step: the start and end time of every op on every simulated rank."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.simulator.engines.dependencies import get_workload_order
-from rehearsal.simulator.engines.graph import OpTimes
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
+from rehearsal.simulator.engines.op_graph import OpTimes
 from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.step_time import step_start_times, step_time
@@ -120,7 +120,7 @@ def build_timeline(job: Job, times: OpTimes) -> Timeline:
 
 
 def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
-    """Return each rank's activity without building spans, if no op was slowed."""
+    """Return each rank's compute and communication intervals for a step without contention."""
     order = get_workload_order(job.workload)
     ready, end, sequence_index = times.ready, times.end, order.sequence_indices
     is_compute = order.dependencies.is_compute
@@ -145,7 +145,7 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
 
 
 def _build_spans(job: Job, times: OpTimes) -> tuple[Span, ...]:
-    """Build the spans in the order of the job's ops."""
+    """Return one `Span` per op and rank, in the order of the job's ops."""
     times_by_sequence = {
         sequence: (float(timing.compute_time), float(timing.comm_time))
         for sequence, timing in job.timings.items()

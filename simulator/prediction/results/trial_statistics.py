@@ -13,12 +13,12 @@ _NUM_QUANTILES = 20
 
 
 def get_trial_metrics(result: Any) -> tuple[float, ...]:
-    """Return the metrics of a prediction that depend on the seed."""
+    """Return a prediction's step time and samples per second, which vary with the seed."""
     return tuple(getattr(result, metric) for metric in _TRIAL_METRICS)
 
 
 def summarize_trials(results: Sequence[tuple[float, ...]]) -> dict[str, object]:
-    """Return the median, 5th and 95th percentile of each trial metric."""
+    """Return the median, 5th and 95th percentile of step time and throughput over seeds."""
     summary: dict[str, object] = {"count": len(results)}
     for metric, values in zip(_TRIAL_METRICS, zip(*results, strict=True), strict=True):
         summary[metric] = percentiles(values)

@@ -1,4 +1,4 @@
-"""The inputs of a run: its workers, their local steps and the cluster."""
+"""The inputs of a multi-worker simulation: the workers, their steps and the cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from rehearsal.models.kernel_work import memory_kernel
-from rehearsal.simulator.lowering.data_parallel.compression import (
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
     compression_kernels,
@@ -17,11 +17,11 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
 )
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
-from rehearsal.simulator.planning.workers import WorkerLayout
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.runs.history import RunHistory
-from rehearsal.simulator.prediction.runs.step_times import sample_step_times
+from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
+from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
@@ -34,7 +34,7 @@ _FP32_BYTES = 4  # workers keep exchanged parameters in fp32
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RunContext:
-    """Everything that a synchronization scheme needs to know about its run.
+    """The plan, cluster and worker step times from which a multi-worker run is simulated.
 
     Fields:
         workers: Layout of the workers on the nodes.
@@ -124,7 +124,7 @@ class RunContext:
 
     @cached_property
     def node_links(self) -> NodeLinks | None:
-        """The inter-node topology graph, or None if nodes are on a plain switch."""
+        """The inter-node network topology, or None for an ideal non-blocking network."""
         section = self.plan.cluster
         is_graph = section.network and section.network.topology != "switch"
         if section.nodes == 1 or not is_graph or self.sync.bandwidth is not None:
@@ -161,7 +161,7 @@ class RunContext:
 
     @cached_property
     def gradients(self) -> GradBuffer:
-        """The full gradients of one worker."""
+        """The element count and element size of one worker's unsharded gradients."""
         dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
         return GradBuffer(self.num_parameters, dtype_bytes)
 
@@ -187,7 +187,7 @@ class RunContext:
 
     @cached_property
     def parameter_bytes(self) -> Bytes:
-        """The size of all parameters as sent."""
+        """The bytes of all parameters in the training precision, as workers exchange them."""
         return self.num_parameters * get_dtype_bytes(self.plan.training.precision)
 
     @cached_property

@@ -39,14 +39,14 @@ def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -
     if kind == "random" and num_workers > _RANDOM_GRAPH_THRESHOLD:
         return _random_graph(num_workers, Random(seed))  # noqa: S311 - not cryptographic
     # A ring, which also replaces wheels and random graphs of too few workers.
-    return [_unique((i + 1) % num_workers, (i - 1) % num_workers) for i in range(num_workers)]
+    return [_deduplicate((i + 1) % num_workers, (i - 1) % num_workers) for i in range(num_workers)]
 
 
 _WHEEL_THRESHOLD = 3
 _RANDOM_GRAPH_THRESHOLD = 4
 
 
-def _unique(*workers: int) -> list[int]:
+def _deduplicate(*workers: int) -> list[int]:
     return list(dict.fromkeys(workers))
 
 
@@ -86,7 +86,7 @@ def gossip_rounds(exchange: GossipAlgorithm, graph: NeighborLists) -> Sequence[N
         graph: The receivers of each worker.
 
     >>> gossip_rounds("sgp", build_neighbor_graph("exponential", 4))
-    [[[3], [0], [1], [2]], [[2], [3], [0], [1]]]
+    [[[3], [0],, [2]], [[2], [3], [0], [1]]]
     """
     if exchange == "d-psgd":
         return [reverse_graph(graph)]
@@ -116,7 +116,7 @@ def to_undirected(graph: NeighborLists) -> NeighborLists:
     [[1, 2], [2, 0], [0, 1]]
     """
     receivers_and_senders = zip(graph, reverse_graph(graph), strict=True)
-    return [_unique(*receivers, *senders) for receivers, senders in receivers_and_senders]
+    return [_deduplicate(*receivers, *senders) for receivers, senders in receivers_and_senders]
 
 
 def spectral_gap(graph: NeighborLists) -> Ratio:

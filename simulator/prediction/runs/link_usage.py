@@ -38,7 +38,7 @@ class RunLinkUsage:
         return self.rates / self.links.routed_network.bandwidth
 
     def busiest(self, count: int) -> list[tuple[str, BytesPerSecond, Ratio]]:
-        """Return the name, rate and utilization of the `count` busiest links."""
+        """Return the name, traffic [B/s] and utilization of the `count` busiest links."""
         routed_network, utilization = self.links.routed_network, self.utilization
         order = np.argsort(-utilization, kind="stable")[:count].tolist()
         return [
@@ -47,7 +47,7 @@ class RunLinkUsage:
         ]
 
     def to_json(self) -> dict[str, list[Any]]:
-        """Return one list per column, with one value per link, in SI units."""
+        """Return the links' names, traffic [B/s] and utilization as parallel lists."""
         routed_network = self.links.routed_network
         return {
             "link": [routed_network.link_name(link) for link in range(len(self.rates))],
@@ -59,25 +59,33 @@ class RunLinkUsage:
 def compute_link_usage(
     context: RunContext, scheme: SchemeTiming, links: NodeLinks, worker_rates: Sequence[WorkerRates]
 ) -> RunLinkUsage:
-    """Compute the link traffic of the workers' exchanges and of their own steps."""
-    rates = np.zeros(len(links.routed_network.bandwidth))
+    """Compute each link's mean traffic from messages between and within workers."""
+    link_rates = np.zeros(len(links.routed_network.bandwidth))
     for worker_index, worker_rate in enumerate(worker_rates):
         step = context.worker_steps[worker_index]
         if context.workers.nodes_per_worker > 1:
             first_device = worker_index * context.workers.devices_per_worker
-            rates += worker_rate.steps_per_s * _step_link_bytes(step, first_device)[: len(rates)]
+            link_rates += (
+                worker_rate.steps_per_s * _step_link_bytes(step, first_device)[: len(link_rates)]
+            )
     if isinstance(scheme, LocalSgdScheme):
-        return RunLinkUsage(links, rates + scheme.link_rates(worker_rates))
-    received = np.array([worker_rate.received_bytes_per_s for worker_rate in worker_rates])
+        return RunLinkUsage(links, link_rates + scheme.link_rates(worker_rates))
+    received_rates = np.array([worker_rate.received_bytes_per_s for worker_rate in worker_rates])
     if isinstance(scheme, GossipScheme) or context.sync.centre == "neighbors":
-        graph = build_gossip_graph(context)
-        senders = reverse_graph(graph) if isinstance(scheme, GossipScheme) else to_undirected(graph)
-        rates += links.link_loads(neighbor_messages(context, senders), received)
+        gossip_graph = build_gossip_graph(context)
+        senders = (
+            reverse_graph(gossip_graph)
+            if isinstance(scheme, GossipScheme)
+            else to_undirected(gossip_graph)
+        )
+        link_rates += links.link_loads(neighbor_messages(context, senders), received_rates)
     else:
         pushes = server_messages(context)
-        sent = np.array([worker_rate.sent_bytes_per_s for worker_rate in worker_rates])
-        rates += links.link_loads(pushes, sent) + links.link_loads(pushes.replies, received)
-    return RunLinkUsage(links, rates)
+        sent_rates = np.array([worker_rate.sent_bytes_per_s for worker_rate in worker_rates])
+        link_rates += links.link_loads(pushes, sent_rates) + links.link_loads(
+            pushes.replies, received_rates
+        )
+    return RunLinkUsage(links, link_rates)
 
 
 def _step_link_bytes(step: Prediction, first_device: int) -> FloatArray:

@@ -28,10 +28,10 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
             # have the eigenvalues 1 and 0.
             return _circulant_second_eigenvalue(graph, weight, 1)
     edges = [(worker, neighbor) for worker, neighbors in enumerate(graph) for neighbor in neighbors]
-    rows, columns = np.array(edges).T
+    worker_indices, neighbor_indices = np.array(edges).T
     weights, diagonal = np.array([weight(*edge) for edge in edges]), np.arange(num_workers)
-    values = np.append(weights, 1 - np.bincount(rows, weights, num_workers))
-    indices = np.append(rows, diagonal), np.append(columns, diagonal)
+    values = np.append(weights, 1 - np.bincount(worker_indices, weights, num_workers))
+    indices = np.append(worker_indices, diagonal), np.append(neighbor_indices, diagonal)
     if num_workers <= _MAX_DENSE_WORKERS:
         dense = np.zeros((num_workers, num_workers))
         dense[indices] = values
@@ -57,12 +57,12 @@ def _is_circulant(graph: _AdjacencyList) -> bool:
 def _circulant_second_eigenvalue(
     graph: _AdjacencyList, weight: _WeightFunction, first_worker: int
 ) -> float:
-    """Return the largest |eigenvalue| of the non-constant modes from `first_worker` on.
+    """Return the second largest |eigenvalue| of the circulant block from `first_worker` on.
 
     The eigenvalues of a circulant matrix are the DFT of its first row.
     """
-    row = np.zeros(len(graph))
+    first_matrix_row = np.zeros(len(graph))
     neighbors = list(graph[first_worker])
-    row[neighbors] = [weight(first_worker, neighbor) for neighbor in neighbors]
-    row[first_worker] = 1 - row.sum()
-    return float(abs(np.fft.fft(row[first_worker:])[1:]).max())
+    first_matrix_row[neighbors] = [weight(first_worker, neighbor) for neighbor in neighbors]
+    first_matrix_row[first_worker] = 1 - first_matrix_row.sum()
+    return float(abs(np.fft.fft(first_matrix_row[first_worker:])[1:]).max())

@@ -1,4 +1,4 @@
-"""The network between the nodes of workers and servers: a topology graph, or a switch's ports."""
+"""The inter-node network that workers and parameter servers share, and routes over it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import numpy as np
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping.node_links import compute_host_limits
+from rehearsal.simulator.engines.mapping.node_bandwidth import compute_host_limits
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.shared_routes import build_shared_routes
+from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.pricing.link_fits import connection_bandwidth, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import connection_bandwidth, nic_bandwidth
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
@@ -31,7 +31,7 @@ _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
 
 
 class NodeMessages(NamedTuple):
-    """Messages between nodes, each with a `fraction` of the bytes of a group sent together."""
+    """Inter-node messages as parallel arrays; each carries a `fraction` of its group's bytes."""
 
     group: IntArray
     sender: IntArray
@@ -59,7 +59,7 @@ class NodeMessages(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class NodeLinks:
-    """The plan's network as seen by its nodes.
+    """The plan's inter-node topology with per-node rate limits, addressed by node index.
 
     Fields:
         rails: Network hosts per node.
@@ -74,15 +74,17 @@ class NodeLinks:
 
     @classmethod
     def from_cluster(
-        cls, section: ClusterSection, cluster: Cluster, profile: Profile, seed: int
+        cls, cluster_section: ClusterSection, cluster: Cluster, profile: Profile, seed: int
     ) -> NodeLinks:
-        """Build the links of a cluster with the profile's achieved rates."""
-        rates = LinkBandwidths(
+        """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
+        link_bandwidths = LinkBandwidths(
             nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
         )
-        routed_network = build_routed_network(section, rates, seed=seed)
-        is_rail_optimized = section.network and section.network.topology == "rail-optimized"
-        rails = section.devices_per_node if is_rail_optimized else 1
+        routed_network = build_routed_network(cluster_section, link_bandwidths, seed=seed)
+        is_rail_optimized = (
+            cluster_section.network and cluster_section.network.topology == "rail-optimized"
+        )
+        rails = cluster_section.devices_per_node if is_rail_optimized else 1
         host_limits = compute_host_limits(routed_network, cluster, profile, rails)
         return cls(
             routed_network=routed_network,
@@ -104,23 +106,23 @@ class NodeLinks:
         """
         routed_network, network = self.routed_network, self.routed_network.network
         host_bandwidths = network.bandwidth[network.source < network.num_hosts]
-        ratio = compute_oversubscription(network)
+        oversubscription = compute_oversubscription(network)
         return (
-            ratio is not None
-            and ratio <= _EQUAL_RATE_TOLERANCE
+            oversubscription is not None
+            and oversubscription <= _EQUAL_RATE_TOLERANCE
             and routed_network.spread == "split"
             and not routed_network.failed
             and float(host_bandwidths.max()) <= float(host_bandwidths.min()) * _EQUAL_RATE_TOLERANCE
         )
 
     def routes(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
-        """Return the fraction of each group's bytes on each link, and its latency.
+        """Return the fraction of each message group's bytes on each link, and its latency.
 
         Raises:
             Infeasible: Failed links separate a sender from its receiver.
         """
         num_links = len(self.bandwidth)
-        keys, fractions = [np.zeros(0, np.int64)], [np.zeros(0)]
+        batch_ids, batch_fractions = [np.zeros(0, np.int64)], [np.zeros(0)]
         latency = np.zeros(num_groups)
         endpoints, groups, message_fractions = self._to_host_pairs(messages)
         for batch_start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
@@ -133,23 +135,25 @@ class NodeLinks:
             group, message_fraction = groups[batch], message_fractions[batch]
             np.maximum.at(latency, group, batch_routes.latency)
             # Encode (group, link) as one integer, so that `np.unique` sorts and merges both.
-            hop_keys = np.repeat(group, hops) * num_links + batch_routes.link
-            key, inverse = np.unique(hop_keys, return_inverse=True)
-            keys.append(key)
+            hop_ids = np.repeat(group, hops) * num_links + batch_routes.link
+            group_link_id, inverse = np.unique(hop_ids, return_inverse=True)
+            batch_ids.append(group_link_id)
             hop_fractions = batch_routes.fraction * np.repeat(message_fraction, hops)
-            fractions.append(segment_sum(inverse, hop_fractions, len(key)))
-        key, inverse = np.unique(np.concatenate(keys), return_inverse=True)
-        fraction = segment_sum(inverse, np.concatenate(fractions), len(key))
-        offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_links)
-        return Flows(offsets, key % num_links, fraction, np.ones(num_groups)), latency.tolist()
+            batch_fractions.append(segment_sum(inverse, hop_fractions, len(group_link_id)))
+        group_link_id, inverse = np.unique(np.concatenate(batch_ids), return_inverse=True)
+        link_fraction = segment_sum(inverse, np.concatenate(batch_fractions), len(group_link_id))
+        offsets = np.searchsorted(group_link_id, np.arange(num_groups + 1) * num_links)
+        return Flows(
+            offsets, group_link_id % num_links, link_fraction, np.ones(num_groups)
+        ), latency.tolist()
 
     def link_loads(self, messages: NodeMessages, amounts: FloatArray) -> FloatArray:
         """Return the load on every link, given the amount that each group sends."""
-        endpoints, group, fraction = self._to_host_pairs(messages)
-        return compute_link_loads(self.routed_network, endpoints, fraction * amounts[group])
+        endpoints, group, byte_fraction = self._to_host_pairs(messages)
+        return compute_link_loads(self.routed_network, endpoints, byte_fraction * amounts[group])
 
     def _to_host_pairs(self, messages: NodeMessages) -> tuple[IntArray, IntArray, FloatArray]:
-        """Return host pairs, groups and fractions. Messages stay on their rail."""
+        """Split each node-to-node message evenly over the rails, as host pairs with fractions."""
         rail = np.tile(np.arange(self.rails), len(messages.group))
         nodes = np.stack([messages.sender, messages.receiver], 1)
         endpoints = np.repeat(nodes, self.rails, axis=0) * self.rails + rail[:, np.newaxis]
@@ -178,12 +182,18 @@ class NodePorts(NamedTuple):
         """Return the fraction of each group's bytes on each port, and zero latencies."""
         num_ports = 2 * self.num_nodes
         is_remote = messages.sender != messages.receiver
-        group, sender, receiver, message_fraction = (column[is_remote] for column in messages)
+        group, sender, receiver, message_fraction = (
+            message_field[is_remote] for message_field in messages
+        )
         port = np.append(sender, self.num_nodes + receiver)
-        key, inverse = np.unique(np.tile(group, 2) * num_ports + port, return_inverse=True)
-        fraction = segment_sum(inverse, np.tile(message_fraction, 2), len(key))
-        offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_ports)
-        return Flows(offsets, key % num_ports, fraction, np.ones(num_groups)), [0.0] * num_groups
+        group_port_id, inverse = np.unique(
+            np.tile(group, 2) * num_ports + port, return_inverse=True
+        )
+        port_fraction = segment_sum(inverse, np.tile(message_fraction, 2), len(group_port_id))
+        offsets = np.searchsorted(group_port_id, np.arange(num_groups + 1) * num_ports)
+        return Flows(offsets, group_port_id % num_ports, port_fraction, np.ones(num_groups)), [
+            0.0
+        ] * num_groups
 
 
 class NeighborLinks:

@@ -1,4 +1,4 @@
-"""The inter-node messages that make up the exchanges of workers."""
+"""Expand the exchanges of workers and parameter servers into node-to-node messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segm
 
 
 def server_messages(context: RunContext) -> NodeMessages:
-    """Return the messages of a push: one group per worker, one message per server.
+    """Return the inter-node messages of a gradient push from every worker to every server.
 
     Servers are spread evenly over the cluster's nodes, or over dedicated hosts that follow them. A
     multi-node worker sends equally from all its nodes.
@@ -32,9 +32,11 @@ def server_messages(context: RunContext) -> NodeMessages:
     )
     shard_sizes = np.ones(num_servers)
     if sync.whole_variables:
-        sizes = variable_sizes(context.median_step.job.model)
+        tensor_sizes = variable_sizes(context.median_step.job.model)
         shard_sizes = segment_sum(
-            np.array(assign_variables(sizes, num_servers)), np.array(sizes), num_servers
+            np.array(assign_variables(tensor_sizes, num_servers)),
+            np.array(tensor_sizes),
+            num_servers,
         )
     # With whole variables, a server may hold nothing and then gets no messages.
     server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
@@ -48,23 +50,25 @@ def server_messages(context: RunContext) -> NodeMessages:
 
 
 def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessages:
-    """Return one message group for everything that a worker receives in a round.
+    """Return the inter-node messages of gossip, grouped by round and receiving worker.
 
     `senders` lists each worker's senders, with all rounds concatenated.
     """
-    counts = [len(peers) for peers in senders]
-    group = np.repeat(np.arange(len(senders)), counts)
+    num_senders = [len(peers) for peers in senders]
+    group = np.repeat(np.arange(len(senders)), num_senders)
     source_workers = np.array([peer for peers in senders for peer in peers], np.int64)
     target_workers = group % context.workers.num_workers
-    fraction = 1 / np.repeat(np.maximum(counts, 1.0), counts)
-    return _worker_messages_by_node(context, group, source_workers, target_workers, fraction)
+    byte_fraction = 1 / np.repeat(np.maximum(num_senders, 1.0), num_senders)
+    return _worker_messages_by_node(context, group, source_workers, target_workers, byte_fraction)
 
 
 def pair_messages(context: RunContext, pairs: Sequence[tuple[int, int]]) -> NodeMessages:
     """Return one message group per pair of workers, covering both directions."""
-    first, second = np.array(pairs, np.int64).T
-    group, fraction = np.arange(len(pairs)), np.ones(len(pairs))
-    return _worker_messages_by_node(context, group, first, second, fraction).with_replies(0)
+    initiators, peers = np.array(pairs, np.int64).T
+    group, byte_fraction = np.arange(len(pairs)), np.ones(len(pairs))
+    return _worker_messages_by_node(context, group, initiators, peers, byte_fraction).with_replies(
+        0
+    )
 
 
 def _worker_messages_by_node(

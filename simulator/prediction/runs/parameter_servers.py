@@ -1,12 +1,12 @@
-"""Parameter servers in a run: shared network ports and a queue of updates.
+"""Simulated parameter servers: shared network ports and a queue of updates.
 
 Every server holds an equal shard of the parameters, so all act in lockstep and one queue represents
 them. If variables are not split, workers wait for the server with the largest shard, and the queue
 represents that one.
 
-On a topology graph, each worker has its own routes to all servers, and a push or pull progresses
-equally on all of them. Per-worker routes are also used on a switch if only a few nodes host a
-server, because the workers on those nodes send less over the network.
+On a network topology, each worker has its own routes to all servers, and a push or pull progresses
+equally on all of them. Per-worker routes are also used on an ideal non-blocking network if only a
+few nodes host a server, because the workers on those nodes send less over the network.
 
 Limits: workers on one node get equal fractions of its NICs. A multi-node worker sends equally from
 all its nodes. Servers apply compressed gradients in the same time as dense ones.
@@ -19,17 +19,20 @@ from typing import Any, NamedTuple, Protocol
 
 import simpy
 
-from rehearsal.simulator.cost_models.formulas.servers import host_copy_time, host_reduce_time
+from rehearsal.simulator.cost_models.formulas.parameter_server import (
+    host_copy_time,
+    host_reduce_time,
+)
 from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
-from rehearsal.simulator.engines.network.shared_routes import build_shared_routes
 from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing import link_fits
-from rehearsal.simulator.pricing.link_fits import get_link_fit
+from rehearsal.simulator.pricing import link_calibration
+from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.pricing.parameter_servers import (
     effective_num_servers,
     server_reduce_bandwidth,
@@ -58,7 +61,7 @@ class PushPayload(NamedTuple):
 
 
 class ParameterServers:
-    """The parameter servers of a run.
+    """The simulated parameter servers, which serve pulls and apply pushed gradients in order.
 
     Fields:
         version: Number of updates so far.
@@ -146,7 +149,7 @@ class _ServerRoute(NamedTuple):
 
 
 class _FlowNetwork(Protocol):
-    """A network that carries flows of several kinds."""
+    """A simulated network in which concurrent pushes and pulls share bandwidth."""
 
     def start(self, kind: int, size: Bytes, /) -> Any:
         """Start a message and return the event of its arrival."""
@@ -227,7 +230,7 @@ def is_single_node(context: RunContext) -> bool:
 
 
 def has_few_colocated_servers(context: RunContext) -> bool:
-    """Return whether workers on a server's node send notably less than the others."""
+    """Return whether only a few worker nodes host a server, which makes traffic asymmetric."""
     num_servers, num_nodes = context.sync.servers, context.inter_worker_cluster.num_nodes
     are_few = (num_servers or num_nodes) < min(num_nodes, _MAX_FEW_SERVERS)
     return are_few and not context.sync.dedicated_servers
@@ -270,6 +273,6 @@ def build_shared_ports(context: RunContext) -> list[SharedPort]:
 
 def node_bandwidth(context: RunContext) -> BytesPerSecond:
     """Return the total rate of a node's NICs in one direction."""
-    return link_fits.node_bandwidth(
+    return link_calibration.node_bandwidth(
         context.inter_worker_cluster, context.profile, is_collective=False
     )

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.workers import WorkerLayout
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.planning.worker_layout import WorkerLayout
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, spectral_gap
-from rehearsal.simulator.prediction.runs.transfers import WorkerMessageStats
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
+from rehearsal.simulator.prediction.runs.worker_transfers import WorkerMessageStats
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Staleness(NamedTuple):
-    """Statistics of the updates between reading parameters and applying a gradient."""
+    """The mean, percentiles and maximum of gradient staleness, counted in updates."""
 
     mean: float
     p50: float
@@ -33,22 +33,22 @@ class Staleness(NamedTuple):
     @classmethod
     def from_histogram(cls, counts: Mapping[int, int]) -> Staleness:
         """Summarize a histogram of staleness values."""
-        total = sum(counts.values())
-        if not total:
+        num_gradients = sum(counts.values())
+        if not num_gradients:
             return cls(0.0, 0.0, 0.0, 0.0)
-        mean = sum(value * count for value, count in counts.items()) / total
-        median, p99 = (_quantile(counts, quantile * total) for quantile in (0.5, 0.99))
+        mean = sum(value * count for value, count in counts.items()) / num_gradients
+        median, p99 = (_quantile(counts, quantile * num_gradients) for quantile in (0.5, 0.99))
         return cls(mean, median, p99, float(max(counts)))
 
 
-def _quantile(counts: Mapping[int, int], rank: float) -> float:
-    """Return the smallest value whose cumulative count reaches `rank`."""
+def _quantile(histogram: Mapping[int, int], target_count: float) -> float:
+    """Return the smallest histogram value whose cumulative count reaches `target_count`."""
     cumulative = 0
-    for value in sorted(counts):
-        cumulative += counts[value]
-        if cumulative >= rank:
+    for value in sorted(histogram):
+        cumulative += histogram[value]
+        if cumulative >= target_count:
             return float(value)
-    return float(max(counts))
+    return float(max(histogram))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -125,7 +125,7 @@ class RunRecord:
         return Staleness.from_histogram(sum(self.staleness, Counter()))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the record as a dict in SI units."""
+        """Return the run's throughput, utilization and staleness as a dict in SI units."""
         staleness = [Staleness.from_histogram(histogram) for histogram in self.staleness]
         exchanges = [asdict(row) for row in self.exchanges_per_period]
         return {

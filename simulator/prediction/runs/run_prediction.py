@@ -14,28 +14,28 @@ from rehearsal.simulator.planning.node_devices import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sample_lengths import useful_fill
-from rehearsal.simulator.planning.workers import even_worker_layout, thread_worker_layout
+from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
+from rehearsal.simulator.planning.worker_layout import even_worker_layout, thread_worker_layout
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
 from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.link_usage import compute_link_usage
 from rehearsal.simulator.prediction.runs.record import RunRecord
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
-from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
-from rehearsal.simulator.prediction.runs.transfers import build_worker_message_stats
+from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import (
     WorkerStepPredictor,
     apply_memory_settings,
     compute_node_slowdowns,
-    independent_step_specs,
-    synchronous_step_specs,
+    independent_worker_plans,
+    synchronous_worker_plans,
 )
+from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
@@ -53,7 +53,7 @@ def simulate_run(plan: ResolvedPlan, *, engine: Engine, seed: int) -> Prediction
 
 
 def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunContext:
-    """Lay out the workers and predict their local steps. See `simulate_run`."""
+    """Assign workers to nodes and predict each one's local step. See `simulate_run`."""
     scheme_type = SCHEMES[plan.synchronization.scheme]
     has_independent_workers = plan.synchronization.spec.has_independent_workers
     cluster = build_cluster(plan.cluster, has_grpc=plan.source.has_grpc, by_host=True)
@@ -66,24 +66,26 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
         workers = thread_worker_layout(cluster)
         profile = _per_core_profile(plan.profile, cluster.device)
     predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
-    step_specs = synchronous_step_specs(plan)
+    worker_plans = synchronous_worker_plans(plan)
     if has_independent_workers:
         has_optimizer = scheme_type.has_optimizer
-        step_specs = independent_step_specs(plan, workers, predict, has_optimizer=has_optimizer)
+        worker_plans = independent_worker_plans(plan, workers, predict, has_optimizer=has_optimizer)
     if has_mixed_devices(plan.cluster):
-        step_specs = apply_memory_settings(
-            step_specs, _mixed_device_worker_plan(plan, step_specs[0].plan).source
+        worker_plans = apply_memory_settings(
+            worker_plans, _mixed_device_worker_plan(plan, worker_plans[0].plan).source
         )
-    # Step specs hash by identity, so workers that share one are predicted once.
-    step_by_spec = {step_spec: predict(step_spec) for step_spec in dict.fromkeys(step_specs)}
+    # Worker plans hash by identity, so workers that share one are predicted once.
+    step_by_plan = {
+        placed_plan: predict(placed_plan) for placed_plan in dict.fromkeys(worker_plans)
+    }
     return RunContext(
         plan=plan,
         cluster=cluster,
         workers=workers,
-        worker_steps=tuple(step_by_spec[step_spec] for step_spec in step_specs),
+        worker_steps=tuple(step_by_plan[placed_plan] for placed_plan in worker_plans),
         seed=seed,
         node_slowdowns=compute_node_slowdowns(
-            plan.cluster, step_specs[0], step_by_spec[step_specs[0]], predict
+            plan.cluster, worker_plans[0], step_by_plan[worker_plans[0]], predict
         ),
     )
 
@@ -108,7 +110,7 @@ def _find_peak_memory(context: RunContext) -> tuple[ResolvedPlan, DevicePeak]:
 
 
 def _per_core_profile(profile: Profile, device: Device) -> Profile:
-    """Return the profile of one core while all cores share the memory bandwidth."""
+    """Return the calibration profile of one CPU core, with its share of memory bandwidth."""
     num_cores = device.num_units
     return replace(
         profile,
@@ -152,7 +154,7 @@ def _build_run_prediction(
     useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
     step_time = context.steps_per_batch / useful_steps_per_s
     exposed_time = max(1 - record.compute_fraction - record.wait_fraction, 0.0) * step_time
-    message_rows = build_worker_message_stats(
+    message_stats = build_worker_message_stats(
         scheme.transfers(worker_rates), plan.world_size, step_time, exposed_time
     )
     relative_speed = step.step_time_s / step_time
@@ -168,7 +170,7 @@ def _build_run_prediction(
         status="completed" if fits else "out_of_memory",
         step_time_s=step_time,
         samples_per_s=plan.batch.global_ / step_time,
-        tokens_per_s=padded_tokens * useful_fill(plan).token_fraction / step_time,
+        tokens_per_s=padded_tokens * non_padding_work_fractions(plan).token_fraction / step_time,
         mfu=step.mfu * relative_speed * work_per_worker * peak_ratio,
         hfu=step.hfu * relative_speed * work_per_worker * peak_ratio,
         world_size=plan.world_size,
@@ -181,7 +183,7 @@ def _build_run_prediction(
         interval_kind=interval.kind,
         is_interval_measured=interval.is_measured,
         provenance={**step.provenance, "plan_sha256": plan.source.content_hash},
-        run=replace(record, messages=message_rows),
+        run=replace(record, messages=message_stats),
     )
 
 

@@ -11,9 +11,9 @@ import simpy
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates, combine_phases
-from rehearsal.simulator.process.limits import SimulationCost, check_limits, cpu_time_limit
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.topologies.units import Ratio, Seconds, format_duration
 
 SimProcess = Generator[simpy.Event, Any, None]
@@ -29,7 +29,7 @@ _PERIOD_KEYS = ("n_push", "n_fetch", "bound", "period", "portions")
 
 
 class RunSimulation:
-    """The workers of one scheme in one SimPy environment."""
+    """A SimPy simulation of all workers under one synchronization scheme."""
 
     def __init__(self, context: RunContext, period: int, *, is_lockstep: bool = False) -> None:
         """Create idle workers.
@@ -58,13 +58,17 @@ class RunSimulation:
 
     @property
     def worker_rates(self) -> tuple[WorkerRates, ...]:
-        """The measured rates of each worker."""
+        """The measured step rate, utilization and traffic of each worker."""
         rates = tuple(worker.measure_rates() for worker in self.workers)
         if self._initial_phase is None:
             return rates
-        initial_run, fraction = self._initial_phase
+        initial_run, initial_step_fraction = self._initial_phase
         return tuple(
-            map(partial(combine_phases, fraction=fraction), initial_run.worker_rates, rates)
+            map(
+                partial(combine_phases, fraction=initial_step_fraction),
+                initial_run.worker_rates,
+                rates,
+            )
         )
 
     def set_initial_phase(self, initial_run: RunSimulation, fraction: Ratio) -> None:
@@ -95,7 +99,7 @@ class RunSimulation:
         self._run_within_limit()
 
     def _run_within_limit(self) -> None:
-        """Run to the end, unless the projected CPU time is far above the limit.
+        """Run the simulation to its end, unless its projected CPU time far exceeds the limit.
 
         The number of events depends on how workers delay each other, so it cannot be checked in
         advance.
@@ -103,8 +107,8 @@ class RunSimulation:
         Raises:
             TooExpensive: The projected CPU time is well beyond the limit.
         """
-        limit, start_time, num_events = cpu_time_limit(), process_time(), 0
-        next_check, step, finished = limit * _PROJECTION_INTERVAL, self.env.step, self._finished
+        cpu_limit, start_time, num_events = cpu_time_limit(), process_time(), 0
+        next_check, step, finished = cpu_limit * _PROJECTION_INTERVAL, self.env.step, self._finished
         # SimPy sets `callbacks` to None once an event has been processed.
         while finished.callbacks is not None:
             step()
@@ -113,20 +117,22 @@ class RunSimulation:
                 continue
             if (cpu_time := process_time() - start_time) < next_check:
                 continue
-            next_check = cpu_time + limit * _PROJECTION_INTERVAL
+            next_check = cpu_time + cpu_limit * _PROJECTION_INTERVAL
             projections = self._project_cpu_time(cpu_time, num_events)
-            check_limits(cost for cost in projections if cost.cpu_time > _CPU_LIMIT_MARGIN * limit)
+            check_limits(
+                cost for cost in projections if cost.cpu_time > _CPU_LIMIT_MARGIN * cpu_limit
+            )
 
     def _project_cpu_time(self, cpu_time: Seconds, num_events: int) -> Iterator[SimulationCost]:
-        """Yield lower bounds on the CPU time of the whole run."""
+        """Yield lower bounds on the CPU time that the whole simulation will take."""
         sync, history = self.context.sync, self.context.history
         num_workers, steps_done = len(self.workers), sum(worker.steps for worker in self.workers)
         steps_needed = _WARMUP_PERIODS * self._period * num_workers
         if history is not None and not self._cycle_steps:  # else it may be extrapolated
             steps_needed = history.target_steps
         if _MIN_PERIODS_PER_WORKER * num_workers < steps_done < steps_needed:
-            names = [name for name in _PERIOD_KEYS if name in sync.spec.keys]
-            name = max(names, key=lambda name: getattr(sync, name) or 0, default=None)
+            period_settings = [name for name in _PERIOD_KEYS if name in sync.spec.keys]
+            name = max(period_settings, key=lambda name: getattr(sync, name) or 0, default=None)
             yield SimulationCost(
                 cpu_time * steps_needed / steps_done,
                 f"synchronization.{name or 'scheme'}",
@@ -169,7 +175,7 @@ class RunSimulation:
         history.add(ParameterEvent(self.env.now, kind, worker, steps_done, target))
 
     def end_period(self, worker: SimulatedWorker) -> None:
-        """Mark the end of a worker's period, and finish the run once enough are measured.
+        """Mark the end of a worker's cycle of steps and exchanges; stop once enough are measured.
 
         A run with a history finishes when the history is complete.
         """

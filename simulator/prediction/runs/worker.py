@@ -29,7 +29,7 @@ class WorkerSnapshot(NamedTuple):
 
 
 class SimulatedWorker:
-    """A group of devices that step together.
+    """A simulated group of devices that step together, with counters of its time and bytes.
 
     Fields:
         steps: Steps started so far.
@@ -114,7 +114,7 @@ class SimulatedWorker:
 
     @property
     def is_measured(self) -> bool:
-        """Whether the worker has completed a period after its warm-up."""
+        """Whether the worker has completed a cycle of steps and exchanges after its warm-up."""
         return self._last_snapshot is not None
 
     def record_staleness(self, staleness: int) -> None:
@@ -127,7 +127,7 @@ class SimulatedWorker:
         self._lost_steps += 1
 
     def end_period(self) -> None:
-        """Take a snapshot at the end of a period of steps and exchanges."""
+        """Snapshot the worker's counters at the end of a cycle of steps and exchanges."""
         snapshot = WorkerSnapshot(
             self._env.now,
             self.steps,
@@ -146,13 +146,13 @@ class SimulatedWorker:
             self._first_snapshot = snapshot
 
     def measure_rates(self) -> WorkerRates:
-        """Return the rates between the first and the last snapshot."""
+        """Return the worker's step rate, utilization and traffic since the end of its warm-up."""
         assert self._first_snapshot is not None
         assert self._last_snapshot is not None
-        first, last = self._first_snapshot, self._last_snapshot
-        elapsed = last.time - first.time
+        first_snapshot, last_snapshot = self._first_snapshot, self._last_snapshot
+        elapsed = last_snapshot.time - first_snapshot.time
         # This relies on `WorkerSnapshot` and `WorkerRates` having the same field order.
-        counters = zip(first[1:], last[1:], strict=True)
+        counters = zip(first_snapshot[1:], last_snapshot[1:], strict=True)
         return WorkerRates(*((end - start) / elapsed for start, end in counters))
 
 
@@ -174,9 +174,11 @@ class WorkerRates(NamedTuple):
 
 
 def combine_phases(first: WorkerRates, second: WorkerRates, fraction: Ratio) -> WorkerRates:
-    """Return the mean rates of a run that does `fraction` of its steps at `first`."""
+    """Return a worker's mean rates if `fraction` of its steps run at the rates `first`."""
     first_duration = fraction / first.steps_per_s
     second_duration = (1 - fraction) / second.steps_per_s
-    pairs = zip(first, second, strict=True)
+    rate_pairs = zip(first, second, strict=True)
     duration = first_duration + second_duration
-    return WorkerRates(*((first_duration * a + second_duration * b) / duration for a, b in pairs))
+    return WorkerRates(
+        *((first_duration * a + second_duration * b) / duration for a, b in rate_pairs)
+    )

@@ -35,7 +35,7 @@ class SimilaritySearchPlan(PlanFile):
 
     @override
     def _derive_values(self) -> None:
-        """Raise `PlanError` if the sections conflict."""
+        """Raise `PlanError` if the search settings conflict with each other or the cluster."""
         sections = {name: getattr(self, name) for name in type(self).model_fields}
         issues = find_search_issues(sections)
         if issues:
@@ -57,8 +57,8 @@ class SimilaritySearchPlan(PlanFile):
 
     def dump(self) -> str:
         """Return the plan as TOML text, including defaults."""
-        tables = self.model_dump(by_alias=True, exclude_none=True)
-        return to_toml(self.written(tables))
+        plan_data = self.model_dump(by_alias=True, exclude_none=True)
+        return to_toml(self.written(plan_data))
 
 
 def find_search_issues(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
@@ -85,20 +85,22 @@ def _iter_cluster_issues(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 
 def _iter_index_issues(search: SimilaritySearchSection) -> Iterator[PlanIssue]:
-    key = "similarity_search"
+    section_name = "similarity_search"
     if search.probes > search.cells:
         problem = f"{search.probes:,} probes exceed the {search.cells:,} cells"
-        yield PlanIssue(f"{key}.probes", problem, "use at most one probe per cell")
+        yield PlanIssue(f"{section_name}.probes", problem, "use at most one probe per cell")
     if search.dimension % search.code_bytes:
         problem = f"{search.code_bytes} does not divide the dimension {search.dimension}"
         hint = "use a divisor of similarity_search.dimension"
-        yield PlanIssue(f"{key}.code_bytes", problem, hint)
+        yield PlanIssue(f"{section_name}.code_bytes", problem, hint)
     if search.multi_index and isqrt(search.cells) ** 2 != search.cells:
         problem = f"a multi-index needs a square number of cells, not {search.cells:,}"
-        yield PlanIssue(f"{key}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}")
+        yield PlanIssue(
+            f"{section_name}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}"
+        )
     if search.k > search.vectors:
         problem = f"{search.k:,} neighbours exceed the {search.vectors:,.0f} vectors"
-        yield PlanIssue(f"{key}.k", problem, "use at most similarity_search.vectors")
+        yield PlanIssue(f"{section_name}.k", problem, "use at most similarity_search.vectors")
 
 
 def _iter_shard_issues(

@@ -1,4 +1,4 @@
-"""Build a `Job`: a plan's workload on its cluster, with a timing for every op.
+"""Build a `Job`: the ops of one training step on a cluster, with their durations.
 
 An engine runs a job and returns the start and end time of each op.
 """
@@ -10,10 +10,11 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.cost_models.convolutions.selection import LEGACY_CONV_LIBRARIES
+from rehearsal.simulator.cost_models.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
-from rehearsal.simulator.engines.graph import OpGraph, build_graph
+from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
+from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -21,15 +22,14 @@ from rehearsal.simulator.lowering.stage_lowering import (
     build_timing_shard_spec,
     lower_layer,
 )
-from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
-from rehearsal.simulator.prediction.step.scheduling import choose_schedule
+from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.pricing.cache import override_profile
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.measured_step import (
+from rehearsal.simulator.pricing.measured_step_scaling import (
     node_contention_slowdown,
     scale_to_measured_step,
 )
@@ -42,7 +42,10 @@ from rehearsal.topologies.profile import Profile, with_blocking_launch, with_gra
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
+    from rehearsal.simulator.engines.mapping.workload_routing import (
+        NetworkPlacement,
+        RoutedWorkload,
+    )
 
 
 def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[int, ...] | None:
@@ -74,13 +77,13 @@ def _layer_time(passes: LayerPasses, cost_model: CostModel) -> Seconds:
 
 
 def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> Seconds:
-    """Return the total time of the layers with `role`."""
+    """Return the total time of the layers with `role`, such as "embedding" or "head"."""
     return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ScheduledPlan:
-    """A plan with its lowered stages and schedule, which determine its memory.
+    """A plan with its pipeline stages and schedule, but without ops or timings.
 
     Fields:
         schedule: Empty until `add_schedule` has run.
@@ -93,7 +96,7 @@ class ScheduledPlan:
 
     @property
     def plan(self) -> Plan:
-        """The plan with its automatic defaults chosen."""
+        """The training plan, with all automatic settings filled in."""
         return self.resolved.source
 
     @property
@@ -103,21 +106,21 @@ class ScheduledPlan:
 
     @property
     def cluster(self) -> Cluster:
-        """The hardware."""
+        """The GPUs and links that the plan runs on."""
         return self.resolved.built_cluster
 
     @property
     def profile(self) -> Profile:
-        """The calibration constants."""
+        """The calibration profile: measured constants of the hardware and software."""
         return self.resolved.profile
 
     def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
-        """Return the same stages with `schedule`, without a job's ops and timings."""
+        """Return a `ScheduledPlan` with the same stages and the given pipeline schedule."""
         return ScheduledPlan(self.resolved, self.cost_model, self.stages, schedule)
 
     @property
     def layers_per_stage(self) -> list[int]:
-        """The blocks of each virtual stage, not counting embedding and head."""
+        """The number of blocks in each virtual stage, not counting embedding and head."""
         stages = (lowered.stage.layers for lowered in self.stages)
         return [sum(layer.role == "block" for layer in layers) for layers in stages]
 
@@ -142,7 +145,7 @@ def build_job(
     seed: int = 0,
     placement: NetworkPlacement | None = None,
 ) -> Job:
-    """Build the job of a plan.
+    """Build the ops of a plan's training step and estimate the duration of each.
 
     Args:
         plan: The model, its parallelism and the cluster.
@@ -170,19 +173,19 @@ def lower_and_time(
     placement: NetworkPlacement | None = None,
     may_merge: bool = True,
 ) -> Job:
-    """Lower a scheduled plan, route its messages and estimate the op times.
+    """Lower a scheduled plan to ops, route its messages and estimate the op times.
 
-    With `may_merge`, a folded step on a routed network merges identical layers if they have too
-    many collectives. `build_job` describes the other arguments.
+    With `may_merge`, identical layers are merged on a routed network if they have too many
+    collectives and one rank represents each stage. `build_job` describes the other arguments.
     """
     plan = scheduled_plan.resolved
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
     if not is_folded or plan.cluster.shared_cores:
         workload, may_merge = unfold_workload(workload, plan.parallelism.parallel_dims), False
-    routed = None
+    routed_workload = None
     if placement is not None or plan.cluster.has_graph:
         from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.engines.mapping.routing import (  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
             build_network_placement,
             route_workload,
         )
@@ -199,7 +202,7 @@ def lower_and_time(
                 job_placement, plan.cluster, plan.built_cluster, plan.profile
             )
         num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
-        routed = route_workload(
+        routed_workload = route_workload(
             plan,
             scheduled_plan.cost_model,
             workload,
@@ -207,10 +210,10 @@ def lower_and_time(
             num_microbatches,
             may_merge=may_merge,
         )
-        workload = routed.workload
+        workload = routed_workload.workload
     timings = estimate_timings(scheduled_plan.cost_model, workload)
-    if routed:
-        timings = estimate_routed_timings(scheduled_plan.cost_model, routed, timings)
+    if routed_workload:
+        timings = estimate_routed_timings(scheduled_plan.cost_model, routed_workload, timings)
     return Job(
         plan,
         scheduled_plan.cost_model,
@@ -218,7 +221,7 @@ def lower_and_time(
         scheduled_plan.schedule,
         workload,
         timings,
-        routed,
+        routed_workload,
     )
 
 
@@ -227,11 +230,13 @@ def schedule_plan(plan: ResolvedPlan) -> ScheduledPlan:
     return add_schedule(partition_plan(plan))
 
 
-def add_schedule(partitioned: ScheduledPlan) -> ScheduledPlan:
+def add_schedule(partitioned_plan: ScheduledPlan) -> ScheduledPlan:
     """Add the pipeline schedule to a partitioned plan."""
     return replace(
-        partitioned,
-        schedule=choose_schedule(partitioned.resolved, partitioned.stages, partitioned.cost_model),
+        partitioned_plan,
+        schedule=choose_schedule(
+            partitioned_plan.resolved, partitioned_plan.stages, partitioned_plan.cost_model
+        ),
     )
 
 
@@ -245,9 +250,9 @@ def partition_plan(plan: ResolvedPlan) -> ScheduledPlan:
 
 
 def build_job_graph(job: Job) -> OpGraph:
-    """Build the dependency graph that an engine runs."""
+    """Build the dependency graph of a job's ops, which the simulation engine executes."""
     cores = job.resolved.cluster.shared_cores or inf
-    return build_graph(job.workload, job.timings, job.profile.overlap_slowdown, cores)
+    return build_op_graph(job.workload, job.timings, job.profile.overlap_slowdown, cores)
 
 
 def build_cost_model(plan: ResolvedPlan) -> CostModel:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.engines.dependencies import get_workload_order
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.primitives.workload import (
@@ -26,35 +26,43 @@ from rehearsal.simulator.primitives.workload import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
+    from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
 
 
 def estimate_routed_timings(
-    cost_model: CostModel, routed: RoutedWorkload, switch_timings: Mapping[KernelSequence, OpTiming]
+    cost_model: CostModel,
+    routed: RoutedWorkload,
+    unrouted_timings: Mapping[KernelSequence, OpTiming],
 ) -> dict[KernelSequence, OpTiming]:
-    """Return all timings, with each message's uncontended time on its route.
+    """Return the op timings with each message's uncontended time on its network route.
 
     Merging layers reorders their launches, so the CPU could no longer run ahead during the
     collectives. To correct that, the first op of a merged pass takes the launch stalls of the
     unmerged pass, and the last op takes all of its CPU time.
     """
-    timings, per_call = dict(switch_timings), {}
+    timings, timing_per_call = dict(unrouted_timings), {}
     for sequence, traffic in routed.traffic.items():
-        item, _, num_calls = routed.messages[sequence]
+        message, _, num_calls = routed.messages[sequence]
         time = traffic.isolated_time() / num_calls
-        per_call[sequence] = message_timing(time, cost_model.message_host_time(item))
-        timings[sequence] = per_call[sequence].repeat(num_calls)
-    for sequence, parts in routed.merged_passes:
+        timing_per_call[sequence] = message_timing(time, cost_model.message_host_time(message))
+        timings[sequence] = timing_per_call[sequence].repeat(num_calls)
+    for sequence, merged_parts in routed.merged_passes:
         timing_by_message_id = {
-            id(routed.messages[part].message): per_call[part] for part in parts if part in per_call
+            id(routed.messages[part].message): timing_per_call[part]
+            for part in merged_parts
+            if part in timing_per_call
         }
-        unmerged = _time_items(cost_model, sequence.items, sequence.phase, timing_by_message_id)
-        for part in parts:
+        unmerged_timing = _time_items(
+            cost_model, sequence.items, sequence.phase, timing_by_message_id
+        )
+        for part in merged_parts:
             timings[part] = replace(timings[part], end_if_idle=0.0, host_time=0.0)
-        first, last = timings[parts[0]], timings[parts[-1]]
-        end_if_idle = first.device_time + unmerged.end_if_idle - unmerged.device_time
-        timings[parts[0]] = replace(first, end_if_idle=end_if_idle)
-        timings[parts[-1]] = replace(last, host_time=unmerged.host_time)
+        first_timing, last_timing = timings[merged_parts[0]], timings[merged_parts[-1]]
+        end_if_idle = (
+            first_timing.device_time + unmerged_timing.end_if_idle - unmerged_timing.device_time
+        )
+        timings[merged_parts[0]] = replace(first_timing, end_if_idle=end_if_idle)
+        timings[merged_parts[-1]] = replace(last_timing, host_time=unmerged_timing.host_time)
     return timings
 
 
@@ -64,7 +72,7 @@ def _time_items(
     phase: Phase,
     timing_by_message_id: Mapping[int, OpTiming],
 ) -> OpTiming:
-    """Return the timing of consecutive items, overriding that of some messages."""
+    """Return the timing of consecutive kernels and messages, some with given timings."""
 
     def time_item(item: SequenceItem) -> OpTiming:
         if isinstance(item, Repeat):
@@ -80,7 +88,7 @@ def _time_items(
 
 
 class _CacheEntry(NamedTuple):
-    """The last cost model of a workload, and its network-independent sequences."""
+    """A workload's last cost model, and its kernel sequences that stay within a node."""
 
     cost_model: CostModel
     intra_node_sequences: frozenset[KernelSequence]
@@ -92,11 +100,11 @@ _TIMING_CACHE: WeakKeyDictionary[Workload, _CacheEntry] = WeakKeyDictionary()
 def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSequence, OpTiming]:
     """Return the timing of every kernel sequence in a workload."""
     sequences = get_workload_order(workload).sequences
-    entry = _TIMING_CACHE.get(workload)
-    if entry is None or not _differ_only_in_network(entry.cost_model, cost_model):
+    cache_entry = _TIMING_CACHE.get(workload)
+    if cache_entry is None or not _differ_only_in_network(cache_entry.cost_model, cost_model):
         _TIMING_CACHE[workload] = _CacheEntry(cost_model, frozenset())
         return {sequence: cost_model.sequence_timing(sequence) for sequence in sequences}
-    previous_model, intra_node = entry
+    previous_model, intra_node = cache_entry
     # Classify the sequences only now: most workloads are never timed on a second network.
     if not intra_node:
         intra_node = frozenset(seq for seq in sequences if _is_intra_node(previous_model, seq))
@@ -108,14 +116,14 @@ def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSe
     }
 
 
-def _differ_only_in_network(first: CostModel, second: CostModel) -> bool:
+def _differ_only_in_network(old_model: CostModel, new_model: CostModel) -> bool:
     """Return whether two cost models are equal apart from the inter-node network."""
-    cluster = replace(first.cluster, network=second.cluster.network)
-    return replace(first, cluster=cluster) == second
+    cluster = replace(old_model.cluster, network=new_model.cluster.network)
+    return replace(old_model, cluster=cluster) == new_model
 
 
 def _is_intra_node(cost_model: CostModel, sequence: KernelSequence) -> bool:
-    """Return whether all messages of a sequence are intra-node collectives."""
+    """Return whether all messages in a kernel sequence are intra-node collectives."""
     items = (item for item, _, _ in iter_leaf_items(sequence.items, sequence.phase))
     candidates = (item.message if isinstance(item, OverlappedMessage) else item for item in items)
     return all(

@@ -23,9 +23,9 @@ from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.engines.dependencies import get_workload_order
-from rehearsal.simulator.engines.graph import OpGraph, OpTimes, raise_deadlock
-from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.step.job import (
     build_job_graph,
     lower_and_time,
 )
-from rehearsal.simulator.prediction.step.nic_limit import nic_wait_time
+from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -45,16 +45,16 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 _RELATIVE_TOLERANCE: Ratio = 1e-12  # of op times, relative to the step
 _SETTLING_MICROBATCHES = (1, 12)  # first two attempts; then 4 times as many
-_MAX_ROUND_FRACTION: Ratio = 0.7  # a longer short step saves nothing
+_MAX_SIMULATED_FRACTION: Ratio = 0.7  # a longer short step saves nothing
 # Shared links often have no period, and a report simulates a short step twice.
-_MAX_ROUND_FRACTION_ROUTED: Ratio = 0.45
+_MAX_SIMULATED_FRACTION_ROUTED: Ratio = 0.45
 # A step with a backlog is simulated in full up to this many ops. Its streams drift, so only a full
 # run attributes the exposed time exactly to each kind of message.
 _MAX_BACKLOG_OPS = 100_000
 
 
 def launch_lead_time(graph: OpGraph, index: int) -> Seconds:
-    """Return how early the host must start to issue an op in order not to delay it."""
+    """Return how long before an op is ready the CPU must start launching it to cause no delay."""
     return max(graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index])
 
 
@@ -62,26 +62,26 @@ def find_back_to_back_ops(
     graph: OpGraph, times: OpTimes, stream: Sequence[int], since: Seconds, tolerance: Seconds
 ) -> list[int]:
     """Return a stream's ops from the one running at `since` until it first idles."""
-    queue: list[int] = []
-    for index in stream:
-        ready, end = times.ready[index], times.end[index]
+    queued_ops: list[int] = []
+    for op_index in stream:
+        ready, end = times.ready[op_index], times.end[op_index]
         if end <= since:
             continue
         if (
-            ready > (times.end[queue[-1]] if queue else since) + tolerance
-            or not graph.device_time[index]
-            or end - ready > graph.device_time[index] + tolerance
-            or graph.blocks_host[index]
+            ready > (times.end[queued_ops[-1]] if queued_ops else since) + tolerance
+            or not graph.device_time[op_index]
+            or end - ready > graph.device_time[op_index] + tolerance
+            or graph.blocks_host[op_index]
         ):
             break
-        queue.append(index)
-    return queue
+        queued_ops.append(op_index)
+    return queued_ops
 
 
-def only_step_end_waits(
+def only_step_end_waits_for_queue(
     graph: OpGraph, times: OpTimes, queue: Sequence[int], last_round_start: int, lag: Seconds
 ) -> bool:
-    """Return whether every other op ends well before `queue` or starts after it.
+    """Return whether a backlog of queued messages delays only the end of the step.
 
     Args:
         graph: The ops of one rank, in program order.
@@ -117,7 +117,7 @@ def only_step_end_waits(
 
 
 class SimulatedStep(NamedTuple):
-    """A job, its dependency graph and the op times from an engine."""
+    """A simulated training step: its job, op dependency graph and op start and end times."""
 
     job: Job
     graph: OpGraph
@@ -134,7 +134,7 @@ TimeWindow = tuple[Seconds, Seconds]
 
 
 class SteadyState(NamedTuple):
-    """A long step, described by a short one and its period.
+    """A step with many micro-batches, as a short step plus repeats of its steady-state round.
 
     Fields:
         shorter: The short step's plan with one round less.
@@ -152,14 +152,14 @@ class SteadyState(NamedTuple):
 
     @property
     def time(self) -> Seconds:
-        """The time of the long step [s]."""
+        """The time of the full step, extrapolated from the short step [s]."""
         return self.short_step.time + self.extra_rounds * self.round_time
 
 
 def num_simulated_microbatches(
     cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
 ) -> int:
-    """Return the micro-batches simulated if the first short step finds the period.
+    """Return how many micro-batches are simulated at best before the rest is extrapolated.
 
     Time needs one short step. Memory needs that and the one with a round less.
     """
@@ -171,18 +171,18 @@ def num_simulated_microbatches(
 def find_steady_state(
     scheduled_plan: ScheduledPlan, run_job: Callable[[Job], SimulatedStep], *, seed: int = 0
 ) -> SteadyState | None:
-    """Find a short step that determines the long one, or return None.
+    """Find a step with fewer micro-batches from which the full one extrapolates, or None.
 
     `run_job` simulates a short step, and `seed` seeds hashed routing.
     """
-    for shorter, short, extra_rounds in iter_short_steps(scheduled_plan):
-        short_step = run_job(lower_and_time(short, seed=seed))
-        period = _find_period(short_step, shorter)
+    for shorter_plan, short_plan, extra_rounds in iter_short_steps(scheduled_plan):
+        short_step = run_job(lower_and_time(short_plan, seed=seed))
+        period = _find_period(short_step, shorter_plan)
         if period is None and _may_extrapolate_backlog(short_step, scheduled_plan.resolved):
-            period = _find_backlog_period(short_step, shorter)
+            period = _find_backlog_period(short_step, shorter_plan)
         if period is not None:
             return SteadyState(
-                short_step, shorter, period.time, extra_rounds, period.windows, period.lag
+                short_step, shorter_plan, period.time, extra_rounds, period.windows, period.lag
             )
     return None
 
@@ -190,17 +190,20 @@ def find_steady_state(
 def iter_short_steps(
     scheduled_plan: ScheduledPlan,
 ) -> Iterator[tuple[ScheduledPlan, ScheduledPlan, int]]:
-    """Yield `(shorter, short, extra_rounds)` for increasingly long short steps.
+    """Yield shortened versions of a step, with increasingly many micro-batches.
 
-    `short` has one round more than `shorter`, and `extra_rounds` fewer than the plan.
+    In each `(shorter, short, extra_rounds)`, `short` has one round of micro-batches more than
+    `shorter`, and `extra_rounds` fewer than the plan.
     """
     plan, parallelism = scheduled_plan.resolved, scheduled_plan.resolved.parallelism
     for num_rounds, round_size in _iter_round_counts(
         plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
     ):
         shorter, short = (
-            scheduled_plan.with_schedule(build_plan_schedule(plan, num_microbatches=count))
-            for count in (round_size * num_rounds, round_size * (num_rounds + 1))
+            scheduled_plan.with_schedule(
+                build_plan_schedule(plan, num_microbatches=num_microbatches)
+            )
+            for num_microbatches in (round_size * num_rounds, round_size * (num_rounds + 1))
         )
         yield shorter, short, plan.num_microbatches // round_size - num_rounds - 1
 
@@ -208,12 +211,12 @@ def iter_short_steps(
 def _iter_round_counts(
     cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
 ) -> Iterator[tuple[int, int]]:
-    """Yield increasing round counts to try, with the micro-batches per round."""
+    """Yield `(rounds, micro-batches per round)` for increasingly long steps to simulate."""
     get_round_shape = SCHEDULES[schedule].steady_state
     if get_round_shape is None or cluster.background or cluster.shared_cores:
         return
     round_size, num_in_flight = get_round_shape(pp_size)
-    max_fraction = _MAX_ROUND_FRACTION_ROUTED if cluster.has_graph else _MAX_ROUND_FRACTION
+    max_fraction = _MAX_SIMULATED_FRACTION_ROUTED if cluster.has_graph else _MAX_SIMULATED_FRACTION
     max_rounds = max_fraction * (num_microbatches // round_size)
     settling_rounds, min_retry_rounds = (
         ceil(count / round_size) for count in _SETTLING_MICROBATCHES
@@ -226,7 +229,7 @@ def _iter_round_counts(
 
 
 def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
-    """Return the step time from the longest path; this also picks the schedule.
+    """Return the step time as the longest path through the ops' dependency graph [s].
 
     Raises:
         DeadlockError: The schedule cannot run.
@@ -242,14 +245,14 @@ def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
 def _run_longest_path(job: Job) -> SimulatedStep:
     """Compute the times of all ops with the longest-path engine."""
     graph = build_job_graph(job)
-    times = longest_path(graph)
+    times = compute_longest_path(graph)
     if min(times.end) < 0:
         raise_deadlock(job.workload, times.end)
     return SimulatedStep(job, graph, times)
 
 
 class _Period(NamedTuple):
-    """The common period of all streams, and one such round on each rank [s]."""
+    """The time per steady-state round of micro-batches, and one such round on each rank [s]."""
 
     time: Seconds
     windows: tuple[TimeWindow, ...]
@@ -257,7 +260,7 @@ class _Period(NamedTuple):
 
 
 class _ProgramCycle(NamedTuple):
-    """The part of a rank's program in which op k recurs at k + `length`.
+    """The repeating part of a rank's op list, in which op k recurs at k + `length`.
 
     Fields:
         program: Op indices in host issue order.
@@ -279,9 +282,9 @@ class _ProgramCycle(NamedTuple):
     compute_pairs: list[tuple[int, int]]
 
 
-def _find_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
-    """Return the period of all further rounds, or None if `step` proves none."""
-    cycles = _find_all_cycles(step, shorter)
+def _find_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _Period | None:
+    """Return the time per steady-state round of micro-batches, or None if not yet periodic."""
+    cycles = _find_all_cycles(step, shorter_plan)
     if not cycles:
         return None
     tolerance = _RELATIVE_TOLERANCE * max(step.times.end[cycle.program[-1]] for cycle in cycles)
@@ -318,29 +321,31 @@ _CYCLE_CACHE: WeakKeyDictionary[OpTable, dict[tuple[int, ...], list[_ProgramCycl
 
 
 def _find_all_cycles(step: SimulatedStep, shorter_plan: ScheduledPlan) -> list[_ProgramCycle]:
-    """Return each rank's cycle, or an empty list if any rank has none."""
+    """Return the repeating part of each rank's op list, or `[]` if any rank has none."""
     schedule_pairs = zip(step.job.schedule, shorter_plan.schedule, strict=True)
     passes_per_round = tuple(len(longer) - len(shorter) for longer, shorter in schedule_pairs)
     cache = _CYCLE_CACHE.setdefault(step.job.workload.op_table, {})
     if passes_per_round not in cache:
-        candidates = [_find_cycle(step, rank, count) for rank, count in enumerate(passes_per_round)]
+        candidates = [
+            _find_cycle(step, rank, num_passes) for rank, num_passes in enumerate(passes_per_round)
+        ]
         cycles = [cycle for cycle in candidates if cycle is not None]
         cache[passes_per_round] = cycles if len(cycles) == len(candidates) else []
     return cache[passes_per_round]
 
 
-def _may_extrapolate_backlog(short: SimulatedStep, plan: ResolvedPlan) -> bool:
-    """Return whether a step has one rank, no shared links and too many ops to run."""
-    job = short.job
+def _may_extrapolate_backlog(short_step: SimulatedStep, plan: ResolvedPlan) -> bool:
+    """Return whether a step has one rank, no shared links and too many ops to simulate."""
+    job = short_step.job
     if len(job.workload.sim_ranks) > 1 or job.routed is not None:
         return False
     num_microbatches = sum(action.kind == "F" for action in job.schedule[0])
-    num_ops = len(short.graph.device_time)
+    num_ops = len(short_step.graph.device_time)
     return num_ops * plan.num_microbatches > _MAX_BACKLOG_OPS * num_microbatches
 
 
-def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
-    """Return the period of the one stream that falls behind, if `step` proves it.
+def _find_backlog_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _Period | None:
+    """Return the time per round if one stream falls ever further behind, else None.
 
     The typical case is HSDP on a slow link. Compute repeats with period T, but the all-reduces of a
     round take W > T and queue up. Suppose their stream never idles and only the end of the step
@@ -348,7 +353,7 @@ def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period
     holds for one simulated rank without link contention.
     """
     graph, times = step.graph, step.times
-    cycle = _find_cycle(step, 0, len(step.job.schedule[0]) - len(shorter.schedule[0]))
+    cycle = _find_cycle(step, 0, len(step.job.schedule[0]) - len(shorter_plan.schedule[0]))
     if cycle is None:
         return None
     tolerance = _RELATIVE_TOLERANCE * max(times.end)
@@ -361,13 +366,15 @@ def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period
     ops, last_round = step.job.workload.ops, range(cycle.stop, cycle.stop + cycle.length)
     stream_name = ops[max(last_round, key=times.end.__getitem__)].stream
     stream = [index for index, op in enumerate(ops) if op.stream == stream_name]
-    queue = find_back_to_back_ops(graph, times, stream, drain_time - 2 * compute_period, tolerance)
+    queued_ops = find_back_to_back_ops(
+        graph, times, stream, drain_time - 2 * compute_period, tolerance
+    )
     round_messages = [index for index in last_round if ops[index].stream == stream_name]
     period = sum(graph.device_time[index] for index in round_messages)
     # `drain_time` may have moved since the first window was found.
     window = _last_round_window(step, cycle, drain_time + tolerance)
     is_message = get_workload_order(step.job.workload).is_message
-    if window is None or period <= compute_period or round_messages[-1] not in queue:
+    if window is None or period <= compute_period or round_messages[-1] not in queued_ops:
         return None
     # The other streams are tested as if the lagging one had ended at the start.
     other_times = replace(times, ready=list(times.ready), end=list(times.end))
@@ -375,18 +382,20 @@ def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period
         other_times.ready[index] = other_times.end[index] = -inf
     compared_window = (drain_time - compute_period + tolerance, drain_time)
     is_proven = (
-        all(is_message[index] for index in queue)
+        all(is_message[index] for index in queued_ops)
         and _is_periodic(
             step._replace(times=other_times), cycle, compute_period, compared_window, tolerance
         )
         and _is_host_steady(step, cycle, cycle.stop - 1, compute_period, tolerance)
-        and only_step_end_waits(graph, times, queue, cycle.stop, period - compute_period)
+        and only_step_end_waits_for_queue(
+            graph, times, queued_ops, cycle.stop, period - compute_period
+        )
     )
     return _Period(period, (window,), period - compute_period) if is_proven else None
 
 
 def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _ProgramCycle | None:
-    """Find where a rank's program repeats every `passes_per_round` passes."""
+    """Find the part of a rank's op list that repeats every `passes_per_round` passes."""
     anchors = _find_cycle_anchors(step, rank, passes_per_round)
     if anchors is None:
         return None
@@ -432,7 +441,7 @@ def _first_ready_time(step: SimulatedStep, ops: Collection[int]) -> Seconds:
 def _last_round_window(
     step: SimulatedStep, cycle: _ProgramCycle, until: Seconds
 ) -> TimeWindow | None:
-    """Return when the last kernel before `until` ends, a round earlier and then."""
+    """Return the end times of the last kernel before `until` and its copy a round earlier."""
     end = step.times.end
     for earlier_op, later_op in reversed(cycle.compute_pairs):
         if end[later_op] <= until:
@@ -443,7 +452,7 @@ def _last_round_window(
 def _earliest_running_ready_time(
     step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
 ) -> Seconds:
-    """Return when the first recurrence still unfinished at `time_point` was ready."""
+    """Return the earliest ready time of the repeated ops unfinished at `time_point`."""
     ready, end = step.times.ready, step.times.end
     ops = cycle.program[cycle.start + cycle.length : cycle.stop + cycle.length]
     return min([ready[index] for index in ops if end[index] > time_point], default=inf)
@@ -452,7 +461,7 @@ def _earliest_running_ready_time(
 def _first_unfinished_position(
     step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
 ) -> int:
-    """Return the first recurring op that ends after `time_point`, else the last."""
+    """Return the position of the first repeating op that ends after `time_point`, or the last."""
     end, program = step.times.end, cycle.program
     positions = range(cycle.start, cycle.stop)
     return next(
@@ -498,16 +507,18 @@ def _is_periodic(
 def _is_host_steady(
     step: SimulatedStep, cycle: _ProgramCycle, position: int, period: Seconds, tolerance: Seconds
 ) -> bool:
-    """Return whether the host has the GPU's period or is too far ahead to matter.
+    """Return whether the CPU launches at the GPU's pace or is too far ahead to delay it.
 
     A host that gains on the GPU in every round may still delay ops of the short step from
     `position` on, but not their recurrences in a long step.
     """
     graph, times = step.graph, step.times
     issue_time = _host_free_time(step, cycle.program, position)
-    gain = period - (_host_free_time(step, cycle.program, position + cycle.length) - issue_time)
-    if gain <= tolerance:
-        return gain >= -tolerance
+    host_gain_per_round = period - (
+        _host_free_time(step, cycle.program, position + cycle.length) - issue_time
+    )
+    if host_gain_per_round <= tolerance:
+        return host_gain_per_round >= -tolerance
     for index in cycle.program[position:]:
         if issue_time + launch_lead_time(graph, index) > times.ready[index]:
             return False
@@ -532,7 +543,7 @@ def _host_free_time(step: SimulatedStep, program: list[int], position: int) -> S
 def _find_cycle_anchors(
     step: SimulatedStep, rank: int, passes_per_round: int
 ) -> tuple[int, int] | None:
-    """Return the program positions of the same pass in two consecutive rounds.
+    """Return the op-list positions of the same pass in two consecutive micro-batch rounds.
 
     Return None if the middle of the schedule does not repeat.
     """
@@ -548,7 +559,7 @@ def _find_cycle_anchors(
 
 
 def _find_action(action: Action, labels: Sequence[OpLabel]) -> int:
-    """Return a pass's position; one that is not compute-only has a string label."""
+    """Return the index of a pass among op labels, which hold either it or its string form."""
     try:
         return labels.index(action)
     except ValueError:

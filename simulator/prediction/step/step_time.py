@@ -1,8 +1,8 @@
-"""Derive the start and the duration of a step from its op times."""
+"""Derive the start and the duration of a training step from its ops' start and end times."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.engines.graph import OpTimes
+from rehearsal.simulator.engines.op_graph import OpTimes
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.units import Seconds
 

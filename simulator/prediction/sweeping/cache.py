@@ -26,7 +26,7 @@ _HASHED_PACKAGES = ("simulator", "models", "topologies")
 
 
 class SweepCache:
-    """Sweep results by key, including those of earlier sweeps.
+    """An on-disk cache of the predictions in sweeps of one plan.
 
     Args:
         plan_key: Identifies the plan that the results belong to.
@@ -46,7 +46,7 @@ class SweepCache:
         return self._results.get(key)
 
     def put(self, key: str, result: Any) -> None:
-        """Store a JSON-serializable result, writing once the sweep has run long enough."""
+        """Queue a JSON-serializable result, and write to disk if the sweep has run over 1 s."""
         self._pending_lines.append(json.dumps([key, result]))
         if self._is_writable and time.monotonic() - self._start_time > _MIN_SWEEP_TIME:
             self._flush()
@@ -101,7 +101,7 @@ def user_cache_dir() -> Path:
 
 @cache
 def code_version() -> str:
-    """Return a hash of the code, data sheets, profiles and Python version."""
+    """Return a hash of the code, hardware data, calibration profiles and Python version."""
     digest = hashlib.sha256(f"{VERSION} {sys.version_info[:2]}".encode())
     root = f"{_SOURCE_ROOT}{os.sep}"
     for package in _HASHED_PACKAGES:

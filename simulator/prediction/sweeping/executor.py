@@ -41,7 +41,7 @@ _ResultT = TypeVar("_ResultT")
 
 
 class SweepExecutor:
-    """A context manager that runs the tasks of a sweep.
+    """A context manager that runs sweep tasks serially, on local cores, or on Dask or Ray.
 
     Args:
         on: `dask://host:port` or `ray://host:port`. Defaults to the local cores.
@@ -119,7 +119,7 @@ class SweepExecutor:
         yield from results
 
     def _get_backend(self) -> SweepBackend | None:
-        """Connect on first use. Return None if there is only one local core."""
+        """Return the worker pool, connecting on first use; None if there is one local core."""
         if self._backend is None:
             self._backend = self._exit_stack.enter_context(self._connect())
         return self._backend if self._backend.num_cores > 1 or self._has_address else None
@@ -130,7 +130,7 @@ class SweepExecutor:
         function: Callable[[_TaskT], _ResultT],
         tasks: list[tuple[int, _TaskT]],
     ) -> Generator[tuple[int, _ResultT]]:
-        """Run the tasks in chunks, and in rounds if the backend cannot stream."""
+        """Run tasks with joblib in chunks, yielding `(index, result)` for each."""
         from joblib import Parallel, delayed, parallel_config
 
         chunk_size = self._chunk_size(len(tasks), backend.num_cores)
@@ -212,7 +212,7 @@ def get_backend_factory(address: str) -> Callable[[], AbstractContextManager[Swe
 
 @contextmanager
 def local_backend() -> Iterator[SweepBackend]:
-    """Provide one process per available core.
+    """Provide a joblib backend with one worker process per local core.
 
     Raises:
         MissingOptional: joblib is not installed.
@@ -223,7 +223,7 @@ def local_backend() -> Iterator[SweepBackend]:
 
 
 def _initialize_worker(parent_pid: int) -> None:
-    """Collect garbage as rarely as the parent, and leave signal handling to it.
+    """Make a worker process collect garbage rarely, ignore signals and exit with its parent.
 
     Terminals and batch systems signal every process of a program. The parent saves the finished
     results and stops the workers. If it is killed, the workers exit too.

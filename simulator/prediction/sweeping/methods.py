@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
-from rehearsal.simulator.prediction.results.utilization import model_flop
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics
 from rehearsal.topologies.units import Ratio
 
@@ -16,7 +16,7 @@ _MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an esti
 
 
 class FastEstimate(NamedTuple):
-    """Use `estimate_step` on large graphs, and the event engine otherwise.
+    """A prediction method that ignores link contention on large topologies, to save time.
 
     Fields:
         correction: Factor on the estimated times.
@@ -27,10 +27,10 @@ class FastEstimate(NamedTuple):
     max_overlap: Ratio = 0.05
 
     def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
-        """Return the estimate, or None if the plan needs a full simulation."""
+        """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""
         if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_FOR_FULL_SIMULATION:
             return None
-        from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step  # noqa: PLC0415 - NumPy
 
         result = estimate_step(plan, self.max_overlap)
         if result is None:

@@ -8,8 +8,8 @@ from math import isclose
 from typing import Any, Literal
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Status
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, PerSecond, Ratio, Seconds
 
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node"})
@@ -20,7 +20,7 @@ PointStatus = Status | Literal["invalid", "infeasible"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PointMetrics:
-    """The metrics of a prediction that a sweep keeps.
+    """The step time, throughput and memory predicted for one configuration in a sweep.
 
     Fields:
         interval_s: 90 % prediction interval of the step time.
@@ -71,7 +71,7 @@ class PointMetrics:
         return seconds / self.step_time_s
 
     def device_seconds_per_sample(self, component: str) -> Seconds:
-        """Return a component's device time per sample, constant in perfect scaling."""
+        """Return the device-seconds per sample spent in a breakdown field such as `bubble_s`."""
         return self.devices * self.time_fraction(component) / self.samples_per_s
 
 
@@ -108,7 +108,7 @@ def have_same_sample_flop(a: PointMetrics, b: PointMetrics) -> bool:
 
 
 def are_comparable(points: Iterable[SweepPoint]) -> bool:
-    """Return whether samples cost the same FLOP in all feasible points."""
+    """Return whether all feasible sweep points have the same FLOP per sample."""
     feasible = [point.measures for point in points if point.measures and point.is_feasible]
     return all(have_same_sample_flop(feasible[0], metrics) for metrics in feasible[1:])
 

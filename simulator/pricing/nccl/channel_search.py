@@ -1,4 +1,4 @@
-"""A closed form for the channels that NCCL's graph search finds.
+"""A closed-form estimate of the channels that NCCL's topology search finds.
 
 NCCL searches the node's topology for the paths with the most bandwidth. The closed form matches it
 on the nodes listed below and approximates it on others.
@@ -14,15 +14,15 @@ from __future__ import annotations
 from math import floor
 from typing import NamedTuple
 
-from rehearsal.simulator.pricing.nccl.constants import (
+from rehearsal.simulator.pricing.nccl.rccl_tuner import Architecture
+from rehearsal.simulator.pricing.nccl.tuner import Communicator, NcclChannels, TunerEstimate
+from rehearsal.simulator.pricing.nccl.tuning_constants import (
     INFINITY,
     MAX_GPUS_PER_BOARD,
     NVL72_DOMAIN,
     NVLINK_DOMAINS,
     Generation,
 )
-from rehearsal.simulator.pricing.nccl.rccl import Architecture
-from rehearsal.simulator.pricing.nccl.tuner import Channels, Communicator, TunerEstimate
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 _FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
@@ -33,7 +33,7 @@ DEFAULT_LATENCY_FACTOR: Ratio = 1.4  # measured latency relative to NCCL's estim
 
 
 class NcclTopology(NamedTuple):
-    """The hardware of a group as NCCL sees it; a node is an NVLink domain.
+    """A process group's hardware as NCCL sees it; a node is an NVLink domain.
 
     Fields:
         fabric_bandwidth: Data-sheet bandwidth of one GPU within its node.
@@ -66,7 +66,7 @@ class NcclTopology(NamedTuple):
 
 
 def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology) -> Seconds:
-    """Return the time of a collective on links without a fit, from NCCL's estimate.
+    """Return a collective's time on uncalibrated links by correcting NCCL's estimate.
 
     T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
 
@@ -86,8 +86,8 @@ def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTop
 
 
 def build_communicator(topology: NcclTopology) -> Communicator:
-    """Build the communicator of a group, with its ring, tree and NVLS channels."""
-    domain = NVLINK_DOMAINS[topology.generation]
+    """Model a process group's NCCL communicator, with its ring, tree and NVLS channels."""
+    nvlink_domain = NVLINK_DOMAINS[topology.generation]
     ranks_per_node = topology.num_ranks / topology.num_nodes
     is_multi_node = topology.num_nodes > 1
     fabric_bw = _FABRIC_EFFICIENCY * topology.fabric_bandwidth
@@ -97,7 +97,7 @@ def build_communicator(topology: NcclTopology) -> Communicator:
     pass_through_bw = fabric_bw * ranks_per_node / max(ranks_per_node - 1, 1)
     is_network_bound = is_multi_node and network_bw < pass_through_bw
     num_nics = max(1, floor(topology.num_nics))
-    num_channels = num_nics if is_network_bound else domain.num_channels
+    num_channels = num_nics if is_network_bound else nvlink_domain.num_channels
     inter_node_bw = min(pass_through_bw, network_bw) / num_channels
     ring_bw = inter_node_bw if is_multi_node else fabric_bw / num_channels
     # A tree's intra-node chains carry both the reduce and the broadcast.
@@ -111,24 +111,25 @@ def build_communicator(topology: NcclTopology) -> Communicator:
         num_nodes=topology.num_nodes,
         has_nvlink=topology.has_nvlink,
         has_gpu_direct=topology.has_gpu_direct and topology.has_ordered_delivery,
-        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * (domain.num_nvls_channels > 0),
+        has_nic_per_gpu=(topology.num_nics >= ranks_per_node)
+        * (nvlink_domain.num_nvls_channels > 0),
         has_amd_cpu=topology.has_amd_cpu,
-        ring=Channels(num_channels, ring_bw, ring_bw),
-        tree=Channels(num_channels, tree_bw, min(tree_bw, ring_bw)),
+        ring=NcclChannels(num_channels, ring_bw, ring_bw),
+        tree=NcclChannels(num_channels, tree_bw, min(tree_bw, ring_bw)),
         nvls=_nvls_channels(topology, network_bw) if topology.has_nvlink else None,
         num_active_channels=min(2 * num_channels, _MAX_CHANNELS),
         plugin_latency=topology.plugin_latency,
     )
 
 
-def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> Channels | None:
+def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclChannels | None:
     """Return the NVLS channels, or None if the switches cannot reduce."""
-    board = NVLINK_DOMAINS[topology.generation]
-    if not board.num_nvls_channels:
+    board_domain = NVLINK_DOMAINS[topology.generation]
+    if not board_domain.num_nvls_channels:
         return None
     is_rack = topology.num_ranks / topology.num_nodes > MAX_GPUS_PER_BOARD
-    domain = NVL72_DOMAIN if is_rack else board
+    domain = NVL72_DOMAIN if is_rack else board_domain
     num_channels, inter_node_bw = domain.num_nvls_channels, domain.nvls_inter_bw
     if topology.num_nodes > 1:
         inter_node_bw = min(inter_node_bw, network_bw / num_channels)
-    return Channels(num_channels, min(domain.nvls_intra_bw, inter_node_bw), inter_node_bw)
+    return NcclChannels(num_channels, min(domain.nvls_intra_bw, inter_node_bw), inter_node_bw)

@@ -1,24 +1,24 @@
-"""Describe a group of a plan's cluster as NCCL would see it.
+"""Describe the hardware of a process group as NCCL would see it.
 
 Limits: A100 hosts are assumed to have AMD CPUs, and all others Intel CPUs. RCCL makes its own
-selection (`rccl.py`), but its times are those of NCCL on A100.
+selection, but its times are those of NCCL on A100.
 """
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
-from rehearsal.simulator.pricing.link_fits import RDMA_KINDS, usable_link_fraction
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, usable_link_fraction
 from rehearsal.simulator.pricing.nccl.channel_search import (
     DEFAULT_LATENCY_FACTOR,
     NETWORK_EFFICIENCY,
     NcclTopology,
 )
-from rehearsal.simulator.pricing.nccl.constants import (
+from rehearsal.simulator.pricing.nccl.rccl_tuner import AMD_ARCHITECTURES
+from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NET_MESSAGES_PER_STEP,
     NET_OVERHEAD,
     Generation,
 )
-from rehearsal.simulator.pricing.nccl.rccl import AMD_ARCHITECTURES
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
@@ -71,7 +71,7 @@ def build_nccl_topology(
     num_nics: Count,
     achieved_bandwidth: BytesPerSecond,
 ) -> NcclTopology | None:
-    """Describe a group for NCCL's model; None if another library runs.
+    """Describe a process group's hardware for NCCL's tuner; None if another library runs.
 
     The description of a single-node group contains no network parameters.
 

@@ -5,8 +5,7 @@
 S is the buffer of an all-reduce, or all blocks of an all-gather or reduce-scatter. A node is an
 NVLink domain, so a GB200 NVL72 rack is one node.
 
-Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc. `constants.py` has its numbers, and
-tests/simulator/test_nccl.py its selections for 200 collectives.
+Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc.
 
 Limits: collectives run alone, without environment variables or a tuner plugin.
 """
@@ -18,8 +17,8 @@ from math import floor, log2
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.pricing.nccl import constants
-from rehearsal.simulator.pricing.nccl.constants import (
+from rehearsal.simulator.pricing.nccl import tuning_constants
+from rehearsal.simulator.pricing.nccl.tuning_constants import (
     MAX_BANDWIDTHS,
     PROTOCOLS,
     RING_LATENCIES,
@@ -37,8 +36,8 @@ _CORRECTION_BASE_BYTES: Bytes = 64.0
 _NIC_PER_GPU_TREE_FACTOR: Ratio = 0.85  # scales a tree's bandwidth if each GPU has a NIC
 
 
-class Channels(NamedTuple):
-    """The channels that NCCL's graph search found, with the bandwidth of each."""
+class NcclChannels(NamedTuple):
+    """The number of channels that NCCL's topology search found, and the bandwidth of each."""
 
     num_channels: Count
     intra_node_bw: BytesPerSecond
@@ -63,9 +62,9 @@ class Communicator(NamedTuple):
     has_gpu_direct: bool
     has_nic_per_gpu: Count
     has_amd_cpu: bool
-    ring: Channels
-    tree: Channels
-    nvls: Channels | None
+    ring: NcclChannels
+    tree: NcclChannels
+    nvls: NcclChannels | None
     num_active_channels: Count
     plugin_latency: Seconds = 0.0
 
@@ -81,12 +80,12 @@ class Communicator(NamedTuple):
 
     @property
     def node_count_index(self) -> int:
-        """The index into tables for one, two and more nodes."""
+        """The index into NCCL's limits by node count: 0 for one node, 1 for two, 2 for more."""
         return min(int(self.num_nodes), 3) - 1
 
 
 class TunerEstimate(NamedTuple):
-    """NCCL's estimate for one algorithm and protocol.
+    """The latency and bandwidth that NCCL's tuner predicts for an algorithm and protocol.
 
     Fields:
         latency: λ.
@@ -107,20 +106,23 @@ class TunerEstimate(NamedTuple):
     plugin_latency: Seconds = 0.0
 
     def time(self, size: Bytes) -> Seconds:
-        """Return λ + S / (f B), or infinity if disabled."""
-        transfer_time = size / (self.bandwidth * self._correction(size))
-        return self.latency + transfer_time if self.is_enabled else constants.INFINITY
+        """Return the predicted time λ + S / (f B) for `size` bytes; infinite if disabled."""
+        transfer_time = size / (self.bandwidth * self._correction_factor(size))
+        return self.latency + transfer_time if self.is_enabled else tuning_constants.INFINITY
 
     def transfer_time(self, size: Bytes) -> Seconds:
-        """Return S / (f B) with f interpolated, so that the time is monotonic in S."""
+        """Return the bandwidth term S / (f B), with f interpolated to be monotonic in S."""
         if not self.correction_factors:
             return size / self.bandwidth
         log_size = log2(max(size, _CORRECTION_BASE_BYTES) / _CORRECTION_BASE_BYTES)
-        lower, upper = self._correction(size), self._correction(2 * size)
-        correction = lower + (log_size - floor(log_size)) * (upper - lower)
+        lower_factor, upper_factor = (
+            self._correction_factor(size),
+            self._correction_factor(2 * size),
+        )
+        correction = lower_factor + (log_size - floor(log_size)) * (upper_factor - lower_factor)
         return size / (self.bandwidth * correction)
 
-    def _correction(self, size: Bytes) -> Ratio:
+    def _correction_factor(self, size: Bytes) -> Ratio:
         if not self.correction_factors:
             return 1.0
         index = floor(log2(max(size, 1) / _CORRECTION_BASE_BYTES))
@@ -147,24 +149,27 @@ def iter_tuner_estimates(
         yield _estimate_nvls_tree(comm, comm.nvls)
 
 
-def canonical_size(size: Bytes, comm: Communicator) -> Bytes:
-    """Return 0 or infinity, whichever gives the same estimates as `size`.
+def size_cache_key(size: Bytes, comm: Communicator) -> Bytes:
+    """Return 0 or infinity, whichever gives the same tuner estimates as `size`.
 
     Estimates depend on the size only through the ring plateau, so this is a cache key.
     """
     is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * comm.num_ranks
-    return constants.INFINITY if is_large else 0.0
+    return tuning_constants.INFINITY if is_large else 0.0
 
 
 def _estimate_ring(
     pattern: CollectivePattern, size: Bytes, comm: Communicator, protocol: Protocol
 ) -> TunerEstimate:
-    """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
+    """Return NCCL's latency and bandwidth for a ring collective with one protocol.
+
+    λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1)).
+    """
     num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
     latencies, is_multi_node = RING_LATENCIES[protocol], num_nodes > 1
     rate = total_bandwidth = _total_bandwidth(comm.ring, comm)
-    message_overhead = constants.NET_OVERHEAD * (1 + comm.has_amd_cpu) * is_multi_node
-    net_overhead = constants.NET_MESSAGES_PER_STEP[protocol] * message_overhead
+    message_overhead = tuning_constants.NET_OVERHEAD * (1 + comm.has_amd_cpu) * is_multi_node
+    net_overhead = tuning_constants.NET_MESSAGES_PER_STEP[protocol] * message_overhead
     if protocol == "ll":
         rate = min(_max_ll_bandwidth(comm), total_bandwidth / 2)
     elif protocol == "ll128":
@@ -181,7 +186,7 @@ def _estimate_ring(
     if protocol == "simple" and pattern == "all-reduce":
         is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * num_ranks
         if is_large and is_multi_node:
-            plateau_factor = constants.RING_PLATEAU_FACTORS[comm.generation]
+            plateau_factor = tuning_constants.RING_PLATEAU_FACTORS[comm.generation]
             step_latency *= plateau_factor
             plugin_latency *= plateau_factor
     bandwidth = rate * num_ranks / (num_passes * (num_ranks - 1))
@@ -197,17 +202,22 @@ def _estimate_ring(
 
 
 def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
-    """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2: a chain in each node."""
-    latencies, limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
+    """Return NCCL's latency and bandwidth for a tree all-reduce with a chain per node.
+
+    λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2.
+    """
+    latencies, bandwidth_limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
     num_channels, is_multi_node = comm.tree.num_channels, comm.num_nodes > 1
-    max_rate = num_channels * limits.tree[comm.node_count_index]
+    max_rate = num_channels * bandwidth_limits.tree[comm.node_count_index]
     rate = min(0.92 * _total_bandwidth(comm.tree, comm), max_rate)
     match protocol:
         case "ll":
             rate = min(rate / 3.8, _max_ll_bandwidth(comm))
         case "ll128":
             efficiency = 15 / 16 if is_multi_node else 7 / 9
-            rate = min(efficiency * rate, num_channels * limits.tree_ll128[comm.node_count_index])
+            rate = min(
+                efficiency * rate, num_channels * bandwidth_limits.tree_ll128[comm.node_count_index]
+            )
     rate = rate * (_NIC_PER_GPU_TREE_FACTOR if is_multi_node and comm.has_nic_per_gpu else 1)
     intra_node_latency = (comm.ranks_per_node - 1) * _intra_node_latency(latencies, comm)
     step_latency = 2 * (intra_node_latency + comm.tree_depth * latencies.network)
@@ -224,59 +234,72 @@ def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
     )
 
 
-def _estimate_nvls(pattern: CollectivePattern, comm: Communicator, nvls: Channels) -> TunerEstimate:
-    """Estimate NVLS, in which the switches of one node reduce or multicast."""
+def _estimate_nvls(
+    pattern: CollectivePattern, comm: Communicator, nvls: NcclChannels
+) -> TunerEstimate:
+    """Return NCCL's latency and bandwidth for NVLS, where a node's NVSwitches reduce."""
     num_channels, num_ranks = nvls.num_channels, comm.num_ranks
     num_passes = NUM_PASSES[pattern]
     efficiency = MAX_BANDWIDTHS[comm.generation].nvls_efficiency
     rate = num_passes * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
-    min_ranks = constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
+    min_ranks = tuning_constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
     is_enabled = (comm.num_nodes == 1) * (num_ranks >= min_ranks)
     if pattern != "all-reduce":
         rate = rate * (comm.ranks_per_node - 1) / comm.ranks_per_node
-        is_enabled = is_enabled * (num_ranks <= constants.MAX_NVLS_GATHER_RANKS)
+        is_enabled = is_enabled * (num_ranks <= tuning_constants.MAX_NVLS_GATHER_RANKS)
     rate = min(rate, nvls.inter_node_bw)
     bandwidth = num_channels * rate * num_ranks / (num_passes * (num_ranks - 1))
     # The bandwidth is at least 1 B/s, because even a disabled estimate divides by it.
     return TunerEstimate(
-        "in-network", "simple", constants.NVLS_LATENCY, max(bandwidth, 1), is_enabled=is_enabled
+        "in-network",
+        "simple",
+        tuning_constants.NVLS_LATENCY,
+        max(bandwidth, 1),
+        is_enabled=is_enabled,
     )
 
 
-def _estimate_nvls_tree(comm: Communicator, nvls: Channels) -> TunerEstimate:
-    """Estimate the NVLS tree: switches reduce within nodes, a tree across them."""
-    limits = MAX_BANDWIDTHS[comm.generation]
-    num_channels, num_ranks, efficiency = nvls.num_channels, comm.num_ranks, limits.nvls_efficiency
+def _estimate_nvls_tree(comm: Communicator, nvls: NcclChannels) -> TunerEstimate:
+    """Return NCCL's latency and bandwidth for NVLS within nodes and a tree across them."""
+    bandwidth_limits = MAX_BANDWIDTHS[comm.generation]
+    num_channels, num_ranks, efficiency = (
+        nvls.num_channels,
+        comm.num_ranks,
+        bandwidth_limits.nvls_efficiency,
+    )
     intra_node_rate = 2 * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
     inter_node_rate = (2 if comm.num_nodes == 2 else 1) * nvls.inter_node_bw
-    rate = min(intra_node_rate, inter_node_rate, limits.nvls_tree[comm.node_count_index])
-    step_latency = 2 * comm.tree_depth * constants.NVLS_NETWORK_LATENCY
+    rate = min(intra_node_rate, inter_node_rate, bandwidth_limits.nvls_tree[comm.node_count_index])
+    step_latency = 2 * comm.tree_depth * tuning_constants.NVLS_NETWORK_LATENCY
     plugin_latency = _plugin_latency(2 * comm.tree_depth, "simple", comm)
     bandwidth = num_channels * rate * num_ranks / (2 * (num_ranks - 1))
     return TunerEstimate(
         "nvls-tree",
         "simple",
-        constants.NVLS_LATENCY + step_latency + plugin_latency,
+        tuning_constants.NVLS_LATENCY + step_latency + plugin_latency,
         max(bandwidth, 1),
         2 * comm.tree_depth,
         TREE_CORRECTION_FACTORS["simple"] if comm.generation == "blackwell" else (),
-        num_channels <= constants.MAX_GPUS_PER_BOARD,
+        num_channels <= tuning_constants.MAX_GPUS_PER_BOARD,
         (comm.num_nodes > 1) * (comm.ranks_per_node > 1),
         plugin_latency,
     )
 
 
 def _estimate_pat(comm: Communicator) -> TunerEstimate:
-    """PAT: λ = 8 + 4 k + 2.8 n µs, B = 3/4 c b, for groups with one GPU per node."""
+    """Return NCCL's PAT estimate, λ = 8 + 4 k + 2.8 n µs, for one GPU per node."""
     depth = comm.tree_depth
-    step_latency = constants.PAT_STEP_LATENCY * depth + constants.PAT_RANK_LATENCY * comm.num_ranks
-    plugin_latency = _plugin_latency(depth, "simple", comm) / constants.PAT_LATENCY_DIVISOR
+    step_latency = (
+        tuning_constants.PAT_STEP_LATENCY * depth
+        + tuning_constants.PAT_RANK_LATENCY * comm.num_ranks
+    )
+    plugin_latency = _plugin_latency(depth, "simple", comm) / tuning_constants.PAT_LATENCY_DIVISOR
     is_enabled = (comm.num_nodes > 1) * (comm.ranks_per_node == 1)
     rate = 0.75 * _total_bandwidth(comm.ring, comm)
     return TunerEstimate(
         "pat",
         "simple",
-        constants.PAT_BASE_LATENCY + step_latency + plugin_latency,
+        tuning_constants.PAT_BASE_LATENCY + step_latency + plugin_latency,
         rate,
         depth,
         is_enabled=is_enabled,
@@ -289,8 +312,8 @@ def _plugin_latency(num_steps: Count, protocol: Protocol, comm: Communicator) ->
     return num_steps * comm.plugin_latency * (2 if protocol == "simple" else 1)
 
 
-def _total_bandwidth(channels: Channels, comm: Communicator) -> BytesPerSecond:
-    """Return c b over all channels; beyond two nodes b is the inter-node bandwidth."""
+def _total_bandwidth(channels: NcclChannels, comm: Communicator) -> BytesPerSecond:
+    """Return the bandwidth of all channels: intra-node up to two nodes, else inter-node."""
     rate = channels.intra_node_bw if comm.num_nodes <= 2 else channels.inter_node_bw
     return channels.num_channels * rate
 
@@ -300,9 +323,11 @@ def _intra_node_latency(latencies: TunerLatencies, comm: Communicator) -> Second
 
 
 def _max_ll_bandwidth(comm: Communicator) -> BytesPerSecond:
-    """Return LL's limit, set by the GPUs in one node and by the hosts across nodes."""
+    """Return the LL protocol's bandwidth limit: the GPUs' in a node, the hosts' beyond."""
     inter_node_limits = (
-        constants.LL_INTER_NODE_MAX_BW_AMD if comm.has_amd_cpu else constants.LL_INTER_NODE_MAX_BW
+        tuning_constants.LL_INTER_NODE_MAX_BW_AMD
+        if comm.has_amd_cpu
+        else tuning_constants.LL_INTER_NODE_MAX_BW
     )
     return (MAX_BANDWIDTHS[comm.generation].ll, *inter_node_limits)[comm.node_count_index]
 

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 PassKind = Literal["F", "B", "I", "W"]
 _PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I", "W": "W"}
-_ACTION = re.compile(r"(\d+)([FBIW])(\d+)")
+_ACTION_PATTERN = re.compile(r"(\d+)([FBIW])(\d+)")
 
 
 class Action(NamedTuple):
@@ -40,7 +40,7 @@ class Action(NamedTuple):
         Raises:
             ValueError: The text is not an action.
         """
-        match = _ACTION.fullmatch(text.strip())
+        match = _ACTION_PATTERN.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"'{text}' is no action; write such as '2F0' or '0B3'")
         stage, kind, microbatch = match.groups()

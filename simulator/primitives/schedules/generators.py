@@ -31,7 +31,7 @@ def gpipe_schedule(rank: int, num_microbatches: int) -> RankSchedule:
 def one_f_one_b_schedule(
     rank: int, pp_size: int, num_microbatches: int, *, is_overlapped: bool = False
 ) -> RankSchedule:
-    """Return a rank's 1F1B schedule, with one more warm-up pass if overlapped."""
+    """Return a rank's 1F1B schedule; overlapping forward and backward adds a warm-up pass."""
     forwards = list(_build_passes(rank, "F", 0, num_microbatches))
     backwards = list(_build_passes(rank, "B", 0, num_microbatches))
     num_warmup = pp_size - rank - 1 + is_overlapped
@@ -63,7 +63,7 @@ def interleaved_schedule(
 
 
 def _build_passes(stage: int, kind: PassKind, first_microbatch: int, count: int) -> RankSchedule:
-    """Return passes of consecutive micro-batches, twice as fast as `Action(...)`."""
+    """Return one stage's actions of one kind for `count` consecutive micro-batches."""
     fields = zip(repeat(stage), repeat(kind), range(first_microbatch, first_microbatch + count))
     return tuple(map(tuple.__new__, repeat(Action), fields))
 
@@ -109,7 +109,7 @@ _PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I"}
 
 
 class _RankScheduleBuilder:
-    """Appends passes of two chunks, each in the order of its micro-batches."""
+    """Builds the action list of a rank that holds two virtual stages (model chunks)."""
 
     def __init__(self, stages: tuple[int, int], first_microbatches: tuple[int, int]) -> None:
         self.actions: list[Action] = []
@@ -118,7 +118,7 @@ class _RankScheduleBuilder:
         self.pending_wgrads: list[Action] = []
 
     def add(self, chunk: int, kind: PassKind) -> None:
-        """Append the next F, B or I of a chunk. An I queues a W."""
+        """Append a chunk's next pass; an input-gradient pass (I) queues its weight gradient."""
         next_microbatch = self.next_microbatch["F" if kind == "F" else "back"]
         action = Action(self.stages[chunk], kind, next_microbatch[chunk])
         next_microbatch[chunk] += 1
@@ -127,7 +127,7 @@ class _RankScheduleBuilder:
             self.pending_wgrads.append(action._replace(kind="W"))
 
     def repeat(self, count: int, passes: str) -> None:
-        """Repeat passes such as `F0 I1 W`, where W is the oldest pending one."""
+        """Append passes such as `F0 I1 W` `count` times; W is the oldest queued wgrad pass."""
         for _ in range(count):
             for word in passes.split():
                 if word == "W":
@@ -136,12 +136,12 @@ class _RankScheduleBuilder:
                     self.add(int(word[1]), _PASS_KINDS[word[0]])
 
     def finish(self) -> RankSchedule:
-        """Return the schedule, with the pending W passes at its end."""
+        """Return the rank's schedule, with the remaining weight-gradient passes at its end."""
         return (*self.actions, *self.pending_wgrads)
 
 
 def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
-    """Return a rank's ZB-V schedule, for at least 2p micro-batches.
+    """Return a rank's V-shaped zero-bubble schedule, for at least 2 · pp_size micro-batches.
 
     Every rank holds at most 2p chunks of activations, as rank 0 does in 1F1B.
     """
@@ -160,7 +160,7 @@ def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedul
 
 
 def dualpipe_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
-    """Return a rank's DualPipe schedule, for even p and even m >= 2p.
+    """Return a rank's DualPipe schedule, for even PP size p and even micro-batch count >= 2p.
 
     Chunk 0 belongs to the direction that starts nearer to the rank. Backward passes are split into
     I and W only where that fills a bubble.
@@ -173,7 +173,7 @@ def dualpipe_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSch
 
 
 def dualpipe_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
-    """Return a rank's DualPipeV schedule, for at least 2p micro-batches."""
+    """Return a rank's DualPipeV schedule, for at least 2 · pp_size micro-batches."""
     builder = _RankScheduleBuilder((rank, 2 * pp_size - 1 - rank), (0, 0))
     return _build_dualpipe_actions(builder, rank, 2 * pp_size, num_microbatches)
 
@@ -181,7 +181,7 @@ def dualpipe_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankS
 def _build_dualpipe_actions(
     builder: _RankScheduleBuilder, near_stage: int, num_stages: int, passes_per_chunk: int
 ) -> RankSchedule:
-    """Return the schedule of the rank that holds `near_stage`."""
+    """Return the DualPipe actions of the rank that is `near_stage` ranks from a pipeline end."""
     ranks_to_middle = num_stages // 2 - near_stage - 1
     builder.repeat(2 * ranks_to_middle, "F0")
     builder.repeat(near_stage + 1, "F0 F1")

@@ -17,7 +17,7 @@ from rehearsal.simulator.primitives.schedules.generators import (
     zb_v_schedule,
     zero_bubble_schedule,
 )
-from rehearsal.simulator.primitives.schedules.overlap_pairs import (
+from rehearsal.simulator.primitives.schedules.overlapped_passes import (
     OverlapPairs,
     dualpipe_pairs,
     dualpipe_v_pairs,
@@ -105,7 +105,7 @@ def build_schedule(  # noqa: PLR0913 - the fields of ScheduleConfig
     memory_limit: Count = 1.0,
     is_overlapped: bool = False,
 ) -> Schedule:
-    """Build one of `SCHEDULES` for all ranks. See `ScheduleConfig` for arguments."""
+    """Return every rank's ordered passes for the pipeline schedule called `name`."""
     config = ScheduleConfig(
         pp_size, num_microbatches, num_chunks, times, memory_limit, is_overlapped
     )
@@ -135,7 +135,7 @@ def _bidirectional_placement(pp_size: int, _: int) -> StagePlacement:
 def _for_each_rank(
     build_rank_schedule: Callable[[int, ScheduleConfig], RankSchedule],
 ) -> Callable[[ScheduleConfig], Schedule]:
-    """Turn a generator of one rank's schedule into one of all ranks' schedules."""
+    """Wrap a function that builds one rank's schedule so that it builds those of all ranks."""
     return lambda config: tuple(build_rank_schedule(rank, config) for rank in range(config.pp_size))
 
 

@@ -24,7 +24,7 @@ from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
 class PassTimes(NamedTuple):
-    """The inputs of the search: times per micro-batch and rank, in seconds.
+    """Seconds per micro-batch of a stage's forward, input-gradient and weight-gradient pass.
 
     Fields:
         transfer: From one stage to the next.
@@ -41,7 +41,7 @@ class PassTimes(NamedTuple):
 def search_zero_bubble_schedule(
     pp_size: int, num_microbatches: int, times: PassTimes, max_in_flight: Count
 ) -> Schedule:
-    """Return the best of the searched schedules, ZB-H1, and ZB-H2 if it fits.
+    """Return the fastest zero-bubble schedule: a greedy one, ZB-H1, or ZB-H2 if it fits.
 
     As in the paper, the best has the shortest span on its slowest rank. That is the step time if
     steps follow each other without a barrier (optimizer post-validation). `max_in_flight` limits
@@ -102,7 +102,7 @@ class _EndTimes:
 
 
 class _ZeroBubbleSearch:
-    """One run of the greedy search. Call `run` only once."""
+    """The state of one greedy search for a zero-bubble schedule; call `run` only once."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class _ZeroBubbleSearch:
         *,
         may_swap: bool,
     ) -> None:
-        """If `may_swap`, an I can run while the F that is next is not ready."""
+        """With `may_swap`, an input-gradient pass may run while the next forward is not ready."""
         self.last_rank = pp_size - 1
         self.num_microbatches = num_microbatches
         self.times = times
@@ -126,7 +126,7 @@ class _ZeroBubbleSearch:
         self.wakeups = [(0.0, rank) for rank in range(pp_size)]
 
     def run(self) -> Schedule:
-        """Process the wake-ups in time order and return the schedule."""
+        """Simulate the ranks in time order, and return the passes that each one chose."""
         while self.wakeups:
             now, pp_rank = heappop(self.wakeups)
             # Skip a wake-up of a busy rank. It has another one for when its pass ends.
@@ -165,7 +165,7 @@ class _ZeroBubbleSearch:
         return ("W" if self.should_fill_gap(rank, wake_time - now) else None), wake_time
 
     def should_fill_gap(self, rank: _RankProgress, gap: Seconds) -> bool:
-        """Return whether a waiting rank should run a W in the gap."""
+        """Return whether a waiting rank should run a weight-gradient pass in `gap` seconds."""
         if rank.num_wgrad == rank.num_dgrad:
             return False
         max_bubble_time = max(peer.bubble_time for peer in self.ranks)
@@ -173,13 +173,13 @@ class _ZeroBubbleSearch:
         return fits or rank.bubble_time + gap > max_bubble_time
 
     def has_memory(self, rank: _RankProgress) -> bool:
-        """Return whether the activations of one more forward pass fit."""
+        """Return whether the rank has memory for the activations of one more forward pass."""
         return (
             rank.in_flight(self.times.wgrad_memory_fraction) + 1 <= self.max_in_flight + _TOLERANCE
         )
 
     def forward_ready_time(self, pp_rank: int) -> Seconds:
-        """Return the earliest start of a rank's next F, or infinity if unknown."""
+        """Return when a rank's next forward pass can start, or infinity if not yet known."""
         rank = self.ranks[pp_rank]
         if rank.num_forward == self.num_microbatches or not self.has_memory(rank):
             return inf
@@ -191,7 +191,7 @@ class _ZeroBubbleSearch:
         return upstream_ends[rank.num_forward] + self.times.transfer
 
     def dgrad_ready_time(self, pp_rank: int) -> Seconds:
-        """Return the earliest start of a rank's next I, or infinity if unknown."""
+        """Return when a rank's next input-gradient pass can start, or infinity if not yet known."""
         rank = self.ranks[pp_rank]
         if rank.num_dgrad == rank.num_forward:
             return inf

@@ -182,7 +182,7 @@ def test_an_external_process_can_enter_a_host():
         assert process.returncode == 5
 
 
-def test_a_process_that_entered_ends_with_the_network(env_marker):
+def test_process_that_joined_a_host_with_setns_is_killed_when_the_network_closes(env_marker):
     with make_network() as network:
         namespaces = host_namespaces(network)
         process = start_entering_process(network, 3, "wait")
@@ -206,7 +206,7 @@ def test_signals_reach_the_inner_process_and_set_the_return_code(signum):
         assert process.wait(EXIT_TIMEOUT) == -signum
 
 
-def test_inner_process_can_be_stopped_and_continued():
+def test_process_in_an_emulated_host_resumes_after_sigstop_and_sigcont():
     with make_network() as network:
         process = network.run(
             1, ["/bin/sh", "-c", "echo 1; read word; echo 2"], stdin=-1, stdout=-1
@@ -220,7 +220,7 @@ def test_inner_process_can_be_stopped_and_continued():
         assert process.returncode == 0
 
 
-def test_no_process_survives_the_context(env_marker):
+def test_closing_the_emulated_network_kills_all_its_processes(env_marker):
     with make_network() as network:
         namespaces = host_namespaces(network)
         processes = [start_sleeper(network, host) for host in network.hosts]
@@ -230,7 +230,7 @@ def test_no_process_survives_the_context(env_marker):
 
 
 @pytest.mark.parametrize("exception_type", [ValueError, KeyboardInterrupt])
-def test_no_process_survives_an_exception(env_marker, exception_type):
+def test_exception_inside_the_emulated_network_kills_all_its_processes(env_marker, exception_type):
     namespaces = set()
     with pytest.raises(exception_type):
         raise_inside_network(exception_type, namespaces)
@@ -246,7 +246,7 @@ def raise_inside_network(exception_type, namespaces):
         raise exception_type
 
 
-def test_no_process_survives_a_failed_build(env_marker, monkeypatch):
+def test_failed_network_setup_leaves_no_process_running(env_marker, monkeypatch):
     network = make_network()
     network._namespace_configs[2].tc_commands.append("qdisc add dev nowhere root pfifo")
     with pytest.raises(EmulationError, match=r"host 2: tc: .*nowhere"), network:

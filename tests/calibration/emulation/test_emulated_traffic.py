@@ -10,8 +10,8 @@ from statistics import median
 import pytest
 from emulation_available import needs_emulation
 
+from rehearsal.calibration.emulation.flow_prediction import LinkParams, predict_flow_times
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.prediction import LinkParams, predict_flow_times
 from rehearsal.calibration.emulation.traffic import Flow, run_flows
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.topologies.graphs import build_topology
@@ -47,7 +47,7 @@ def measure_best_run(network, flows, expected_makespan):
 
 @needs_emulation
 @pytest.mark.parametrize("queueing", ["fair", "first-come"])
-def test_one_flow_has_the_shaped_rate(queueing):
+def test_single_flow_runs_at_the_configured_link_bandwidth(queueing):
     size = 1_500_000
     with EmulatedNetwork(
         build_routed_network("ring", hosts=2), TrafficShaping(queueing=queueing)
@@ -61,10 +61,12 @@ def test_two_flows_share_a_link_equally():
     size = 1_000_000
     flows = [Flow(0, 2, size), Flow(1, 2, size)]
     with EmulatedNetwork(build_routed_network("star", hosts=3)) as network:
-        first, second = measure_best_run(network, flows, uncontended_time(2 * size))
+        first_flow_time, second_flow_time = measure_best_run(
+            network, flows, uncontended_time(2 * size)
+        )
     # With strict priority, one flow would finish in half the time of the other.
-    assert 0.7 * second < first < second / 0.7
-    assert max(first, second) < NOISE_TOLERANCE * uncontended_time(2 * size)
+    assert 0.7 * second_flow_time < first_flow_time < second_flow_time / 0.7
+    assert max(first_flow_time, second_flow_time) < NOISE_TOLERANCE * uncontended_time(2 * size)
 
 
 @needs_emulation
@@ -78,7 +80,7 @@ def test_links_are_full_duplex():
 
 
 @needs_emulation
-def test_contention_is_as_predicted():
+def test_measured_flow_times_and_link_bytes_under_contention_match_the_prediction():
     routed_network = build_routed_network("ring", hosts=5)
     rng = Random(7)
     flows = [
@@ -111,7 +113,7 @@ def test_multi_hop_flow_is_as_fast_as_a_single_hop():
     assert time < NOISE_TOLERANCE * uncontended_time(size)
 
 
-def test_predictions_share_links_and_add_the_latency():
+def test_predicted_flow_time_is_latency_plus_transfer_at_the_fair_share_rate():
     routed_network = build_routed_network("star", hosts=3)
     rate = 0.5 * BANDWIDTH
     flows = [Flow(0, 2, 1_000_000), Flow(1, 2, 3_000_000), Flow(2, 0, 1_000_000, 1.0)]

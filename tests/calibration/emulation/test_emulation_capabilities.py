@@ -38,7 +38,9 @@ def test_missing_command_error_names_its_package(monkeypatch, name, package):
         ("namespaces veth tbf", "/proc/sys"),
     ],
 )
-def test_first_failed_probe_step_is_the_reason(monkeypatch, tmp_path, passed, expected_reason):
+def test_unavailable_reason_names_the_first_missing_kernel_feature(
+    monkeypatch, tmp_path, passed, expected_reason
+):
     fake = tmp_path / "unshare"
     fake.write_text(f"#!/bin/sh\necho {passed}\necho not here >&2\n")
     fake.chmod(0o755)
@@ -64,7 +66,7 @@ def test_emulation_unavailable_error_has_exit_code_5():
     assert str(error) == f"{prefix}: its kernel has no links"
 
 
-def test_demo_exits_with_the_unavailability_reason(monkeypatch, capsys):
+def test_emulation_command_exits_with_code_5_and_the_reason_when_unsupported(monkeypatch, capsys):
     monkeypatch.setattr(capabilities, "probe_support", lambda: EmulationSupport("it has no kernel"))
     monkeypatch.setattr(capabilities.probe_support, "cache_clear", lambda: None, raising=False)
     assert demonstration.main([]) == 5

@@ -40,16 +40,16 @@ def build_routed_network(family, parameters):
 @pytest.mark.parametrize(("family", "parameters"), TOPOLOGIES)
 def test_routing_tables_follow_the_predicted_routes(family, parameters):
     routed_network = build_routed_network(family, parameters)
-    network, tables = routed_network.network, build_routing_tables(routed_network)
+    network, routing_tables = routed_network.network, build_routing_tables(routed_network)
     pairs = list(permutations(range(network.num_hosts), 2))
     routes = routed_network.routes(pairs)
     for pair_index, (sender, receiver) in enumerate(pairs):
         node, path = sender, []
         while node != receiver:
-            path.append(tables.next_links[node][receiver])
+            path.append(routing_tables.next_links[node][receiver])
             node = int(network.target[path[-1]])
         assert sorted(path) == routes.for_pair(pair_index)[0].tolist()
-        assert all((sender, receiver) in tables.pairs_by_link[link] for link in path)
+        assert all((sender, receiver) in routing_tables.pairs_by_link[link] for link in path)
 
 
 def test_multipath_routes_are_rejected():
@@ -90,7 +90,7 @@ def test_a_link_is_shaped_to_its_bandwidth_in_bits():
         assert "netem" not in text
 
 
-def test_each_host_pair_on_a_fair_link_has_its_own_class():
+def test_each_host_pair_on_a_fair_queueing_link_gets_a_separate_htb_class():
     pairs = [("10.77.0.1", f"10.77.0.{k}") for k in range(2, 40)]
     text = "\n".join(build_tc_commands(ShapedLink("cable3", 1e7, 0.0, pairs), TrafficShaping()))
     class_ids = re.findall(r"match ip src .* flowid (\S+)", text)
@@ -105,7 +105,7 @@ def test_link_latency_becomes_a_netem_delay(queueing):
     assert "netem delay 2000.000us" in text
 
 
-def test_latency_is_emulated_only_on_request():
+def test_netem_delay_is_configured_only_when_with_delay_is_set():
     routed_network = build_routed_network("ring", {"hosts": 4})
     for with_delay in (True, False):
         configs = build_namespace_configs(routed_network, TrafficShaping(), with_delay=with_delay)

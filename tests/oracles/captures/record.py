@@ -1,6 +1,6 @@
-"""Record the generator's captures again: `python -m tests.oracles.captures.record`.
+"""Regenerate the stored Llama and U-Net captures that the random plans use.
 
-They are stored, so that the law checker runs without torch.
+Run `python -m tests.oracles.captures.record`. Storing them lets the checker run without torch.
 """
 
 import json

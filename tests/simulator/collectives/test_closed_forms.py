@@ -1,4 +1,4 @@
-"""The closed form of every algorithm equals the sum over its rounds."""
+"""Each collective algorithm's closed-form cost equals the sum over its rounds of sends."""
 
 import numpy as np
 import pytest
@@ -56,7 +56,7 @@ def busiest_port_bytes(round_, num_participants):
 @for_each_algorithm
 @given(case=collective_cases())
 @property_settings
-def test_closed_form_equals_the_sum_over_rounds(row, case):
+def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, case):
     num_ranks, size, options = case
     if row.unsupported_reason(num_ranks, options):
         return
@@ -76,7 +76,7 @@ def test_closed_form_equals_the_sum_over_rounds(row, case):
 
 
 @for_each_algorithm
-def test_closed_form_holds_for_1_to_130_ranks_with_default_options(row):
+def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row):
     for num_ranks in range(1, 131):
         if not row.unsupported_reason(num_ranks):
             rounds = row.build_rounds(num_ranks, 1e7)
@@ -135,15 +135,15 @@ def test_no_algorithm_beats_the_bandwidth_and_latency_bounds(row, num_ranks, siz
 
 
 @for_each_algorithm
-def test_array_inputs_match_scalar_inputs(row):
+def test_collective_times_for_an_array_of_rank_counts_match_scalar_calls(row):
     num_ranks = np.array([1, 2, 4, 8, 16, 64])
     options = CollectiveOptions(columns=1, num_servers=1)
     vectorized = row.time(1e6, num_ranks, 1e-6, 1e9, options)
-    scalar = [row.time(1e6, int(n), 1e-6, 1e9, options) for n in num_ranks]
+    scalar = [row.time(1e6, int(rank_count), 1e-6, 1e9, options) for rank_count in num_ranks]
     assert scalar == pytest.approx(np.broadcast_to(vectorized, 6), rel=1e-12)
 
 
-def test_num_hops_counts_set_bits():
+def test_binomial_tree_hop_count_equals_the_set_bits_of_all_ranks():
     for num_ranks in range(1, 200):
         assert sum(i.bit_count() for i in range(num_ranks)) == num_hops(num_ranks)
 

@@ -32,15 +32,16 @@ def test_unsupported_options_report_the_reason(pattern, name, options, message):
         algorithm.build_rounds(6, 1.0, CollectiveOptions(**options))
 
 
-def test_zero_ranks_are_rejected():
+def test_every_algorithm_reports_zero_ranks_as_unsupported():
     messages = {algorithm.unsupported_reason(0) for algorithm in COLLECTIVE_ALGORITHMS.values()}
     assert {"takes at least one rank, not 0"} == messages
 
 
-def test_registry_does_not_import_numpy():
+def test_timing_a_collective_from_the_registry_does_not_import_numpy():
     program = (
         "import sys;"
-        "from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS;"
+        "from rehearsal.simulator.cost_models.collectives.algorithm_registry"
+        " import COLLECTIVE_ALGORITHMS;"
         "COLLECTIVE_ALGORITHMS['all-reduce', 'ring'].time(1.0, 8, 1.0, 1.0);"
         "print('numpy' in sys.modules)"
     )

@@ -1,4 +1,4 @@
-"""Rates satisfy the max-min conditions and match a naive progressive filling."""
+"""Flow rates satisfy the max-min fairness conditions and match naive filling."""
 
 from fractions import Fraction
 
@@ -53,7 +53,7 @@ weight_strategy = st.sampled_from([0.5, 1.0, 1.0, 1.0, 2.0, 3.0, 64.0, 0.1])
 
 
 @st.composite
-def scenarios(draw):
+def random_flows_and_links(draw):
     bandwidth = draw(bandwidth_strategy)
     link = st.integers(0, len(bandwidth) - 1)
     fractions = draw(st.lists(st.dictionaries(link, fraction_strategy), min_size=1, max_size=12))
@@ -66,7 +66,7 @@ def link_loads(flows, rates, num_links):
     return np.bincount(flows.link, hop_rates * flows.fraction, num_links)
 
 
-def check_max_min(flows, rates, bandwidth):
+def assert_max_min_fair(flows, rates, bandwidth):
     loads = link_loads(flows, rates, len(bandwidth))
     assert np.all(loads <= bandwidth * (1 + RTOL))
     per_weight = rates / flows.weight
@@ -79,9 +79,9 @@ def check_max_min(flows, rates, bandwidth):
         assert is_bottleneck[flows.offsets[flow] : flows.offsets[flow + 1]].any()
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_rates_satisfy_the_max_min_conditions(scenario):
+def test_flow_rates_satisfy_the_max_min_fairness_conditions(scenario):
     fractions, weights, bandwidth = scenario
     flows = make_flows(fractions, weights)
     rates = fair_rates(flows, bandwidth)
@@ -91,20 +91,20 @@ def test_rates_satisfy_the_max_min_conditions(scenario):
         [fractions[flow_index] for flow_index in with_links],
         [weights[flow_index] for flow_index in with_links],
     )
-    check_max_min(linked_flows, rates[with_links], bandwidth)
+    assert_max_min_fair(linked_flows, rates[with_links], bandwidth)
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_rates_match_the_reference(scenario):
+def test_fair_rates_match_progressive_filling_in_exact_arithmetic(scenario):
     fractions, weights, bandwidth = scenario
     rates = fair_rates(make_flows(fractions, weights), bandwidth)
     assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
-@given(scenarios(), st.sampled_from([0.25, 3.0, 1e6]))
+@given(random_flows_and_links(), st.sampled_from([0.25, 3.0, 1e6]))
 @property_settings
-def test_rates_scale_with_bandwidth_but_not_with_weights(scenario, factor):
+def test_fair_rates_scale_with_bandwidth_but_not_with_a_common_weight_factor(scenario, factor):
     fractions, weights, bandwidth = scenario
     flows = make_flows(fractions, weights)
     rates = fair_rates(flows, bandwidth)
@@ -114,7 +114,7 @@ def test_rates_scale_with_bandwidth_but_not_with_weights(scenario, factor):
     assert fair_rates(reweighted, bandwidth) == pytest.approx(rates, rel=RTOL)
 
 
-@given(scenarios(), st.randoms(use_true_random=False))
+@given(random_flows_and_links(), st.randoms(use_true_random=False))
 @property_settings
 def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
     fractions, weights, bandwidth = scenario
@@ -134,7 +134,7 @@ def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
     assert permuted_rates == pytest.approx(rates[flows], rel=RTOL)
 
 
-@given(scenarios(), st.integers(0, 6))
+@given(random_flows_and_links(), st.integers(0, 6))
 @property_settings
 def test_disconnected_flows_do_not_affect_each_other(scenario, link):
     fractions, weights, bandwidth = scenario
@@ -158,33 +158,33 @@ def test_disconnected_flows_do_not_affect_each_other(scenario, link):
 
 
 @st.composite
-def uniform_scenarios(draw):
-    """Draw scenarios with equal weights and fractions."""
-    fractions, weights, bandwidth = draw(scenarios())
+def equal_weight_flows_and_links(draw):
+    """Draw link bandwidths and flows that have equal weights and no path splitting."""
+    fractions, weights, bandwidth = draw(random_flows_and_links())
     fractions = [dict.fromkeys(flow_links, 1.0) for flow_links in fractions]
     return fractions, [draw(weight_strategy)] * len(weights), bandwidth
 
 
-@given(uniform_scenarios())
+@given(equal_weight_flows_and_links())
 @property_settings
-def test_uniform_flows_match_the_reference(scenario):
+def test_rates_of_equal_weight_flows_match_exact_progressive_filling(scenario):
     fractions, weights, bandwidth = scenario
     rates = fair_rates(make_flows(fractions, weights), bandwidth)
     assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
-def num_levels(rates, weights):
+def count_distinct_rate_levels(rates, weights):
     """Count the distinct rates per weight, up to rounding."""
     level = rates / weights
     return len(np.unique(np.round(np.log(level[np.isfinite(level)]), 9)))
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_filling_takes_at_most_one_round_per_level(scenario):
+def test_progressive_filling_takes_at_most_one_round_per_distinct_rate(scenario):
     fractions, weights, bandwidth = scenario
     rates, num_rounds = progressive_fill(make_flows(fractions, weights), bandwidth)
-    assert num_rounds <= num_levels(rates, weights)
+    assert num_rounds <= count_distinct_rate_levels(rates, weights)
 
 
 def random_flows(rng, hops, num_links):
@@ -205,8 +205,8 @@ def test_flows_with_very_different_hop_counts_are_max_min_fair(seed):
     hops = rng.choice([1, 2, 3, 7, 20, 150, 300], 40, p=[0.3, 0.3, 0.2, *[0.05] * 4])
     flows = random_flows(rng, hops, num_links)
     rates, num_rounds = progressive_fill(flows, bandwidth)
-    check_max_min(flows, rates, bandwidth)
-    assert num_rounds <= num_levels(rates, flows.weight)
+    assert_max_min_fair(flows, rates, bandwidth)
+    assert num_rounds <= count_distinct_rate_levels(rates, flows.weight)
 
 
 def test_extreme_weight_ratios_do_not_lose_precision():
@@ -220,7 +220,7 @@ def test_flow_without_links_has_an_infinite_rate():
     assert fair_rates(make_flows([{}], [2.0]), np.ones(2)).tolist() == [np.inf]
 
 
-def test_textbook_example_with_two_links():
+def test_two_link_flow_gets_half_and_single_link_flows_get_the_rest():
     # Two links of 1 B/s, one flow over both and one over each: all get half.
     flows = make_flows([{0: 1, 1: 1}, {0: 1}, {1: 1}], [1, 1, 1])
     assert fair_rates(flows, np.ones(2)).tolist() == [0.5, 0.5, 0.5]
@@ -239,5 +239,5 @@ def test_random_flows_on_a_fat_tree_are_max_min_fair(spread):
         flow_routes.offsets, flow_routes.link, flow_routes.fraction, rng.choice([1.0, 2.0], 1000)
     )
     rates, num_rounds = progressive_fill(flows, network.bandwidth)
-    check_max_min(flows, rates, network.bandwidth)
-    assert num_rounds <= min(num_levels(rates, flows.weight), 50)
+    assert_max_min_fair(flows, rates, network.bandwidth)
+    assert num_rounds <= min(count_distinct_rate_levels(rates, flows.weight), 50)

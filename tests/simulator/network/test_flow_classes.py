@@ -1,4 +1,4 @@
-"""The virtual-time solver for flow classes matches the general fluid network."""
+"""The solver for classes of same-route flows matches the general fluid network."""
 
 import random
 
@@ -16,21 +16,21 @@ from rehearsal.simulator.engines.network.flow_classes import (
 
 def arrival_times(start_flow, clock, sends):
     """Return the arrival time of each `(start_time, flow_class, size)`."""
-    ends = [0.0] * len(sends)
+    end_times = [0.0] * len(sends)
 
     def send(index, start_time, flow_class, size):
         yield clock.timeout(start_time)
         yield start_flow(flow_class, size)
-        ends[index] = clock.now
+        end_times[index] = clock.now
 
     for index, (start_time, flow_class, size) in enumerate(sends):
         clock.process(send(index, start_time, flow_class, size))
     clock.run()
-    return ends
+    return end_times
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_arrival_times_match_the_fluid_network(seed):
+def test_flow_class_solver_and_fluid_network_give_equal_arrival_times(seed):
     # Each flow has a private link of one of two speeds, and all share one port.
     rng = random.Random(seed)
     sends = [(rng.uniform(0, 3), rng.randrange(2), rng.uniform(1, 9)) for _ in range(40)]
@@ -62,7 +62,7 @@ def test_capped_class_leaves_its_spare_bandwidth_to_other_classes():
     assert class_fair_rates(ports, [0, 4]) == pytest.approx([0.0, 2.5])
 
 
-def test_classes_without_a_shared_port_are_independent():
+def test_flow_classes_without_a_shared_port_do_not_slow_each_other():
     ports = [SharedPort(10.0, (1.0, 0.0), (0.0, 0.0)), SharedPort(4.0, (0.0, 0.0), (0.0, 1.0))]
     sends = [(0.0, 0, 10.0), (0.0, 0, 10.0), (0.5, 1, 4.0), (0.5, 1, 4.0)]
     clock = Clock()

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.background import ConstantStream
+from rehearsal.simulator.engines.network.background_traffic import ConstantStream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from tests.simulator.network.test_fair_rates import make_flows, reference_rates
 
@@ -18,10 +18,10 @@ property_settings = settings(derandomize=True, deadline=None, max_examples=150, 
 
 
 def simulate_flows(flows, bandwidth, *, pass_uncontended_time=False):
-    """Simulate `(start, {link: bytes}, weight, latency)` flows; return ends, network."""
+    """Simulate `(start, {link: bytes}, weight, latency)`; return end times and network."""
     clock = Clock()
     network = FluidNetwork(clock, bandwidth)
-    ends = [None] * len(flows)
+    end_times = [None] * len(flows)
 
     def send(index, start_time, sizes, weight, latency):
         yield clock.timeout(start_time)
@@ -36,12 +36,12 @@ def simulate_flows(flows, bandwidth, *, pass_uncontended_time=False):
             latency=latency,
             uncontended_time=uncontended_time if pass_uncontended_time else 0.0,
         )
-        ends[index] = yield done
+        end_times[index] = yield done
 
     for index, flow in enumerate(flows):
         clock.process(send(index, *flow))
     clock.run()
-    return ends, network
+    return end_times, network
 
 
 def reference_end_times(flows, bandwidth):
@@ -72,7 +72,7 @@ def reference_end_times(flows, bandwidth):
 
 
 @st.composite
-def scenarios(draw):
+def random_flows_and_links(draw):
     bandwidth = draw(st.lists(st.sampled_from([1.0, 2.0, 8.0]), min_size=1, max_size=5))
     link = st.integers(0, len(bandwidth) - 1)
     size = st.sampled_from([1.0, 3.0, 10.0, 64.0])
@@ -83,15 +83,15 @@ def scenarios(draw):
     return draw(st.lists(flow, min_size=1, max_size=8)), bandwidth
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_end_times_match_the_reference(scenario):
+def test_flow_end_times_match_a_naive_event_loop(scenario):
     flows, bandwidth = scenario
     ends, _ = simulate_flows(flows, bandwidth)
     assert ends == pytest.approx(reference_end_times(flows, bandwidth), rel=1e-9)
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
 def test_uncontended_fast_path_gives_the_same_result_with_fewer_solves(scenario):
     flows, bandwidth = scenario
@@ -102,12 +102,12 @@ def test_uncontended_fast_path_gives_the_same_result_with_fewer_solves(scenario)
     assert network.num_solved <= baseline.num_solved
 
 
-def test_single_uncontended_flow_needs_no_solve():
+def test_single_uncontended_flow_ends_without_any_rate_computation():
     ends, network = simulate_flows([(0.0, {0: 4.0}, 1.0, 0.0)], [2.0], pass_uncontended_time=True)
     assert (ends, network.num_solved) == ([2.0], 0)
 
 
-@given(scenarios(), st.booleans())
+@given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time):
     flows, bandwidth = scenario
@@ -120,9 +120,9 @@ def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time)
     assert network.rates() == []
 
 
-@given(scenarios(), st.sampled_from([0.5, 4.0]))
+@given(random_flows_and_links(), st.sampled_from([0.5, 4.0]))
 @property_settings
-def test_time_scales_inversely_with_bandwidth_and_latency(scenario, factor):
+def test_scaling_up_bandwidth_and_down_delays_divides_end_times_by_that_factor(scenario, factor):
     flows, bandwidth = scenario
     ends, _ = simulate_flows(flows, bandwidth)
     faster = [
@@ -133,7 +133,7 @@ def test_time_scales_inversely_with_bandwidth_and_latency(scenario, factor):
     assert [end * factor for end in scaled_ends] == pytest.approx(ends, rel=1e-12)
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
 def test_end_times_are_deterministic(scenario):
     assert simulate_flows(*scenario)[0] == simulate_flows(*scenario)[0]
@@ -152,14 +152,14 @@ def test_link_bytes_include_unfinished_flows():
     assert network.rates() == [2.0]
 
 
-def test_only_flows_connected_to_a_change_are_solved_again():
+def test_rates_are_recomputed_only_for_flows_that_share_links_with_a_change():
     # Two flows of different sizes on each of 50 independent links.
     flows = [(0.0, {k // 2: 1.0 + k}, 1.0, 0.0) for k in range(100)]
     _, network = simulate_flows(flows, [1.0] * 50)
     assert network.num_solved == 100 + 50  # all once, then the longer of each pair
 
 
-def test_simultaneous_changes_are_solved_once():
+def test_flows_that_start_together_have_their_rates_computed_once():
     flows = [(0.0, {0: 1.0}, 1.0, 0.0)] * 20
     ends, network = simulate_flows(flows, [1.0])
     assert ends == [20.0] * 20
@@ -172,7 +172,7 @@ def start_background_stream(network, fractions, rate):
     ConstantStream(links, np.array(fractions), rate).start(network, lambda: True)
 
 
-def test_background_stream_takes_its_rate():
+def test_background_stream_reduces_the_available_bandwidth_by_its_rate():
     clock = Clock()
     network = FluidNetwork(clock, [10.0, 10.0])
     start_background_stream(network, [1.0, 0.5], 4.0)
@@ -198,7 +198,7 @@ def test_rate_limited_flow_leaves_bandwidth_to_others():
     assert clock.now == pytest.approx(2.0, rel=1e-12)
 
 
-@given(scenarios(), st.booleans())
+@given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_uncontended_time):
     flows, bandwidth = scenario
@@ -229,9 +229,9 @@ def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_u
     assert demand_log[-1][1] == pytest.approx(0.0, abs=1e-9)
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_batched_start_matches_individual_starts(scenario):
+def test_flows_started_as_a_batch_end_as_if_started_one_by_one(scenario):
     flows, bandwidth = scenario
     flows = [(0.0, sizes, weight, 0.0) for _, sizes, weight, _ in flows if sizes]
     expected, _ = simulate_flows(flows, bandwidth)
@@ -290,7 +290,7 @@ def test_a_faster_link_can_lengthen_a_step():
         ([0], [1.0], {"limit": 0.0}),
     ],
 )
-def test_invalid_flows_are_rejected(links, sizes, options):
+def test_flow_with_duplicate_links_or_out_of_range_values_raises_value_error(links, sizes, options):
     network = FluidNetwork(Clock(), [1.0])
     with pytest.raises(ValueError, match=r"weight|twice"):
         network.start(links, sizes, **options)

@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.plot import NoNetwork, plot_network
-from rehearsal.simulator.output.plot.plan_network import draw_network, node_positions
+from rehearsal.simulator.output.plot.network_plot import draw_network, node_positions
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.links import utilization
 from rehearsal.topologies.graphs import build_topology, compute_routes
@@ -36,7 +36,7 @@ def test_drawing_is_byte_identical_across_runs(tmp_path, family, parameters, suf
 
 
 @pytest.mark.parametrize(("family", "parameters"), FAMILIES)
-def test_node_positions_are_distinct(family, parameters):
+def test_drawn_hosts_and_switches_have_distinct_positions(family, parameters):
     network = build_topology(family, **parameters, **LINK)
     coordinates = np.round(node_positions(network), 6)
     assert coordinates.shape == (network.num_nodes, 2)
@@ -47,7 +47,7 @@ def test_node_positions_are_distinct(family, parameters):
     ("family", "parameters"),
     [*FAMILIES, ("fat-tree", {"k": 8}), ("star", {"hosts": 60}), ("ring", {"hosts": 64})],
 )
-def test_labels_are_shown_and_do_not_overlap(family, parameters):
+def test_network_drawing_shows_labels_that_do_not_overlap(family, parameters):
     (axes,) = draw_network(build_topology(family, **parameters, **LINK)).axes
     boxes = [text.get_window_extent() for text in axes.texts]
     assert len(boxes) >= 3
@@ -84,7 +84,7 @@ def test_plan_network_is_drawn_with_its_ring_load(tmp_path, family):
     assert path.stat().st_size > 0
 
 
-def test_utilization_of_intra_node_links_is_ignored():
+def test_inter_node_plot_accepts_utilization_that_includes_intra_node_links():
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": "ring"})
     figure = plot_network(plan, utilization=np.linspace(0, 0.5, 100))
     assert "utilization" in figure.axes[1].get_ylabel()
@@ -98,7 +98,7 @@ def test_disconnected_network_is_drawn_without_loads():
     assert len(plot_network(plan).axes) == 1
 
 
-def test_plan_without_a_graph_raises_no_network():
+def test_plotting_a_plan_without_a_topology_raises_and_suggests_one():
     with pytest.raises(NoNetwork, match=r"try --set cluster\.network\.topology=star"):
         plot_network(Plan.from_mapping(PLAN))
     overrides = {"cluster.nodes": 1, "cluster.network.topology": "ring"}
@@ -114,8 +114,8 @@ def single_node_plan():
         "node": {"topology": "hybrid-cube-mesh", "pcie": "pcie-3-x16"},
     }
     batch, training = {"global": 8, "micro": 1}, {"precision": "fp32"}
-    tables = {"cluster": cluster, "batch": batch, "training": training}
-    return Plan.from_mapping(PLAN | tables)
+    sections = {"cluster": cluster, "batch": batch, "training": training}
+    return Plan.from_mapping(PLAN | sections)
 
 
 def test_single_node_plan_draws_the_intra_node_topology(tmp_path):

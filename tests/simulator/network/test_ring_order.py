@@ -1,4 +1,4 @@
-"""The ring-order search finds good orders on every kind of graph."""
+"""The search for a ring's host order minimizes link load on every kind of topology."""
 
 import random
 from itertools import pairwise, permutations
@@ -16,8 +16,8 @@ from rehearsal.simulator.engines.network.ring_order import (
 )
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
 from rehearsal.topologies.graphs import build_topology
-from rehearsal.topologies.graphs.families import build_node
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.graphs.topology_registry import build_node
 
 LINK = {"bandwidth": 2.0, "latency": 1e-6}
 NODE_LINKS = {"adapter_bandwidth": 1.0, "bandwidth": 12.0, "latency": 1e-6}
@@ -45,7 +45,7 @@ def shuffled_hosts(num_hosts, seed=0):
     return hosts
 
 
-def make_machine(family, num_devices, num_nics, num_nodes, **parameters):
+def make_cluster_topology(family, num_devices, num_nics, num_nodes, **parameters):
     node_options = {"devices": num_devices, "adapters": num_nics, **NODE_LINKS}
     node = build_node(family, **node_options, **parameters)
     if num_nodes == 1:
@@ -68,7 +68,7 @@ def test_natural_order_on_a_ring_loads_each_link_once():
         ("mesh", {"shape": [2, 3]}),
     ],
 )
-def test_order_on_a_small_graph_is_optimal(family, parameters):
+def test_ring_order_on_a_small_topology_has_the_lowest_load_of_all_permutations(family, parameters):
     router = make_router(family, **parameters)
     best = best_ring_order(router, range(6))
     loads = [ring_load(router, (0, *rest)) for rest in permutations(range(1, 6))]
@@ -91,7 +91,7 @@ def test_best_order_is_never_worse_than_the_initial_order(family, num_hosts, see
 
 
 @pytest.mark.parametrize("num_hosts", [6, 8, 9, 16, 33, 64, 300])
-def test_shuffled_ring_topology_is_recovered(num_hosts):
+def test_shuffled_hosts_on_a_ring_topology_are_put_back_in_physical_order(num_hosts):
     router = make_router("ring", hosts=num_hosts)
     best = best_ring_order(router, shuffled_hosts(num_hosts))
     assert best.load == 0.5
@@ -109,7 +109,7 @@ def test_best_order_on_a_grid_uses_no_link_twice(family, shape):
 
 
 @pytest.mark.parametrize("shape", [[4, 5], [3, 4, 5], [2, 2, 2, 2], [7]])
-def test_snake_neighbours_are_grid_neighbours(shape):
+def test_consecutive_hosts_in_snake_order_are_directly_linked(shape):
     network = build_topology("mesh", shape=shape, **LINK)
     positions = snake_positions(network)
     assert sorted(positions) == list(range(network.num_hosts))
@@ -130,7 +130,7 @@ def test_large_leaf_spine_order_keeps_each_leaf_contiguous():
     assert best.load == ring_load(router, range(128)) < best.initial_load
 
 
-def test_ring_on_rails_goes_server_by_server():
+def test_best_ring_on_a_rail_network_halves_the_load_of_rail_by_rail_order():
     router = make_router("rail-optimized", servers=4, rails=4, **RAILS)
     by_rail = [4 * server + rail for rail in range(4) for server in range(4)]
     assert ring_load(router, by_rail) == 0.5
@@ -149,7 +149,7 @@ def test_best_order_avoids_a_failed_link():
 
 
 def test_ring_on_a_hybrid_cube_mesh_uses_only_double_links():
-    machine = make_machine("hybrid-cube-mesh", 8, 4, 1, pcie_bandwidth=1.0)
+    machine = make_cluster_topology("hybrid-cube-mesh", 8, 4, 1, pcie_bandwidth=1.0)
     best = best_ring_order(machine, range(8))
     assert ring_load(machine, range(8)) == 1.0  # 3 → 4 and 7 → 0 have no direct link
     assert best.load == 0.25  # a pair of links of 2 B/s each
@@ -166,7 +166,7 @@ def test_ring_on_a_hybrid_cube_mesh_uses_only_double_links():
     ],
 )
 def test_device_ring_enters_and_leaves_each_node_once(family, num_nics, parameters, num_nodes):
-    machine = make_machine(family, 8, num_nics, num_nodes, **parameters)
+    machine = make_cluster_topology(family, 8, num_nics, num_nodes, **parameters)
     best = best_ring_order(machine, shuffled_hosts(8 * num_nodes))
     assert best.load == 1.0  # one hop per NIC
     assert best.initial_load >= best.load
@@ -175,8 +175,8 @@ def test_device_ring_enters_and_leaves_each_node_once(family, num_nics, paramete
     assert num_crossings == num_nodes
 
 
-def test_ring_over_partial_nodes_is_optimized():
-    machine = make_machine("pcie-dual-root", 4, 1, 6)
+def test_reordering_a_ring_over_partly_used_nodes_lowers_its_link_load():
+    machine = make_cluster_topology("pcie-dual-root", 4, 1, 6)
     members = [0, 20, 3, 21, 1, 9, 22, 2, 10, 23]
     best = best_ring_order(machine, members)
     assert sorted(members) == sorted(best.hosts)

@@ -1,13 +1,18 @@
-"""The scalar solver gives the same rates and end times as the vectorized one."""
+"""The pure-Python rate solver gives the same rates and end times as the NumPy one."""
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network import FluidNetwork, Traffic, expanded, fair_rates
+from rehearsal.simulator.engines.network import (
+    FluidNetwork,
+    Traffic,
+    fair_rates,
+    per_message_simulation,
+)
 from rehearsal.simulator.engines.network.scalar_solver import Flow, ScalarSolver, build_flow_routes
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -17,7 +22,7 @@ property_settings = settings(derandomize=True, deadline=None, max_examples=60, d
 
 
 @st.composite
-def scenarios(draw):
+def random_flows_and_links(draw):
     """Draw link bandwidths, and flows with start times and latencies."""
     num_links = draw(st.integers(2, 8))
     rng = np.random.default_rng(draw(st.integers(0, 2**16)))
@@ -31,9 +36,9 @@ def scenarios(draw):
     return bandwidth, make_flows(fractions, weights), start_times, rng.uniform(1, 9, len(fractions))
 
 
-@given(scenarios())
+@given(random_flows_and_links())
 @property_settings
-def test_incremental_rates_match_a_full_solve(scenario):
+def test_incrementally_updated_flow_rates_match_a_full_recomputation(scenario):
     bandwidth, flows, start_times, sizes = scenario
     clock = Clock()
 
@@ -47,7 +52,9 @@ def test_incremental_rates_match_a_full_solve(scenario):
         weight = float(flows.weight[index])
         flow = Flow(route, sizes[index], ended.extend, index=index, weight=weight)
         start = clock.timeout(start_time)
-        start.callbacks.append(lambda _, f=flow, wait=latency: solver.start(f, 0.0, wait))
+        start.callbacks.append(
+            lambda _, active_flow=flow, wait=latency: solver.start(active_flow, 0.0, wait)
+        )
     for sample in range(12):  # also check between events
         clock.timeout(0.61 * sample)
     while clock.peek() < np.inf:
@@ -57,14 +64,18 @@ def test_incremental_rates_match_a_full_solve(scenario):
         active = solver.active_flows()
         fractions = [dict(flow.route.hops) for flow in active]
         if fractions:
-            expected = fair_rates(make_flows(fractions, [f.weight for f in active]), bandwidth)
-            assert [f.rate for f in active] == pytest.approx(expected, rel=1e-9)
+            expected = fair_rates(
+                make_flows(fractions, [active_flow.weight for active_flow in active]), bandwidth
+            )
+            assert [active_flow.rate for active_flow in active] == pytest.approx(expected, rel=1e-9)
     assert sorted(ended) == list(range(len(sizes)))
 
 
 @pytest.mark.parametrize("collective", [("all-reduce", "ring"), ("all-to-all", "pairwise")])
 @pytest.mark.parametrize("spread", ["one", "split"])
-def test_scalar_and_vectorized_message_paths_end_at_the_same_time(monkeypatch, collective, spread):
+def test_collective_ends_at_the_same_time_with_and_without_vectorized_messages(
+    monkeypatch, collective, spread
+):
     for seed in range(3):
         network = build_topology(
             "random", hosts=8, probability=0.4, seed=seed, bandwidth=1e9, latency=1e-4
@@ -74,8 +85,8 @@ def test_scalar_and_vectorized_message_paths_end_at_the_same_time(monkeypatch, c
         rounds = COLLECTIVE_ALGORITHMS[collective].build_rounds(8, 1e6)
         traffic = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0, delays={3: 2e-4})
         times = []
-        for max_scalar_messages in (expanded.MAX_SCALAR_MESSAGES, 0):
-            monkeypatch.setattr(expanded, "MAX_SCALAR_MESSAGES", max_scalar_messages)
+        for max_scalar_messages in (per_message_simulation.MAX_SCALAR_MESSAGES, 0):
+            monkeypatch.setattr(per_message_simulation, "MAX_SCALAR_MESSAGES", max_scalar_messages)
             clock = Clock()
             done = traffic.run(FluidNetwork(clock, router.bandwidth), expanded=True)
             times.append(clock.run(done))

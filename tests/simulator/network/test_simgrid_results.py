@@ -1,4 +1,4 @@
-"""The stored comparison with SimGrid holds for the current routes and rates."""
+"""Flow durations still match the reference values stored from SimGrid."""
 
 import importlib
 import tomllib
@@ -9,7 +9,7 @@ import pytest
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
 
-def test_stored_worst_cases_still_match_simgrid(monkeypatch):
+def test_flow_durations_match_stored_simgrid_values_in_the_worst_cases(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCHMARKS))
     benchmark = importlib.import_module("simgrid_flows")
     path = BENCHMARKS / "results" / "simgrid-flows-2026-11.toml"

@@ -1,13 +1,13 @@
-"""The fluid and expanded forms of a collective agree with the closed form."""
+"""A collective's time is the same as fluid flows, message by message and in closed form."""
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.formulas.all_reduces import double_tree_chunks
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic, traffic
@@ -25,16 +25,16 @@ FAMILIES = ("ring", "wheel", "random", "star", "full", "torus", "fat-tree")
 
 def make_router(family, num_hosts, latency=0.0, spread="split"):
     """Build a network of the family with at least `num_hosts` hosts."""
-    sizes = {"hosts": num_hosts}
+    topology_params = {"hosts": num_hosts}
     if family == "wheel":
-        sizes = {"hosts": max(num_hosts, 4)}
+        topology_params = {"hosts": max(num_hosts, 4)}
     if family == "random":
-        sizes = {"hosts": max(num_hosts, 4), "probability": 0.4, "seed": num_hosts}
+        topology_params = {"hosts": max(num_hosts, 4), "probability": 0.4, "seed": num_hosts}
     if family == "torus":
-        sizes = {"shape": [max(2, -(-num_hosts // 4)), 4]}
+        topology_params = {"shape": [max(2, -(-num_hosts // 4)), 4]}
     if family == "fat-tree":
-        sizes = {"k": 4 if num_hosts <= 16 else 6}
-    network = build_topology(family, bandwidth=1e9, latency=latency, **sizes)
+        topology_params = {"k": 4 if num_hosts <= 16 else 6}
+    network = build_topology(family, bandwidth=1e9, latency=latency, **topology_params)
     return RoutedNetwork(network=network, spread=spread)
 
 
@@ -68,7 +68,9 @@ def ring_all_reduce_rounds(num_ranks, size):
 @for_each_algorithm
 @given(st.integers(2, 32), SIZES, LATENCIES)
 @property_settings
-def test_both_forms_equal_the_closed_form_on_a_crossbar(key, num_ranks, size, latency):
+def test_flow_and_per_message_times_equal_the_closed_form_on_a_crossbar(
+    key, num_ranks, size, latency
+):
     num_ranks, num_participants, rounds, options = build_supported_rounds(key, num_ranks, size)
     crossbar = make_router("star", num_participants)
     collective = Traffic.from_rounds(crossbar, [range(num_participants)], rounds, latency=latency)
@@ -105,7 +107,7 @@ def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
     st.randoms(use_true_random=False),
 )
 @property_settings
-def test_forms_agree_in_time_and_link_bytes_on_idle_networks(
+def test_flow_and_per_message_simulation_give_equal_time_and_link_bytes(
     key, family, ranks_and_size, latency_and_spread, random
 ):
     (num_ranks, size), (latency, spread) = ranks_and_size, latency_and_spread
@@ -227,7 +229,7 @@ def test_empty_messages_take_only_their_latencies(expanded):
     assert no_rounds.isolated_time() == 1.0
 
 
-def test_late_participant_delays_the_whole_ring():
+def test_late_rank_delays_a_ring_all_reduce_by_its_full_delay():
     crossbar = make_router("star", 8)
     on_time = Traffic.from_rounds(crossbar, [range(8)], ring_all_reduce_rounds(8, 8e6), latency=0.0)
     late = Traffic.from_rounds(
@@ -247,7 +249,7 @@ def test_send_to_self_takes_only_its_latency():
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_rounds_form_is_close_to_the_expanded_form(family, monkeypatch):
+def test_round_by_round_time_is_within_2_percent_of_per_message_simulation(family, monkeypatch):
     algorithm = COLLECTIVE_ALGORITHMS["all-to-all", "pairwise"]
     router = make_router(family, 12, latency=1e-6)
     rounds = algorithm.build_rounds(12, 1e7)
@@ -269,13 +271,11 @@ def test_rounds_form_is_close_to_the_expanded_form(family, monkeypatch):
 
 
 @pytest.mark.parametrize("family", ["star", "torus"])
-def test_routing_rounds_on_demand_matches_routing_them_at_once(family, monkeypatch):
+def test_lazily_and_eagerly_routed_rounds_give_equal_time_and_link_bytes(family, monkeypatch):
     router = make_router(family, 8, latency=1e-6)
     rounds = COLLECTIVE_ALGORITHMS["all-to-all", "pairwise"].build_rounds(8, 1e6)
     cached = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0)
-    monkeypatch.setattr(
-        "rehearsal.simulator.engines.network.routed_messages.MAX_CACHED_MESSAGES", 0
-    )
+    monkeypatch.setattr("rehearsal.simulator.engines.network.routed_rounds.MAX_CACHED_MESSAGES", 0)
     on_demand = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0)
     assert on_demand.form == cached.form
     assert on_demand.isolated_time() == cached.isolated_time()
@@ -283,7 +283,7 @@ def test_routing_rounds_on_demand_matches_routing_them_at_once(family, monkeypat
     assert on_demand.rounds[0].count == 1
 
 
-def test_ring_with_a_slow_link_stays_exact_beyond_the_message_limit(monkeypatch):
+def test_ring_with_a_slow_link_takes_the_same_time_as_one_flow_or_per_message(monkeypatch):
     network = build_topology("ring", hosts=8, bandwidth=1e9, latency=1e-6)
     router = RoutedNetwork(network=network.with_degraded_links({4: 0.5}))
     collective = Traffic.from_rounds(

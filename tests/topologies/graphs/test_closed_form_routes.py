@@ -86,7 +86,7 @@ def test_closed_form_hop_counts_equal_searched_hop_counts():
 
 
 @pytest.mark.parametrize("spread", MULTIPATH_POLICIES)
-def test_bundle_representative_has_load_and_bandwidth_of_its_links(spread):
+def test_link_representing_parallel_links_has_their_load_and_bandwidth(spread):
     for seed in range(70):
         network, rng = random_network(seed)
         slow_links, dead_links = rng.integers(network.num_links // 2, network.num_links, (2, 1))
@@ -108,7 +108,7 @@ def test_bundle_representative_has_load_and_bandwidth_of_its_links(spread):
 
 
 @pytest.mark.parametrize("spread", MULTIPATH_POLICIES)
-def test_failed_uplinks_need_no_search_of_the_whole_network(spread):
+def test_rerouting_around_failed_uplinks_matches_search_without_running_it(spread):
     network = build_topology("fat-tree", k=8, bandwidth=1e10, latency=1e-6)
     uplinks = np.arange(2 * network.num_hosts, network.num_links)
     failed = np.random.default_rng(0).choice(uplinks, 6).tolist()
@@ -125,7 +125,7 @@ def test_failed_uplinks_need_no_search_of_the_whole_network(spread):
     np.testing.assert_allclose(actual.latency, expected.latency, 1e-12)
 
 
-def test_a_bundled_route_across_a_large_fat_tree_has_six_links():
+def test_fat_tree_route_has_six_links_when_parallel_links_are_bundled():
     network = build_topology("fat-tree", k=32, bandwidth=1e10, latency=0.0)
     pair = [(0, network.num_hosts - 1)]
     assert len(compute_routes(network, pair).link) == 2 + 32 + 32**2 // 2
@@ -133,10 +133,10 @@ def test_a_bundled_route_across_a_large_fat_tree_has_six_links():
 
 
 @pytest.mark.parametrize("failed", [(), (0,), (80, 81, 95)])
-def test_a_dragonfly_is_searched_between_its_routers(failed):
+def test_dragonfly_search_over_routers_only_gives_correct_hop_counts(failed):
     network = build_topology("dragonfly", a=3, h=1, p=3, g=4, bandwidth=1e10, latency=1e-6)
-    states = build_reduced_graph(network, up_down=False, failed=failed).graph.num_states
-    assert states == network.num_switches + (failed == (0,))
+    num_states = build_reduced_graph(network, up_down=False, failed=failed).graph.num_states
+    assert num_states == network.num_switches + (failed == (0,))
     hosts = np.random.default_rng(0).permutation(network.num_hosts)
     expected = compute_distances(build_state_graph(network, failed=failed), hosts).hops[:, hosts].T
     assert np.array_equal(host_hop_matrix(network, hosts, failed), expected)
@@ -146,7 +146,7 @@ def test_a_dragonfly_is_searched_between_its_routers(failed):
         assert np.array_equal(np.diff(actual.offsets), expected.ravel())
 
 
-def test_ecmp_on_rails_matches_split_routing_on_average():
+def test_ecmp_on_rail_network_has_same_total_uplink_load_as_even_split():
     bandwidths = {"fabric_bandwidth": 9e10, "bandwidth": 1e10}
     latencies = {"fabric_latency": 0.0, "latency": 0.0}
     network = build_topology(
@@ -164,7 +164,7 @@ def test_ecmp_on_rails_matches_split_routing_on_average():
 
 
 @pytest.mark.parametrize("seed", range(14))
-def test_closed_form_routes_use_replaced_latencies_and_bandwidths(seed):
+def test_closed_form_routes_respect_modified_link_latencies_and_bandwidths(seed):
     network, rng = random_network(seed)
     factors = rng.uniform(0.5, 2.0, (2, network.num_links))
     network = replace(

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from rehearsal.topologies.graphs import GraphError, build_topology, compute_metrics
-from rehearsal.topologies.graphs.graph_files import from_file
+from rehearsal.topologies.graphs.network_file_loader import from_file
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 
@@ -31,7 +31,7 @@ def write_graph(path, graph, edges="edges"):
 
 @pytest.mark.parametrize("name", ["net.json", "net.graphml"])
 @pytest.mark.parametrize("edges", ["edges", "links"])
-def test_networkx_json_and_graphml_are_loaded(tmp_path, name, edges):
+def test_json_and_graphml_files_give_expected_nodes_and_link_properties(tmp_path, name, edges):
     write_graph(tmp_path / name, star_graph(), edges)
     network = build_topology("file", path=str(tmp_path / name), **LINK)
     assert network.labels == ("a", "b", "c", "tor")

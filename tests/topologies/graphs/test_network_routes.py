@@ -57,7 +57,7 @@ def net_outflow(network, routes, pair):
 
 
 @parametrize_families
-def test_split_is_even_over_all_shortest_paths(family, parameters):
+def test_split_routing_divides_traffic_evenly_over_all_shortest_paths(family, parameters):
     network = build_topology(family, **parameters, **LINK)
     pairs = all_pairs(network)
     routes = compute_routes(network, pairs)
@@ -81,7 +81,7 @@ def test_routes_conserve_flow(family, parameters, spread):
 
 @parametrize_families
 @pytest.mark.parametrize("spread", ["one", "hashed"])
-def test_a_single_path_is_one_of_the_shortest(family, parameters, spread):
+def test_single_path_routing_takes_one_of_the_shortest_paths(family, parameters, spread):
     network = build_topology(family, **parameters, **LINK)
     pairs = all_pairs(network)
     split, routes = compute_routes(network, pairs), compute_routes(network, pairs, spread=spread)
@@ -103,11 +103,11 @@ def test_single_path_routing_breaks_ties_by_latency():
 def test_ecmp_depends_on_seed_and_uses_many_core_switches():
     network = build_topology("fat-tree", k=8, **LINK)
     pairs = [(host, 127 - host) for host in range(64)]
-    first, same_seed = (compute_routes(network, pairs, spread="hashed", seed=1) for _ in range(2))
-    assert np.array_equal(first.link, same_seed.link)
+    routes, same_seed = (compute_routes(network, pairs, spread="hashed", seed=1) for _ in range(2))
+    assert np.array_equal(routes.link, same_seed.link)
     other_seed = compute_routes(network, pairs, spread="hashed", seed=2)
-    assert not np.array_equal(first.link, other_seed.link)
-    cores = set(network.target[first.link]) & set(range(192, 208))
+    assert not np.array_equal(routes.link, other_seed.link)
+    cores = set(network.target[routes.link]) & set(range(192, 208))
     assert len(cores) > 8
 
 
@@ -188,7 +188,7 @@ def test_dimension_order_detours_around_failed_link():
     assert np.diff(routes.offsets).tolist() == [3, 1]
 
 
-def test_loads_are_sums_over_pairs():
+def test_link_load_is_sum_of_traffic_of_host_pairs_that_cross_it():
     network = build_topology("star", hosts=4, **LINK)
     routes = compute_routes(network, [(0, 3), (1, 3), (2, 2)])
     load = routes.link_loads([1.0, 2.0, 4.0], network.num_links)

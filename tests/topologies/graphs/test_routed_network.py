@@ -42,7 +42,7 @@ def test_default_path_policy_connects_all_hosts(family, parameters, expected):
 
 
 @pytest.mark.parametrize("spread", ["one", "split", "hashed"])
-def test_routed_network_passes_its_options_to_routing(spread):
+def test_routed_network_gives_same_routes_as_compute_routes_with_its_options(spread):
     network = build_topology("fat-tree", k=4, **LINK)
     pairs = [(0, 15), (3, 4)]
     routed_network = RoutedNetwork(network=network, spread=spread, seed=3, failed=(40,))
@@ -102,7 +102,7 @@ def test_unsupported_routing_options_are_rejected_at_construction(options, messa
         ),
     ],
 )
-def test_network_summary_text(family, parameters, expected):
+def test_network_summary_shows_diameter_mean_path_and_bisection(family, parameters, expected):
     network = build_topology(family, **parameters, **LINK)
     assert expected == summarize_network(network)
     assert expected == RoutedNetwork(network=network).describe()
@@ -116,7 +116,7 @@ def describe_with_failures(family, *failed, **parameters):
 
 
 def test_summary_metrics_exclude_failed_links():
-    """A ring without one cable is a line, and a leaf loses half its uplink."""
+    """A ring without one cable has a line's metrics; a leaf that loses one is oversubscribed."""
     line = "ring of 4: diameter 3, mean path 1.67, bisection 1 × 12.5 GB/s"
     assert f"{line}, 1 failed link" == describe_with_failures("ring", (0, 1), hosts=4)
     leaf_spine_parameters = {"leaves": 2, "hosts_per_leaf": 2, "spines": 2}
@@ -139,9 +139,11 @@ def test_oversubscription_ignores_uplinks_to_dead_end_switches():
 def test_one_way_link_failures_reduce_bisection():
     """Only one of three spines still leads down to the leaf of hosts 0 and 1."""
     network = build_topology("leaf-spine", leaves=2, hosts_per_leaf=2, spines=3, **LINK)
-    first, second, third = (network.links_between(spine, 4)[0] for spine in (6, 7, 8))
-    metrics = compute_metrics(network, [first, second])
-    expected = pytest.approx(network.bandwidth[third], rel=1e-12)
+    first_downlink, second_downlink, third_downlink = (
+        network.links_between(spine, 4)[0] for spine in (6, 7, 8)
+    )
+    metrics = compute_metrics(network, [first_downlink, second_downlink])
+    expected = pytest.approx(network.bandwidth[third_downlink], rel=1e-12)
     assert expected == metrics.bisection_bandwidth
 
 
@@ -150,7 +152,7 @@ def test_partitioned_network_summary_has_no_metrics():
     assert expected == describe_with_failures("ring", (0, 1), (2, 3), hosts=4)
 
 
-def test_summary_marks_upper_bounds_and_handles_mixed_bandwidths():
+def test_summary_shows_bisection_as_upper_bound_or_as_total_of_mixed_links():
     random = build_topology("random-regular", hosts=64, degree=4, **LINK)
     assert "bisection at most " in summarize_network(random)
     slow = build_topology("ring", hosts=4, **LINK).with_degraded_links({0: 0.5, 1: 0.5})

@@ -60,7 +60,9 @@ def random_multigraphs(draw):
     st.sets(st.integers(0, 3)),
 )
 @property_settings
-def test_fast_path_equals_search(network, spread, paths, failed):
+def test_two_hop_fast_path_gives_same_routes_as_breadth_first_search(
+    network, spread, paths, failed
+):
     options = {"spread": spread, "paths": paths, "seed": 5}
     options["failed"] = [link for link in failed if link < network.num_links]
     try:
@@ -88,5 +90,5 @@ def test_batching_of_paths_does_not_change_routes(monkeypatch):
     network = build_topology("leaf-spine", leaves=3, hosts_per_leaf=4, spines=3, **LINK)
     network = replace(network, layout=None)
     expected = compute_routes(network, all_pairs(network))
-    monkeypatch.setattr("rehearsal.topologies.graphs.route_walk._MAX_PATHS", 2)
+    monkeypatch.setattr("rehearsal.topologies.graphs.path_tracing._MAX_PATHS", 2)
     assert_same_routes(compute_routes(network, all_pairs(network)), expected)

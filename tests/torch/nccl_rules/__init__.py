@@ -1,11 +1,11 @@
-"""Check the rules of CUDA and NCCL on a CPU run with Gloo.
+"""Check on CPUs with Gloo that a plan would run on CUDA and NCCL without errors or hangs.
 
 Assert that `check_nccl_rules(plan).violations` is empty, or check plan files with `python -m
 tests.torch.nccl_rules PLAN.toml...`.
 
-The plan runs through `simulate run`'s own code on the device `cpu:0`, which computes on
-the CPU and stands for the GPU. `placement` tracks which tensors would be in GPU memory,
-`messages` logs what each rank communicates, and `replay` checks the logs of all ranks.
+The plan runs through `simulate run`'s own code on the device `cpu:0`, which computes on the CPU and
+stands for the GPU. `tensor_placement` tracks which tensors would be in GPU memory,
+`communication_log` logs what each rank communicates, and `log_replay` checks the logs of all ranks.
 
 The check sees no CUDA streams, kernels, allocator or times.
 """
@@ -17,13 +17,13 @@ from unittest import mock
 
 from rehearsal.calibration.torch_engine import runner
 from rehearsal.calibration.torch_engine.validation import RunComparison, predict_and_run
-from tests.torch.nccl_rules.messages import log_messages
-from tests.torch.nccl_rules.placement import GPU, track_placement
-from tests.torch.nccl_rules.replay import find_violations
+from tests.torch.nccl_rules.communication_log import log_messages
+from tests.torch.nccl_rules.log_replay import find_violations
+from tests.torch.nccl_rules.tensor_placement import GPU, track_placement
 
 
 class RuleCheckResult(NamedTuple):
-    """The violations, the run's comparison and each rank's message log."""
+    """A run's NCCL rule violations, its comparison with the prediction and its rank logs."""
 
     violations: list[str]
     comparison: RunComparison
@@ -31,7 +31,7 @@ class RuleCheckResult(NamedTuple):
 
 
 def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl", **options):
-    """Run a training plan that fits on this machine, and check the rules.
+    """Run a small training plan on CPUs, and report calls that would fail on CUDA or NCCL.
 
     Args:
         worlds: A `WorldPool`, to reuse processes between plans.
@@ -70,7 +70,7 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
 
 
 def run_observed(task, inject_bug, rank_context):
-    """Return one rank's result, its locally visible violations and its message log."""
+    """Run `task` on a rank; return its result, device violations and communication log."""
     violations = set()
     with (
         inject_bug(),

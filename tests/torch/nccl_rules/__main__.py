@@ -1,4 +1,4 @@
-"""Check plan files: `python -m tests.torch.nccl_rules PLAN.toml...`."""
+"""Check plans against NCCL's rules: `python -m tests.torch.nccl_rules PLAN.toml...`."""
 
 import sys
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from rehearsal.simulator.analyses.learning.problems.completion import MatrixCompletion
-from rehearsal.simulator.analyses.learning.problems.digits import Digits
-from rehearsal.simulator.analyses.learning.problems.logistic import LogisticRegression
-from rehearsal.simulator.analyses.learning.problems.problem import Problem
-from rehearsal.simulator.analyses.learning.problems.quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.problems.digits_mlp import Digits
+from rehearsal.simulator.analyses.learning.problems.logistic_regression import LogisticRegression
+from rehearsal.simulator.analyses.learning.problems.matrix_completion import MatrixCompletion
+from rehearsal.simulator.analyses.learning.problems.noisy_quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.problems.problem_protocol import Problem
 
 PROBLEMS: Mapping[str, Callable[[int], Problem]] = {  # constructed from a seed
     Digits.name: Digits,

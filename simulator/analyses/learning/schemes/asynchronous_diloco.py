@@ -16,8 +16,8 @@ from typing import ClassVar
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.outer_optimizer import OuterOptimizer
-from rehearsal.simulator.analyses.learning.task import ModelReplica, TrainingTask
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.analyses.learning.training_task import ModelReplica, TrainingTask
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
@@ -36,13 +36,13 @@ class AsynchronousDiloco:
         self._pending_deltas: list[FloatArray] = []
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Prefetch the worker's steps up to its next exchange."""
+        """Queue the worker's local steps up to `end_step` for batched gradient computation."""
         self._models[worker].prefetch(end_step)
 
     def handle_event(self, event: ParameterEvent) -> None:
-        """Apply a pull, join or merge event."""
+        """Pull the outer parameters, submit a worker's delta, or take an outer optimizer step."""
         if event.kind == "merge":
-            self._merge()
+            self._take_outer_step()
             return
         model = self._models[event.worker]
         if event.kind == "pull":
@@ -51,7 +51,7 @@ class AsynchronousDiloco:
             model.advance(event.steps)
             self._pending_deltas.append(self._pulled_parameters[event.worker] - model.parameters)
 
-    def _merge(self) -> None:
+    def _take_outer_step(self) -> None:
         weight = sqrt(len(self._pending_deltas) / len(self._models))
         update = self._outer_optimizer(np.mean(self._pending_deltas, axis=0))
         # Not in place: workers still hold the old array as their pulled parameters.

@@ -13,18 +13,18 @@ from __future__ import annotations
 from collections import deque
 from typing import ClassVar
 
-from rehearsal.simulator.analyses.learning.prefetching import LocalSteps
-from rehearsal.simulator.analyses.learning.task import (
+from rehearsal.simulator.analyses.learning.gradient_prefetch import LocalSteps
+from rehearsal.simulator.analyses.learning.training_task import (
     ModelReplica,
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class AsynchronousGossip:
-    """Replicas that change while gradients are computed; a `TrainingAlgorithm`."""
+    """The AD-PSGD update rule: replicas are averaged in pairs while gradients are computed."""
 
     passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
 
@@ -47,7 +47,7 @@ class AsynchronousGossip:
         return average_parameters(self.models)
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Do nothing: a swap can change the parameters until a gradient starts."""
+        """Do nothing: pairwise averaging can change the parameters until a gradient starts."""
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Start or apply a gradient, take a snapshot, or average a pair of workers."""

@@ -13,19 +13,19 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rehearsal.simulator.analyses.learning.task import (
+from rehearsal.simulator.analyses.learning.training_task import (
     ModelReplica,
     TrainingTask,
     average_parameters,
 )
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class ElasticAveraging:
-    """Replicas with an optional centre variable; a `TrainingAlgorithm`."""
+    """The EASGD update rule: replicas move towards a centre variable or their neighbours."""
 
     passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset({"pull", "add"})
 
@@ -47,11 +47,11 @@ class ElasticAveraging:
         return self.centre if self._has_centre else average_parameters(self.models)
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Prefetch the worker's steps up to its next exchange."""
+        """Queue the worker's local steps up to `end_step` for batched gradient computation."""
         self.models[worker].prefetch(end_step)
 
     def handle_event(self, event: ParameterEvent) -> None:
-        """Apply a pull, mix or add event, after any local steps that precede it."""
+        """Read the centre, move the worker towards it, or add the worker's delta to it."""
         worker, model = event.worker, self.models[event.worker]
         if event.kind == "pull" and self._has_centre:
             self._pulled_parameters[worker] = self.centre
@@ -66,9 +66,9 @@ class ElasticAveraging:
         else:
             model.advance(event.steps)
         if event.kind == "mix":
-            self._mix(worker, model)
+            self._apply_elastic_update(worker, model)
 
-    def _mix(self, worker: int, model: ModelReplica) -> None:
+    def _apply_elastic_update(self, worker: int, model: ModelReplica) -> None:
         num_neighbors = len(self._neighbors[worker])
         alpha = self._elasticity / len(self.models)
         if not self._has_centre:

@@ -21,15 +21,15 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.task import ModelReplica, TrainingTask
+from rehearsal.simulator.analyses.learning.training_task import ModelReplica, TrainingTask
 from rehearsal.simulator.prediction.runs.gossip_graphs import gossip_rounds, metropolis_weight
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class SynchronousGossip:
-    """D-PSGD and SGP; a `TrainingAlgorithm`.
+    """The update rule of decentralized SGD (D-PSGD) and stochastic gradient push (SGP).
 
     Fields:
         push_sum_states: For each worker, x followed by its weight w.
@@ -54,7 +54,7 @@ class SynchronousGossip:
 
     @property
     def num_updates(self) -> int:
-        """Number of completed mixing steps per worker."""
+        """Number of completed gossip averaging steps per worker."""
         return self._num_mixes // len(self._models)
 
     @property
@@ -66,13 +66,13 @@ class SynchronousGossip:
         return mean
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Prefetch the worker's steps up to its next exchange."""
+        """Queue the worker's local steps up to `end_step` for batched gradient computation."""
         model, state = self._models[worker], self.push_sum_states[worker]
         model.parameters = state[:-1] / state[-1]
         model.prefetch(end_step)
 
     def handle_event(self, event: ParameterEvent) -> None:
-        """Apply a push or mix event."""
+        """Send the worker's parameters to its peers, or average in those it has received."""
         worker, step = event.worker, event.steps
         round_index = (step - 1) % len(self._rounds)
         if event.kind == "push":
@@ -85,23 +85,23 @@ class SynchronousGossip:
                     self.push_sum_states[worker] = 0.5 * self.push_sum_states[worker]
                 self._in_flight[worker, step] = self.push_sum_states[worker], num_receivers
         elif event.kind == "mix":
-            self._mix(worker, step, self._rounds[round_index][worker])
+            self._average_received_states(worker, step, self._rounds[round_index][worker])
             if self._sends_before_step:
                 self._apply_local_step(worker, step)
             self._num_mixes += 1
 
     def _apply_local_step(self, worker: int, end_step: int) -> None:
-        """Run the worker's prefetched step and add the change to its state."""
+        """Take the worker's local step and add the parameter change to its push-sum state."""
         model = self._models[worker]
-        before = model.parameters
+        old_parameters = model.parameters
         model.advance(end_step)
-        update = np.zeros(len(before) + 1)  # the weight w is unchanged
-        np.subtract(model.parameters, before, out=update[:-1])
+        update = np.zeros(len(old_parameters) + 1)  # the weight w is unchanged
+        np.subtract(model.parameters, old_parameters, out=update[:-1])
         # Not in place: the old state may be in flight or shared with other workers.
         self.push_sum_states[worker] = self.push_sum_states[worker] + update
 
-    def _mix(self, worker: int, step: int, senders: Sequence[int]) -> None:
-        """Mix the states that `senders` sent in `step` into the worker's state."""
+    def _average_received_states(self, worker: int, step: int, senders: Sequence[int]) -> None:
+        """Average the push-sum states that `senders` sent in `step` into the worker's state."""
         weights = [self._mixing_weight(worker, sender) for sender in senders]
         mixture = self.push_sum_states[worker]
         if not self._is_push_sum:

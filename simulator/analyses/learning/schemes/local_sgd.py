@@ -16,12 +16,12 @@ from typing import ClassVar
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.outer_optimizer import OuterOptimizer
-from rehearsal.simulator.analyses.learning.task import (
+from rehearsal.simulator.analyses.learning.training_task import (
     ModelReplica,
     TrainingTask,
     average_parameters,
 )
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -29,21 +29,23 @@ _AverageKey = tuple[int, int, int]  # group size, group index, fragment index
 
 
 class PeriodicAveraging:
-    """Replicas that are averaged periodically; a `TrainingAlgorithm`."""
+    """The update rule of local SGD and DiLoCo: replicas are averaged every few steps."""
 
     passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
 
     def __init__(self, task: TrainingTask) -> None:
-        """Split the parameters into the same fragments as the simulated run."""
+        """Split the parameters into the same separately averaged fragments as the simulated run."""
         sync_config, start = task.run.sync, task.problem.start
         self._sync_config = sync_config
         self._models = [ModelReplica(task, worker) for worker in task.workers]
-        fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run)]
-        boundaries = [round(end * len(start)) for end in accumulate(fractions, initial=0.0)]
+        fragment_fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run)]
+        boundaries = [
+            round(end * len(start)) for end in accumulate(fragment_fractions, initial=0.0)
+        ]
         self._fragments = [slice(*pair) for pair in pairwise(boundaries)]
         self._outer_parameters = start.copy()
         self._has_outer_step = sync_config.spec.has_outer_step
-        self._outer_optimizers = [OuterOptimizer(task.hyperparameters) for _ in fractions]
+        self._outer_optimizers = [OuterOptimizer(task.hyperparameters) for _ in fragment_fractions]
         self._contributions: dict[_AverageKey, list[FloatArray]] = {}
         self._averages: dict[_AverageKey, FloatArray] = {}
         self._num_received: dict[_AverageKey, int] = {}
@@ -51,35 +53,35 @@ class PeriodicAveraging:
 
     @property
     def num_updates(self) -> int:
-        """Number of global averages of all fragments."""
+        """Number of times that the whole model has been averaged over all workers."""
         return self._num_fragment_updates // len(self._fragments)
 
     @property
     def shared_parameters(self) -> FloatArray:
-        """The outer parameters, or the mean of all replicas."""
+        """DiLoCo's outer parameters, or the mean of all replicas for local SGD."""
         return self._outer_parameters if self._has_outer_step else average_parameters(self._models)
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Prefetch the worker's steps up to its next exchange."""
+        """Queue the worker's local steps up to `end_step` for batched gradient computation."""
         self._models[worker].prefetch(end_step)
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Run the worker's local steps, then contribute to or receive an average."""
         model, group_size = self._models[event.worker], self._group_size(event.steps)
         model.advance(event.steps)
-        key = group_size, event.worker // group_size, event.target
+        average_key = group_size, event.worker // group_size, event.target
         if event.kind == "join":
-            contributions = self._contributions.setdefault(key, [])
+            contributions = self._contributions.setdefault(average_key, [])
             contributions.append(model.parameters[self._fragments[event.target]])
             if len(contributions) == group_size:
-                self._averages[key] = np.mean(contributions, axis=0)
-                self._num_received[key] = 0
-                del self._contributions[key]
+                self._averages[average_key] = np.mean(contributions, axis=0)
+                self._num_received[average_key] = 0
+                del self._contributions[average_key]
         elif event.kind == "take":
-            self._apply_average(model, key)
+            self._apply_average(model, average_key)
 
     def _apply_average(self, model: ModelReplica, key: _AverageKey) -> None:
-        """Update one fragment of `model` from a completed average."""
+        """Update one parameter fragment of `model` from the completed average over workers."""
         fragment = self._fragments[key[2]]
         self._num_received[key] += 1
         parameters = model.parameters.copy()

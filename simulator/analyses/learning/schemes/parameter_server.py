@@ -20,9 +20,9 @@ from __future__ import annotations
 from collections import deque
 from typing import ClassVar
 
-from rehearsal.simulator.analyses.learning.prefetching import LocalSteps
-from rehearsal.simulator.analyses.learning.task import TrainingTask
-from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.analyses.learning.gradient_prefetch import LocalSteps
+from rehearsal.simulator.analyses.learning.training_task import TrainingTask
+from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 # An accumulated gradient, and the version of the parameters it was computed from.
@@ -30,7 +30,7 @@ _Push = tuple[FloatArray, int]
 
 
 class ParameterServerSGD:
-    """Shared parameters and each worker's view of them; a `TrainingAlgorithm`."""
+    """The parameter-server update rule, with each worker's possibly stale parameter copy."""
 
     passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
 
@@ -65,11 +65,11 @@ class ParameterServerSGD:
         self._received_pushes: list[tuple[FloatArray, float]] = []
 
     def prefetch(self, worker: int, end_step: int) -> None:
-        """Prefetch the worker's steps up to its next exchange."""
+        """Queue the worker's local steps up to `end_step` for batched gradient computation."""
         self._prefetched[worker] = self._prefetcher.submit(self._make_local_steps(worker, end_step))
 
     def handle_event(self, event: ParameterEvent) -> None:
-        """Run the worker's local steps, then apply the event."""
+        """Run the worker's local steps, then apply its parameter pull or gradient push."""
         _, event_type, worker, steps, _ = event
         if steps > self._step_counts[worker]:
             local_steps = self._prefetched.pop(worker, None) or self._make_local_steps(

@@ -1,4 +1,4 @@
-"""The update rule of each scheme, and the check for unsupported settings."""
+"""Map synchronization schemes to update rules, and find settings `learn` cannot train."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS
-from rehearsal.simulator.analyses.learning.schemes.algorithm import TrainingAlgorithm
+from rehearsal.simulator.analyses.learning.schemes.algorithm_protocol import TrainingAlgorithm
 from rehearsal.simulator.analyses.learning.schemes.asynchronous_diloco import AsynchronousDiloco
 from rehearsal.simulator.analyses.learning.schemes.asynchronous_gossip import AsynchronousGossip
 from rehearsal.simulator.analyses.learning.schemes.elastic_averaging import ElasticAveraging
 from rehearsal.simulator.analyses.learning.schemes.gossip import SynchronousGossip
 from rehearsal.simulator.analyses.learning.schemes.local_sgd import PeriodicAveraging
 from rehearsal.simulator.analyses.learning.schemes.parameter_server import ParameterServerSGD
-from rehearsal.simulator.analyses.learning.task import TrainingTask
+from rehearsal.simulator.analyses.learning.training_task import TrainingTask
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 
@@ -54,11 +54,13 @@ def iter_unsupported_settings(plan: Plan) -> Iterator[PlanIssue]:
         hint = "remove the key, or use fp16 or bf16"
         yield _unsupported_issue("synchronization.compression", sync_config.compression, hint)
     if 0 < sync_config.synchronous_share < 1:
-        fraction = sync_config.synchronous_share
-        yield _unsupported_issue("synchronization.synchronous_share", fraction, "use 0 or 1")
-    supported = (*OPTIMIZERS, "lbfgs")
-    if optimizer not in supported:
-        hint = f"supported: {', '.join(supported)}"
+        synchronous_fraction = sync_config.synchronous_share
+        yield _unsupported_issue(
+            "synchronization.synchronous_share", synchronous_fraction, "use 0 or 1"
+        )
+    supported_optimizers = (*OPTIMIZERS, "lbfgs")
+    if optimizer not in supported_optimizers:
+        hint = f"supported: {', '.join(supported_optimizers)}"
         yield _unsupported_issue("training.optimizer", optimizer, hint)
 
 

@@ -1,1 +1,1 @@
-"""Fine-tuning jobs: Hugging Face Trainer, the tools built on it, and torchtune."""
+"""Import fine-tuning jobs of Hugging Face Trainer, the tools built on it, and torchtune."""

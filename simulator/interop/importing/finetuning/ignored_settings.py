@@ -1,4 +1,4 @@
-"""Why a fine-tuning setting has no plan key, and whether it needs a warning."""
+"""Explain why an imported fine-tuning setting is ignored, and warn if that matters."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
 
 
 def report_unused_setting(name: str, line: str, builder: PlanBuilder) -> None:
-    """Record a setting that no reader used, with the reason."""
+    """Record a fine-tuning setting that has no plan key, with a warning if it may matter."""
 
     def find_reason(reasons: Mapping[str, str]) -> str | None:
         for reason, patterns in reasons.items():

@@ -12,7 +12,10 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     add_default_network,
     guess_device,
 )
-from rehearsal.simulator.interop.importing.deepspeed import configured_batch, configured_precision
+from rehearsal.simulator.interop.importing.deepspeed import (
+    configured_batch_sizes,
+    configured_precision,
+)
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.finetuning.model import (
     REASON_MODELLED_AS_SFT,
@@ -20,10 +23,10 @@ from rehearsal.simulator.interop.importing.finetuning.model import (
 )
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
     find_deepspeed_config,
-    read_backend,
+    read_data_parallel_backend,
     read_parallel_sizes,
 )
-from rehearsal.simulator.interop.importing.finetuning.tools import (
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     AXOLOTL,
     SWIFT,
     TORCHTUNE,
@@ -35,8 +38,8 @@ from rehearsal.simulator.interop.importing.finetuning.tools import (
 from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
-from rehearsal.simulator.interop.importing.settings import TrackedSettings, flatten_tables
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 
 _DTYPES = {
@@ -67,7 +70,7 @@ _MICRO_BATCH_OPTIONS = (
 
 _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
 
-_NESTED_TABLES = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
+_NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
 
 def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSettings:
@@ -86,7 +89,7 @@ def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSett
     content = config.content if config else {}
     cli_values = launch.overrides | launch.options.consume_unread() if launch else {}
     if is_torchtune(content):
-        dotted_values = dict(flatten_tables(content)) | cli_values
+        dotted_values = dict(flatten_config(content)) | cli_values
         return TrackedSettings(translate_torchtune_config(dotted_values))
     values |= _flatten_config(content) | cli_values
     name = values.get("fsdp_config")
@@ -97,12 +100,12 @@ def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSett
 
 
 def _flatten_config(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Move the keys of a config's nested tables to the top level."""
+    """Move the keys of a config's FSDP, DeepSpeed and similar subsections to the top level."""
     values: dict[str, Any] = {}
     for name, value in content.items():
         if name == "fsdp_config" and isinstance(value, Mapping):
             values |= {f"fsdp_{str(key).removeprefix('fsdp_')}": value[key] for key in value}
-        elif name in _NESTED_TABLES and isinstance(value, Mapping):
+        elif name in _NESTED_CONFIG_SECTIONS and isinstance(value, Mapping):
             values |= {str(key): nested_value for key, nested_value in value.items()}
         else:
             values[name] = value
@@ -123,7 +126,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     _read_checkpointing(settings, tool, builder)
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
-    is_hybrid = read_backend(settings, tool, files, builder)
+    is_hybrid = read_data_parallel_backend(settings, tool, files, builder)
     _infer_cluster(settings, stated_size, tool, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
         builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
@@ -227,13 +230,13 @@ def _read_checkpointing(
 ) -> None:
     mode = settings.get_text("gradient_checkpointing", "activation_checkpointing")
     offload = settings.get_text("activation_offloading")
-    is_on = (parse_bool(mode) is not False) if mode else tool.has_checkpointing
+    is_checkpointing_enabled = (parse_bool(mode) is not False) if mode else tool.has_checkpointing
     if settings.get_bool("disable_gradient_checkpointing"):
-        is_on = False
+        is_checkpointing_enabled = False
     if settings.get_bool("fsdp_activation_checkpointing"):
-        is_on = True
-    if is_on is not None:
-        builder.set("parallelism.recompute", "full" if is_on else "none")
+        is_checkpointing_enabled = True
+    if is_checkpointing_enabled is not None:
+        builder.set("parallelism.recompute", "full" if is_checkpointing_enabled else "none")
     builder.guess("parallelism.recompute", "none", "gradient_checkpointing is not set")
     is_offloaded = "offload" in mode or mode == "unsloth"
     if is_offloaded or settings.get_bool("use_unsloth_gc") or offload not in {"", "false"}:
@@ -243,7 +246,7 @@ def _read_checkpointing(
 def _infer_cluster(
     settings: TrackedSettings, stated_size: ClusterSize, tool: FinetuningTool, builder: PlanBuilder
 ) -> None:
-    """Set the cluster; without a launcher, the smallest that the layout suggests."""
+    """Set the node and GPU counts from the launcher, or guess them from the parallel sizes."""
     gpus_per_replica = _model_parallel_size(builder)
     dp_shard_size = settings.get_int("dp_shard_size", "parallelism_config_dp_shard_size")
     dp_replicate_size = settings.get_int(
@@ -298,7 +301,7 @@ def _read_batch(
 ) -> None:
     config = find_deepspeed_config(settings, files)
     content = config.content if config else {}
-    _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch(content)
+    _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch_sizes(content)
     stated_micro_batch = settings.get_int(*_MICRO_BATCH_OPTIONS)
     builder.set("batch.micro", stated_micro_batch or deepspeed_micro_batch or None)
     remark = f"the job sets no micro-batch size, and this is {tool.name}'s default"
@@ -328,15 +331,15 @@ def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
     expression = display_text(launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-")))
     match = _BATCH_DIVISION_PATTERN.search(expression)
     global_batch_size = parse_int(launch.environment.get(match[1])) if match else None
-    samples_per_round = max(1, builder.get_int("batch.micro") * _dp_size(builder))
+    samples_per_micro_step = max(1, builder.get_int("batch.micro") * _dp_size(builder))
     if (
         match
         and global_batch_size
-        and global_batch_size >= samples_per_round
+        and global_batch_size >= samples_per_micro_step
         and "batch.global" not in builder.user_keys
     ):
         # `guess` does not replace an existing value.
         del builder.values["batch.global"]
         remark = f"the script derives the accumulation steps from {match[1]} = {global_batch_size}"
-        rounded_size = global_batch_size // samples_per_round * samples_per_round
+        rounded_size = global_batch_size // samples_per_micro_step * samples_per_micro_step
         builder.guess("batch.global", rounded_size, remark)

@@ -1,4 +1,4 @@
-"""Import the model of a fine-tuning job: checkpoint, length, LoRA and kernels."""
+"""Import a fine-tuning job's model: checkpoint, sequence length, LoRA and kernels."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import re
 from pathlib import Path
 
 from rehearsal.models import catalogue
+from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name
 from rehearsal.models.huggingface.hub import fetch_config
-from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
-from rehearsal.simulator.interop.importing.finetuning.tools import (
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     TORCHTUNE,
     TRAINER,
     FinetuningTool,
 )
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.settings import TrackedSettings, abbreviate
 from rehearsal.simulator.interop.importing.shell.expansion import strip_unknown
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
 MODEL_NAME_OPTIONS = (
@@ -55,9 +55,9 @@ _ATTENTION_KERNELS = {
 def read_model(
     settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
 ) -> None:
-    """Fill in the `[model]` table."""
+    """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
-    _read_length(settings, builder)
+    _read_sequence_length(settings, builder)
     _read_lora(settings, tool, builder)
     _guess_quantization(settings, builder)
     _read_kernels(settings, builder)
@@ -77,7 +77,7 @@ def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBu
     folder = files.find(name)
     if folder and (folder / "config.json").is_file():
         builder.set("model.file", str(folder.absolute()))
-    elif catalogue.is_published(name):
+    elif catalogue.is_builtin_model(name):
         builder.set("model.name", name)
     elif builtin_name := catalogue_name(name):
         builder.set("model.name", name, f"{builtin_name} in the catalogue")
@@ -86,7 +86,7 @@ def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBu
 
 
 def _read_hub_model(name: str, builder: PlanBuilder) -> None:
-    """Use a Hub repository, or else the catalogue model that the name resembles."""
+    """Set the model to a Hugging Face Hub repository, or a built-in one of a similar name."""
     is_repository = _REPOSITORY.fullmatch(name) and not _LOCAL_FOLDER_PREFIX.match(name)
     similar_name = guess_catalogue_name(strip_unknown(name))
     if is_repository and (not similar_name or _can_fetch(name)):
@@ -110,20 +110,22 @@ def _can_fetch(repository: str) -> bool:
     return True
 
 
-def _read_length(settings: TrackedSettings, builder: PlanBuilder) -> None:
+def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> None:
     length = settings.get_int(*_LENGTH_OPTIONS)
-    model = str(builder.values.get("model.name")).lower()
+    model_name = str(builder.values.get("model.name")).lower()
     source_length = settings.get_int("max_source_length", "source_max_len")
     target_length = settings.get_int("max_target_length", "target_max_len")
     if not length and (target_length := target_length or settings.get_int("max_completion_length")):
         source_length = source_length or settings.get_int("max_prompt_length")
-    if re.search(r"t5|bart|pegasus", model):
+    if re.search(r"t5|bart|pegasus", model_name):
         length = source_length or length
         builder.set("model.decoder_length", target_length)
     elif source_length and not length:
         length = source_length + (target_length or 0)
     builder.set("model.sequence_length", length)
-    default_length = 512 if re.search("bert|t5|bart", model) else 1024 if "gpt2" in model else 2048
+    default_length = (
+        512 if re.search("bert|t5|bart", model_name) else 1024 if "gpt2" in model_name else 2048
+    )
     builder.guess("model.sequence_length", default_length, "the job sets no maximum length")
     is_packed = settings.get_bool("sample_packing", "packing", "neat_packing")
     is_padded = settings.get_bool("pad_to_sequence_len", "pad_to_max_length")

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
-from rehearsal.simulator.interop.importing.finetuning.tools import (
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     AXOLOTL,
     SWIFT,
     TORCHTUNE,
@@ -16,9 +16,9 @@ from rehearsal.simulator.interop.importing.finetuning.tools import (
 )
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
-from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS, plan_value
+from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS, to_plan_value
 
 _FSDP_STRATEGIES = {
     "1": "full_shard",
@@ -34,7 +34,7 @@ _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 
 
 def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None:
-    """Fill in tensor, context and expert parallelism."""
+    """Fill in the tensor, context and expert parallel sizes of a fine-tuning job."""
     tp_size = settings.get_int("tensor_parallel_size", "tp_size", "parallelism_config_tp_size")
     ring_cp_size = settings.get_int(
         *("context_parallel_size", "sequence_parallel_degree"),
@@ -53,13 +53,13 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
         builder.set("parallelism.context_method", "ulysses")
     elif ring_cp_size and ring_cp_size > 1:
         builder.set("parallelism.context", ring_cp_size)
-        builder.set("parallelism.context_method", plan_value(TORCH_CP_METHODS, method))
+        builder.set("parallelism.context_method", to_plan_value(TORCH_CP_METHODS, method))
 
 
-def read_backend(
+def read_data_parallel_backend(
     settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
 ) -> bool:
-    """Fill in the library and ZeRO stage; return whether it shards within nodes."""
+    """Import the DDP, FSDP or DeepSpeed setup; return whether it is hybrid sharded (HSDP)."""
     distributed_type = settings.get_text("distributed_type")
     if distributed_type not in {"", "no", "false", "multi_gpu", "fsdp", "deepspeed"}:
         builder.warn(settings.describe("distributed_type"), "modelled as DDP on GPUs")
@@ -101,7 +101,7 @@ def read_backend(
 
 
 def _read_ddp(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
-    """Select the DDP library by the dtype in which the model is loaded."""
+    """Choose the `hf-ddp` or `hf-ddp-5` library by whether weights load in fp32 or 16 bits."""
     dtype = settings.get_text("torch_dtype", "dtype")
     is_16_bit = tool.loads_16_bit
     if dtype:
@@ -137,7 +137,7 @@ def _read_deepspeed(
     *,
     is_selected: bool,
 ) -> bool:
-    """Fill in ZeRO and offload; return whether the job uses DeepSpeed."""
+    """Import the ZeRO stage and CPU offloading; return whether the job uses DeepSpeed."""
     config = find_deepspeed_config(settings, files)
     values = (settings.get_raw(name) for name in _DEEPSPEED_OPTIONS)
     # A bare `--deepspeed` flag is a boolean, not the name of a config.

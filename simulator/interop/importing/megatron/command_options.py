@@ -1,4 +1,4 @@
-"""The options of a command, with a record of those that were read."""
+"""Parse a training command's `--options`, and track which of them have been read."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _POSITIONAL_SUFFIXES = (".yaml", ".yml", ".json", ".toml", "-m")
 
 
 class CommandOptions:
-    """The options of a command, by name without dashes and with `-` for `_`.
+    """A command line's `--options`, keyed by name without leading dashes, `_` read as `-`.
 
     The last occurrence of an option wins. Getters mark an option as read.
 
@@ -58,11 +58,11 @@ class CommandOptions:
         return bool(present)
 
     def mentions(self, *names: str) -> bool:
-        """Return whether any of these options is present, without marking it."""
+        """Return whether any of these options is present, without marking it as read."""
         return any(name in self._values_by_name for name in names)
 
     def get_text(self, *names: str) -> str | None:
-        """Return the value of the first of these options that has a known one."""
+        """Return the first value of these options that is known without running the script."""
         for name in names:
             if not self.has(name) or not self._values_by_name[name]:
                 continue
@@ -94,13 +94,13 @@ class CommandOptions:
             return None
 
     def get_raw(self, *names: str) -> str:
-        """Return the first value of these options, even if it is partly unknown."""
+        """Return the first value of these options, even if it has unresolved shell variables."""
         self._read_as_value.update(names)
         value_lists = (self._values_by_name[name] for name in names if self.has(name))
         return next((values[0] for values in value_lists if values), "")
 
     def get_list(self, name: str) -> list[str]:
-        """Return all known values of an option."""
+        """Return an option's values, omitting those with unresolved shell variables."""
         if self.get_text(name) is None:
             return []
         return [word.strip("'\"") for word in self._values_by_name[name] if not is_unknown(word)]
@@ -112,17 +112,19 @@ class CommandOptions:
         """
         unread_values: dict[str, Any] = {}
         for name in list(self.unread_names()):
-            first, *rest = self._values_by_name[name] or [""]
-            extra_values = [word for word in rest if not is_unknown(word) and "=" not in word]
+            first_value, *other_values = self._values_by_name[name] or [""]
+            extra_values = [
+                word for word in other_values if not is_unknown(word) and "=" not in word
+            ]
             is_list = extra_values and not extra_values[0].endswith(_POSITIONAL_SUFFIXES)
-            value = [first, *extra_values] if is_list else first
+            value = [first_value, *extra_values] if is_list else first_value
             unread_values[name.replace("-", "_")] = value if self._values_by_name[name] else True
             self._used.add(name)
             self._read_as_value.add(name)
         return unread_values
 
     def unknown_words(self) -> Iterator[str]:
-        """Yield unknown words that could expand to more options, such as `$EXTRA`."""
+        """Yield unresolved shell words, such as `$EXTRA`, that could expand to more options."""
         words = list(self._positional_words)
         for name, values in self._values_by_name.items():
             # A flag takes no value, so even the first word after it could be an option.
@@ -133,7 +135,7 @@ class CommandOptions:
         )
 
     def contradicts(self, other: CommandOptions) -> bool:
-        """Return whether another command gives an option a different number."""
+        """Return whether another command sets one of these options to a different integer."""
         return any(
             None not in (pair := (parse_int(values[0]), parse_int(other_values[0])))
             and pair[0] != pair[1]

@@ -1,4 +1,4 @@
-"""Why a Megatron-LM option has no plan key, and what is assumed instead."""
+"""Explain why an imported Megatron-LM option is ignored, and what is assumed instead."""
 
 from __future__ import annotations
 
@@ -106,20 +106,20 @@ _STRUCTURAL_OPTION = re.compile(r"moe|expert|lora|freeze|offload|glu|attention-|
 
 
 def report_unused_option(name: str, options: CommandOptions, builder: PlanBuilder) -> None:
-    """Record an option that no reader used, with the reason."""
-    line = options.describe(name)
+    """Record a Megatron-LM option that has no plan key, with a warning if it may matter."""
+    option_text = options.describe(name)
     harmless_reasons = (
         reason
         for reason, patterns in _HARMLESS_PATTERNS.items()
         if any(fnmatchcase(name, pattern) for pattern in patterns)
     )
     reason = _NO_EFFECT_REASONS.get(name) or next(harmless_reasons, None)
-    if name in _UNMODELLED_REASONS and not line.endswith(" 0"):
-        builder.warn(line, _UNMODELLED_REASONS[name])
+    if name in _UNMODELLED_REASONS and not option_text.endswith(" 0"):
+        builder.warn(option_text, _UNMODELLED_REASONS[name])
     elif options.has_defaults:
-        if not reason and " " not in line and _STRUCTURAL_OPTION.search(name):
-            builder.warn(line, REASON_UNRECOGNIZED)
+        if not reason and " " not in option_text and _STRUCTURAL_OPTION.search(name):
+            builder.warn(option_text, REASON_UNRECOGNIZED)
     elif reason:
-        builder.ignore(line, reason)
+        builder.ignore(option_text, reason)
     else:
-        builder.warn(line, REASON_UNRECOGNIZED)
+        builder.warn(option_text, REASON_UNRECOGNIZED)

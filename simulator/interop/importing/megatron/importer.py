@@ -18,7 +18,7 @@ from rehearsal.simulator.interop.option_names import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
-    plan_value,
+    to_plan_value,
 )
 from rehearsal.topologies.units import format_quantity
 
@@ -33,7 +33,7 @@ _GRADIENT_DTYPES = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
 
 
 def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
-    """Fill in the `[batch]` table and the run length."""
+    """Fill in the plan's batch sizes and run length from Megatron-LM's options."""
     micro_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.micro"])
     builder.set("batch.micro", micro_batch_size)
     builder.guess("batch.micro", 1, "--micro-batch-size has no known value")
@@ -44,23 +44,23 @@ def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
         ("train-samples", "samples"),
         (*MEGATRON_OPTIONS["run.steps"], "steps"),
     ):
-        amount = options.get_int(option)
-        if amount and not any(name.startswith("run.") for name in builder.values):
-            builder.set(f"run.{key}", amount)
+        run_length = options.get_int(option)
+        if run_length and not any(name.startswith("run.") for name in builder.values):
+            builder.set(f"run.{key}", run_length)
     if options.has("rampup-batch-size"):
         reason = "batch size ramp-up is not modelled; the full batch is used from the first step"
         builder.warn(options.describe("rampup-batch-size"), reason)
 
 
 def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
-    """Fill in the `[training]` and `[synchronization]` tables."""
+    """Fill in precision, optimizer, kernels and gradient sync from Megatron-LM's options."""
     is_legacy = options.has(*_LEGACY_OPTIONS) and not options.has("use-mcore-models")
     # The library's defaults are those of Megatron-Core, which older forks do not have.
     if not is_legacy:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
     name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
-    optimizer = plan_value(MEGATRON_OPTIMIZERS, name)
+    optimizer = to_plan_value(MEGATRON_OPTIMIZERS, name)
     if optimizer is None:
         builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
     builder.set("training.optimizer", optimizer or "adam")
@@ -101,7 +101,7 @@ def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
     # Mark their values as read; only the presence of these options matters.
     options.get_raw("fp8-format", "fp4-format")
     if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
-        recipe = plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "delayed")
+        recipe = to_plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "delayed")
         if recipe is None:
             builder.warn(options.describe("fp8-recipe"), "modelled with one scale per tensor")
         precision = recipe or "fp8"
@@ -132,7 +132,7 @@ def _read_gradient_sync(options: CommandOptions, builder: PlanBuilder, *, is_leg
 def read_megatron(
     options: CommandOptions, stated_size: ClusterSize, files: JobFiles, builder: PlanBuilder
 ) -> None:
-    """Fill in a plan from the options of a command or a log."""
+    """Fill in a plan from the options in a Megatron-LM command line or log."""
     # The order matters: vocabulary padding needs the TP size, and group sizes need the cluster.
     read_parallel_sizes(options, builder)
     read_model(options, builder)

@@ -53,7 +53,7 @@ _HYBRID_PATTERN_OPTIONS = ("hybrid-override-pattern", "hybrid-layer-pattern")
 
 
 def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
-    """Fill in the `[model]` table."""
+    """Fill in the plan's `[model]` section from Megatron-LM's options."""
     _read_sequence_length(options, builder)
     builder.set("model.adapter_rank", options.get_int("lora-r", "lora-rank"))
     builder.set("model.mtp_layers", options.get_int(*MEGATRON_OPTIONS["model.mtp_layers"]) or None)
@@ -96,9 +96,9 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
 
 
 def _check_architecture(options: CommandOptions, builder: PlanBuilder, program: str) -> None:
-    """Report a model that the options do not describe completely."""
+    """Report an error if Megatron-LM's options describe an unsupported or incomplete model."""
     keys = ("model.layers", "model.hidden", "model.heads")
-    missing = [
+    missing_options = [
         options.describe(MEGATRON_OPTIONS[key][0]) for key in keys if key not in builder.values
     ]
     pattern = next((name for name in _HYBRID_PATTERN_OPTIONS if "M" in options.get_raw(name)), None)
@@ -106,8 +106,8 @@ def _check_architecture(options: CommandOptions, builder: PlanBuilder, program: 
     if unsupported_option or _UNSUPPORTED_PROGRAMS.search(program):
         subject = options.describe(unsupported_option) if unsupported_option else program
         builder.report_unknown_model(f"the architecture of {subject:.60} cannot be imported")
-    elif missing and not builder.has_user_model:
-        problem = f"the script has no known value for {', '.join(missing)}"
+    elif missing_options and not builder.has_user_model:
+        problem = f"the script has no known value for {', '.join(missing_options)}"
         hint = (
             "pass the script's arguments after its name, or import the job's log, or"
             " add --set model.name=…"

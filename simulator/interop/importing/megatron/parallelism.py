@@ -11,8 +11,8 @@ from rehearsal.simulator.interop.importing.stage_partition import MAX_BLOCKS, pa
 from rehearsal.simulator.interop.option_names import (
     MEGATRON_CP_METHODS,
     MEGATRON_OPTIONS,
-    MEGATRON_SHARDING,
-    plan_value,
+    MEGATRON_SHARDING_BY_ZERO_STAGE,
+    to_plan_value,
 )
 
 
@@ -46,7 +46,7 @@ def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
             builder.set("parallelism.async_tensor", True)
     if builder.get_int("parallelism.context") > 1:
         comm_type = options.get_text(*MEGATRON_OPTIONS["parallelism.context_method"])
-        method = plan_value(MEGATRON_CP_METHODS, comm_type or "p2p")
+        method = to_plan_value(MEGATRON_CP_METHODS, comm_type or "p2p")
         if method is None or len(set(options.get_list("cp-comm-type"))) > 1:
             builder.warn(options.describe("cp-comm-type"), "modelled as ring attention")
         elif method != "ring":
@@ -64,16 +64,21 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.get_int("model.layers")
     layers_per_virtual_stage = options.get_int("num-layers-per-virtual-pipeline-stage")
     num_virtual_stages = options.get_int(*MEGATRON_OPTIONS["parallelism.virtual_stages"])
-    counts_ends = tuple(
+    counts_embedding_and_loss = tuple(
         options.has(f"account-for-{component}-in-pipeline-split")
         for component in ("embedding", "loss")
     )
     # Return only now: reading the options above keeps them from being reported as unused.
     if pp_size <= 1:
         return
-    num_slots = num_layers + sum(counts_ends)  # the embedding and the loss may count as layers
-    if layers_per_virtual_stage and num_slots % (pp_size * layers_per_virtual_stage) == 0:
-        num_virtual_stages = num_slots // (pp_size * layers_per_virtual_stage)
+    num_effective_layers = num_layers + sum(
+        counts_embedding_and_loss
+    )  # the embedding and the loss may count as layers
+    if (
+        layers_per_virtual_stage
+        and num_effective_layers % (pp_size * layers_per_virtual_stage) == 0
+    ):
+        num_virtual_stages = num_effective_layers // (pp_size * layers_per_virtual_stage)
     elif layers_per_virtual_stage and not num_virtual_stages:
         reason = "does not divide the layers, so the schedule is not interleaved"
         builder.warn(options.describe("num-layers-per-virtual-pipeline-stage"), reason)
@@ -97,14 +102,16 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     first_rank_layers = options.get_int("decoder-first-pipeline-num-layers")
     last_rank_layers = options.get_int("decoder-last-pipeline-num-layers")
     if first_rank_layers or last_rank_layers:
-        _read_end_stages(builder, first_rank_layers or 0, last_rank_layers or 0)
+        _read_first_and_last_stage_layers(builder, first_rank_layers or 0, last_rank_layers or 0)
     if "embedding" in (options.get_text("pp-partition-method") or ""):
-        counts_ends = (True, True)
-    partition_blocks(builder, num_layers, counts_ends)
+        counts_embedding_and_loss = (True, True)
+    partition_blocks(builder, num_layers, counts_embedding_and_loss)
 
 
-def _read_end_stages(builder: PlanBuilder, first_rank_layers: int, last_rank_layers: int) -> None:
-    """Set the stages when the first or last pipeline rank has its own layer count."""
+def _read_first_and_last_stage_layers(
+    builder: PlanBuilder, first_rank_layers: int, last_rank_layers: int
+) -> None:
+    """Set the layers per stage when the first or last pipeline rank has its own count."""
     pp_size = builder.get_int("parallelism.pipeline")
     num_virtual_stages = builder.get_int("parallelism.virtual_stages")
     num_middle_ranks = pp_size - bool(first_rank_layers) - bool(last_rank_layers)
@@ -127,7 +134,7 @@ def _read_end_stages(builder: PlanBuilder, first_rank_layers: int, last_rank_lay
 
 
 def _parse_pipeline_layout(layout: str) -> list[int]:
-    """Return the transformer layers per stage of a layout; empty if it is invalid.
+    """Return the layers per stage of a Megatron pipeline layout string; empty if invalid.
 
     >>> _parse_pipeline_layout("Et*3|(tt|)*2,mL")
     [3, 2, 2, 0]
@@ -144,7 +151,7 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
 
 
 def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
-    """Fill in the group sizes that depend on the cluster, once it is known."""
+    """Fill in the ZeRO shard and DeepEP group sizes, which need the cluster size."""
     gpus_per_node = builder.get_int("cluster.devices_per_node")
     num_replicas = builder.get_int("cluster.nodes") * gpus_per_node
     num_replicas //= builder.get_int("parallelism.tensor") * builder.get_int("parallelism.pipeline")
@@ -173,7 +180,7 @@ def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
         stage = 3
     elif options.has("use-megatron-fsdp", "use-custom-fsdp"):
         strategy = options.get_text(*MEGATRON_OPTIONS["parallelism.zero"])
-        strategy_stage = plan_value(MEGATRON_SHARDING, strategy or "")
+        strategy_stage = to_plan_value(MEGATRON_SHARDING_BY_ZERO_STAGE, strategy or "")
         stage = 3 if strategy_stage is None else strategy_stage
     if not stage and options.has("deepspeed") and options.has("bf16"):
         stage = 1

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.interop.importing.shell.tokenizer import segment_end, tokenize
+from rehearsal.simulator.interop.importing.shell.tokenizer import tokenize, word_part_end
 
 _UNKNOWN_START, _UNKNOWN_END = "\ue000", "\ue001"  # enclose a runtime-only value
 _UNKNOWN_SPACE = "\ue002"  # replaces its spaces, to prevent word splitting
@@ -16,17 +16,17 @@ _UNKNOWN = re.compile(f"{_UNKNOWN_START}([^{_UNKNOWN_END}]*){_UNKNOWN_END}")
 _PARAMETER = re.compile(
     r"(?P<count>#?)(?P<name>!?\w+|[@*#?$!-])(?:\[(?P<index>[^]]*)\])?(?P<rest>.*)", re.DOTALL
 )
-_NAME = re.compile(r"[A-Za-z_]\w*|[0-9@*#?$!-]")
+_VARIABLE_NAME = re.compile(r"[A-Za-z_]\w*|[0-9@*#?$!-]")
 _DIRECTORY_COMMAND = re.compile(
     r"\s*(pwd|dirname .*|cd .*pwd.*|realpath .*|readlink .*)\s*", re.DOTALL
 )
-_MAX_LENGTH = 200_000
+_MAX_EXPANSION_LENGTH = 200_000
 _MAX_DEPTH = 20
 
 ShellVariables = dict[str, str | list[str]]
 
 _MAX_EXPRESSION_LENGTH = 400
-_MAX_VALUE = 2**63
+_MAX_ARITHMETIC_VALUE = 2**63
 _MAX_EXPRESSION_DEPTH = 40
 _BINARY_OPERATORS: Mapping[type[ast.operator], Callable[[int, int], int]] = {
     ast.Add: operator.add,
@@ -47,7 +47,7 @@ _COMPARISON_OPERATORS: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
 
 
 def evaluate_arithmetic(text: str, lookup: Callable[[str], str]) -> int | None:
-    """Return the integer value of an expression, or None if part of it is unknown.
+    """Evaluate a shell arithmetic expression; return None if part of it is unknown.
 
     >>> evaluate_arithmetic("8 * nodes / 3", {"nodes": "4"}.get)
     10
@@ -64,7 +64,7 @@ def evaluate_arithmetic(text: str, lookup: Callable[[str], str]) -> int | None:
 
 
 def _evaluate_node(node: ast.AST, lookup: Callable[[str], str], depth: int) -> int:
-    """Return the value of an AST node.
+    """Evaluate one AST node of a shell arithmetic expression.
 
     Raises:
         ValueError: If the node is unknown or is not arithmetic.
@@ -93,7 +93,7 @@ def _evaluate_node(node: ast.AST, lookup: Callable[[str], str], depth: int) -> i
             result = int(combine(map(evaluate, values)))
         case _:
             raise ValueError("is not a supported arithmetic expression")
-    if abs(result) >= _MAX_VALUE:
+    if abs(result) >= _MAX_ARITHMETIC_VALUE:
         raise ValueError("is too large")
     return result
 
@@ -102,8 +102,8 @@ class ShellLimitError(ValueError):
     """A script or one of its values exceeds a limit on size or nesting."""
 
 
-class _WordSegment(NamedTuple):
-    """An expanded part of a word; if unquoted, it is subject to word splitting."""
+class _WordPart(NamedTuple):
+    """An expanded part of a shell word; if unquoted, it is subject to word splitting."""
 
     values: list[str]
     is_splittable: bool
@@ -121,12 +121,12 @@ def unknown_marker(expression: str) -> str:
 
 
 def is_unknown(word: str) -> bool:
-    """Return whether a word contains an unknown value."""
+    """Return whether a shell word contains a value known only when the script runs."""
     return _UNKNOWN_START in word
 
 
 def display_text(word: str) -> str:
-    """Return a word with each unknown value shown as the script writes it.
+    """Return a shell word with its unresolved values shown as the script writes them.
 
     >>> display_text("a" + unknown_marker("$TP"))
     'a$TP'
@@ -135,41 +135,47 @@ def display_text(word: str) -> str:
 
 
 def strip_unknown(word: str) -> str:
-    """Return a word without its unknown values, as if those were unset."""
+    """Return a shell word without its unresolved values, as if those were unset."""
     return _UNKNOWN.sub("", word)
 
 
-def expand_fields(raw: str, variables: ShellVariables, depth: int = 0) -> list[str]:
-    """Expand a word and split it into fields; an empty variable yields none.
+def expand_fields(raw_word: str, variables: ShellVariables, depth: int = 0) -> list[str]:
+    """Expand a shell word and apply word splitting; an empty variable yields no fields.
 
     Raises:
         ShellLimitError: If the value is too long or nested too deeply.
     """
     fields: list[str] = []
     extends_last = False  # whether the last field may grow
-    for segment in _iter_segments(raw, variables, depth):
-        text = " ".join(segment.values)
-        parts = text.split() if segment.is_splittable else segment.values
-        if segment.is_splittable and text[:1].isspace():
+    for word_part in _iter_word_parts(raw_word, variables, depth):
+        text = " ".join(word_part.values)
+        new_fields = text.split() if word_part.is_splittable else word_part.values
+        if word_part.is_splittable and text[:1].isspace():
             extends_last = False
-        for index, part in enumerate(parts):
+        for index, field_text in enumerate(new_fields):
             if extends_last and index == 0:
-                fields[-1] += part
+                fields[-1] += field_text
             else:
-                fields.append(part)
+                fields.append(field_text)
             extends_last = True
-        if segment.is_splittable and parts and text[-1:].isspace():
+        if word_part.is_splittable and new_fields and text[-1:].isspace():
             extends_last = False
-    if sum(map(len, fields)) > _MAX_LENGTH:
-        raise ShellLimitError(f"a shell variable expands to more than {_MAX_LENGTH:,} characters")
+    if sum(map(len, fields)) > _MAX_EXPANSION_LENGTH:
+        raise ShellLimitError(
+            f"a shell variable expands to more than {_MAX_EXPANSION_LENGTH:,} characters"
+        )
     return fields
 
 
-def expand_text(raw: str, variables: ShellVariables, depth: int = 0) -> str:
-    """Expand a word without word splitting, as in an assignment."""
-    text = "".join(" ".join(segment.values) for segment in _iter_segments(raw, variables, depth))
-    if len(text) > _MAX_LENGTH:
-        raise ShellLimitError(f"a shell variable expands to more than {_MAX_LENGTH:,} characters")
+def expand_text(raw_word: str, variables: ShellVariables, depth: int = 0) -> str:
+    """Expand a shell word without word splitting, as in an assignment."""
+    text = "".join(
+        " ".join(word_part.values) for word_part in _iter_word_parts(raw_word, variables, depth)
+    )
+    if len(text) > _MAX_EXPANSION_LENGTH:
+        raise ShellLimitError(
+            f"a shell variable expands to more than {_MAX_EXPANSION_LENGTH:,} characters"
+        )
     return text
 
 
@@ -178,63 +184,61 @@ def expand_here_document(text: str, variables: ShellVariables) -> str:
     return expand_text('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"', variables)
 
 
-def _iter_segments(raw: str, variables: ShellVariables, depth: int) -> Iterator[_WordSegment]:
-    """Yield the quoted, expanded and literal segments of a word."""
+def _iter_word_parts(raw_word: str, variables: ShellVariables, depth: int) -> Iterator[_WordPart]:
+    """Yield the quoted, expanded and literal parts of a shell word."""
     if depth > _MAX_DEPTH:
         problem = "shell variables are nested too deeply or refer to each other in a cycle"
         raise ShellLimitError(problem)
     position = 0
-    while position < len(raw):
-        char, end = raw[position], segment_end(raw, position)
-        part = raw[position:end]
+    while position < len(raw_word):
+        char, end = raw_word[position], word_part_end(raw_word, position)
+        part = raw_word[position:end]
         if char == "'":
-            yield _WordSegment([part[1:-1]], is_splittable=False)
+            yield _WordPart([part[1:-1]], is_splittable=False)
         elif char == '"':
             yield from _expand_double_quoted(part[1:-1], variables, depth)
         elif char == "\\":
-            yield _WordSegment([part[1:].replace("\n", "")], is_splittable=False)
+            yield _WordPart([part[1:].replace("\n", "")], is_splittable=False)
         elif char in "$`":
-            end = max(end, _name_end(raw, position))
-            values = _expand_substitution(raw[position:end], variables, depth)
-            yield _WordSegment(values, is_splittable=True)
+            end = max(end, _name_end(raw_word, position))
+            values = _expand_substitution(raw_word[position:end], variables, depth)
+            yield _WordPart(values, is_splittable=True)
         else:
-            literal = re.compile(r"[^'\"\\$`]+").match(raw, position)
+            literal = re.compile(r"[^'\"\\$`]+").match(raw_word, position)
             end = literal.end() if literal else end
-            yield _WordSegment([raw[position:end]], is_splittable=False)
+            yield _WordPart([raw_word[position:end]], is_splittable=False)
         position = end
 
 
-def _expand_double_quoted(
-    text: str, variables: ShellVariables, depth: int
-) -> Iterator[_WordSegment]:
+def _expand_double_quoted(text: str, variables: ShellVariables, depth: int) -> Iterator[_WordPart]:
     """Yield double-quoted text as one value, or as the elements of an array."""
     array = re.fullmatch(r"\$(?:\{(\w+)\[@\]\}|@|\{@\})", text)
     if array:
         value = variables.get(array[1] or "@", [])
-        yield _WordSegment(value if isinstance(value, list) else [value], is_splittable=False)
+        yield _WordPart(value if isinstance(value, list) else [value], is_splittable=False)
         return
-    position, parts = 0, []
+    position, text_pieces = 0, []
     while position < len(text):
         char = text[position]
         if char == "\\":
             next_char = text[position + 1 : position + 2]
-            parts.append("" if next_char == "\n" else next_char)
+            text_pieces.append("" if next_char == "\n" else next_char)
             if next_char not in '\n"\\$`':
-                parts[-1] = char + next_char
+                text_pieces[-1] = char + next_char
             position += 2
         elif char in "$`":
-            end = max(segment_end(text, position), _name_end(text, position))
-            parts.append(" ".join(_expand_substitution(text[position:end], variables, depth)))
+            end = max(word_part_end(text, position), _name_end(text, position))
+            text_pieces.append(" ".join(_expand_substitution(text[position:end], variables, depth)))
             position = end
         else:
-            parts.append(char)
+            text_pieces.append(char)
             position += 1
-    yield _WordSegment(["".join(parts)], is_splittable=False)
+    yield _WordPart(["".join(text_pieces)], is_splittable=False)
 
 
 def _name_end(text: str, position: int) -> int:
     """Return the end position of a `$NAME` without braces."""
-    name = _NAME.match(text, position + 1) if text[position] == "$" else None
+    name = _VARIABLE_NAME.match(text, position + 1) if text[position] == "$" else None
     return name.end() if name else position
 
 
@@ -281,7 +285,7 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
 def _expand_parameter(
     parameter: str, variables: ShellVariables, depth: int, source: str
 ) -> list[str]:
-    """Expand a parameter, using its default if it is unset."""
+    """Expand a shell parameter such as `${NAME:-default}` to its list of values."""
     match = _PARAMETER.fullmatch(parameter)
     if match is None:
         return [unknown_marker(source)]
@@ -320,6 +324,6 @@ def _variable_text(variables: Mapping[str, str | list[str]], name: str, default:
 
 
 def _abbreviate(text: str) -> str:
-    """Return a text as one short line, without unknown markers."""
+    """Return a text as one line of at most 60 characters, without placeholder characters."""
     single_line = " ".join(display_text(text).split())
     return single_line if len(single_line) <= 60 else f"{single_line[:57]}..."

@@ -49,7 +49,7 @@ _BRACKETS = {"[", "[[", "]", "]]", "test"}
 
 
 def evaluate_test(raw_words: Sequence[str], variables: ShellVariables) -> bool:
-    """Return whether a test succeeds, given its unexpanded words.
+    """Evaluate a shell condition (`[ … ]`, `[[ … ]]`, `test`) from its unexpanded words.
 
     Unknown values count as empty and no file exists, so a script takes its default branches.
     """
@@ -97,7 +97,7 @@ def _to_int(text: str) -> int:
 
 
 class ScriptTrace(NamedTuple):
-    """The result of interpreting a script.
+    """The commands, variables and warnings found by interpreting a shell script.
 
     Fields:
         commands: The expanded words of each command, in order.
@@ -126,13 +126,13 @@ def interpret_script(
         ShellLimitError: If the script or one of its values exceeds the size limits.
     """
     trace = ScriptTrace([], [], dict(variables or {}), [])
-    interpreter = _Interpreter(list(tokenize(text)), trace, read_script_text, {}, 0)
+    interpreter = _ShellInterpreter(list(tokenize(text)), trace, read_script_text, {}, 0)
     interpreter.parse_block(set(), execute=True)
     return trace
 
 
-class _Interpreter:
-    """A cursor over a script's tokens; skipped branches are only parsed."""
+class _ShellInterpreter:
+    """Walks a shell script's tokens and records its commands; nothing is really run."""
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ class _Interpreter:
         self.unknown_operand = ""  # an unknown value that the latest condition compared
 
     def parse_block(self, terminators: set[str], *, execute: bool) -> tuple[str, bool]:
-        """Parse up to a terminator; return it and the last command's success."""
+        """Interpret statements up to a terminator; return it and whether the last one succeeded."""
         succeeded, execute_next = True, execute
         while self.position < len(self.script):
             token = self.script[self.position]
@@ -206,7 +206,7 @@ class _Interpreter:
                 return
 
     def _parse_while(self, *, execute: bool, expected: bool) -> None:
-        """Run a loop once, and again only while it consumes the script's arguments."""
+        """Interpret a `while` loop once, repeating only while it shifts the script's arguments."""
         start, num_remaining = self.position, self._num_arguments()
         while True:
             _, succeeded = self.parse_block({"do"}, execute=execute)
@@ -222,16 +222,16 @@ class _Interpreter:
         """Run a `for` loop once, with its first value."""
         header = self._words_until({"do"})
         name, values = header[0] if header else "", header[2:] if execute else []
-        items = [field for value in values for field in self._expand_fields(value)]
-        if items:
-            self.trace.variables[name] = items[0]
+        loop_values = [field for value in values for field in self._expand_fields(value)]
+        if loop_values:
+            self.trace.variables[name] = loop_values[0]
         first_command = len(self.trace.commands)
-        self.parse_block({"done"}, execute=execute and (bool(items) or name.startswith("((")))
-        if len(items) > 1 and any(
-            items[0] in command and sum(word[:2] == "--" for word in command) > 3
+        self.parse_block({"done"}, execute=execute and (bool(loop_values) or name.startswith("((")))
+        if len(loop_values) > 1 and any(
+            loop_values[0] in command and sum(word[:2] == "--" for word in command) > 3
             for command in self.trace.commands[first_command:]
         ):
-            reason = f"only the first value, {display_text(items[0])}, is imported"
+            reason = f"only the first value, {display_text(loop_values[0])}, is imported"
             self.trace.warnings.append((f"the loop over {name}", reason))
 
     def _words_until(self, terminators: set[str]) -> list[str]:
@@ -346,7 +346,7 @@ class _Interpreter:
             self._follow_call(words)
 
     def _apply_builtin(self, raw_words: list[str]) -> bool:
-        """Apply a command if it only changes variables; return whether it does."""
+        """Apply a variable-setting builtin such as `export`; return whether the command is one."""
         if raw_words[0] == "shift":
             count = self._expand_text(raw_words[1]) if len(raw_words) > 1 else "1"
             for _ in range(min(int(count), 9) if count.isdecimal() else 1):
@@ -406,7 +406,7 @@ class _Interpreter:
             self._set_arguments(saved_arguments)
 
     def _interpret_nested(self, script: Sequence[ShellToken]) -> None:
-        interpreter = _Interpreter(
+        interpreter = _ShellInterpreter(
             script, self.trace, self.read_script_text, self.functions, self.depth + 1
         )
         interpreter.parse_block(set(), execute=True)

@@ -22,7 +22,7 @@ class ShellToken(NamedTuple):
 
 
 def tokenize(text: str) -> Iterator[ShellToken]:
-    """Yield the tokens of a script, without its comments."""
+    """Yield the words, operators and here documents of a shell script, skipping comments."""
     text = text.replace("\r\n", "\n")
     position, length = 0, len(text)
     pending_documents: list[tuple[str, bool]] = []
@@ -66,11 +66,11 @@ def word_end(text: str, position: int) -> int:
         elif char in " \t\n;&|<>()":
             break
         else:
-            position = segment_end(text, position)
+            position = word_part_end(text, position)
     return max(position, start + 1)
 
 
-def segment_end(text: str, position: int) -> int:
+def word_part_end(text: str, position: int) -> int:
     """Return the end of the quoted text, expansion or character at `position`."""
     char = text[position]
     if char == "\\":
@@ -80,7 +80,7 @@ def segment_end(text: str, position: int) -> int:
     if char == '"':
         position += 1
         while position < len(text) and text[position] != '"':
-            position = position + 1 if text[position] == "'" else segment_end(text, position)
+            position = position + 1 if text[position] == "'" else word_part_end(text, position)
         return position + 1
     if char == "`":
         return _position_after(text, "`", position + 1)
@@ -102,7 +102,7 @@ def _bracket_end(text: str, position: int) -> int:
         if not depth:
             return position + 1
         if char in "\\'`":
-            position = segment_end(text, position)
+            position = word_part_end(text, position)
         elif char == '"':
             position = _double_quote_end(text, position)
         else:

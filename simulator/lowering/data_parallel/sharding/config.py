@@ -25,7 +25,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.simulator.lowering.data_parallel.compression import GradBuffer, compressed_bytes
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
+    GradBuffer,
+    compressed_bytes,
+)
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis
@@ -76,7 +79,7 @@ class ShardingConfig:
 
     @property
     def expert_axis(self) -> Axis:
-        """The process group that shards the states of the same experts."""
+        """The process group that shards an expert's weights and optimizer state."""
         return "expert-data" if self.num_shard_replicas == 1 else "expert-shard"
 
     def has_reduce_buffers(self, zero_stage: int) -> bool:

@@ -31,21 +31,21 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     count_params_by_zero_stage,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
-from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
     ShardedSegment,
     build_sharded_segments,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.units import (
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     UnitSpan,
     get_unit_spans,
 )
-from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
-from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
@@ -68,14 +68,18 @@ class GradReduction(NamedTuple):
 
 
 def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[Message, ...]:
-    """Return the all-gathers of a unit: one in total, or one per weight."""
+    """Return the parameter all-gathers of an FSDP unit: one in total, or one per weight."""
     if unit.zero_stage == 0:
         return ()
-    sizes = (_num_dense_params(unit) + unit.padding + unit.num_frozen - unit.num_frozen_expert,)
+    dense_param_counts = (
+        _num_dense_params(unit) + unit.padding + unit.num_frozen - unit.num_frozen_expert,
+    )
     message = Message("parameters", "all-gather", "shard", sharding.param_dtype_bytes)
     return _build_unit_messages(
         sharding,
-        (*unit.weight_sizes, *unit.frozen_weight_sizes) if sharding.gathers_per_weight else sizes,
+        (*unit.weight_sizes, *unit.frozen_weight_sizes)
+        if sharding.gathers_per_weight
+        else dense_param_counts,
         unit.num_expert_params + unit.num_frozen_expert,
         message,
     )
@@ -84,7 +88,7 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
 def build_grad_reductions(
     sharding: ShardingConfig, unit: ShardingUnit
 ) -> tuple[GradReduction, ...]:
-    """Build the reductions of a unit's gradients, in execution order.
+    """Build the gradient collectives of an FSDP unit or ZeRO bucket, in execution order.
 
     A sharded unit is reduce-scattered, or all-reduced with `sum_whole`. HSDP then all-reduces each
     shard across its replicas. An unsharded unit is all-reduced.
@@ -97,17 +101,19 @@ def build_grad_reductions(
             grad_bytes, expert_bytes, has_expert_replicas=has_expert_replicas
         )
         return (GradReduction("data", all_reduces),)
-    weights = unit.weight_sizes if sharding.gathers_per_weight else ()
-    sizes = (*weights, _num_dense_params(unit) + unit.padding - sum(weights))
+    weight_sizes = unit.weight_sizes if sharding.gathers_per_weight else ()
+    dense_param_counts = (*weight_sizes, _num_dense_params(unit) + unit.padding - sum(weight_sizes))
     pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
     message = Message("gradients", pattern, "shard", sharding.reduce_dtype_bytes)
-    shard_messages = _build_unit_messages(sharding, sizes, unit.num_expert_params, message)
+    shard_messages = _build_unit_messages(
+        sharding, dense_param_counts, unit.num_expert_params, message
+    )
     unit_reductions = [GradReduction("reduce", shard_messages)] if shard_messages else []
     if sharding.num_shard_replicas > 1:
         shard_params = (_num_dense_params(unit) + unit.padding) / sharding.num_shards
         shard_params += unit.num_expert_params / sharding.num_expert_shards
-        size = sharding.reduce_dtype_bytes * shard_params
-        replica_all_reduce = Message("gradients", "all-reduce", "replicate", size)
+        shard_bytes = sharding.reduce_dtype_bytes * shard_params
+        replica_all_reduce = Message("gradients", "all-reduce", "replicate", shard_bytes)
         unit_reductions.append(GradReduction("data", (replica_all_reduce,)))
     return tuple(unit_reductions)
 
@@ -116,8 +122,8 @@ def grad_downcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple
     """Return the kernels that downcast a unit's gradients before the reduction."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
         return ()
-    size = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * unit.num_params
-    return (memory_kernel("gradient cast", size),)
+    bytes_accessed = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * unit.num_params
+    return (memory_kernel("gradient cast", bytes_accessed),)
 
 
 def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[KernelWork, ...]:
@@ -128,8 +134,8 @@ def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[K
     shard_params += unit.num_expert_params / sharding.num_expert_shards
     is_unsharded = unit.zero_stage == 0 or sharding.all_reduces_grads
     num_params = unit.num_params if is_unsharded else shard_params
-    size = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * num_params
-    return (memory_kernel("gradient cast back", size),)
+    bytes_accessed = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * num_params
+    return (memory_kernel("gradient cast back", bytes_accessed),)
 
 
 def _num_dense_params(unit: ShardingUnit) -> Count:
@@ -143,24 +149,27 @@ def _build_unit_messages(
     num_expert_params: Count,
     template: Message,
 ) -> tuple[Message, ...]:
-    """Build a unit's dense and expert messages, skipping single-rank groups.
+    """Build an FSDP unit's collectives for dense and expert parameters, if they are sharded.
 
     `template` is the message of one parameter. Identical units share the cached result, so it is
     timed once.
     """
-    name, pattern, size = template.name, template.pattern, template.num_bytes
+    name, pattern, bytes_per_param = template.name, template.pattern, template.num_bytes
     messages = []
     if sharding.num_shards > 1:
-        messages += [Message(name, pattern, template.axis, size * n) for n in dense_param_counts]
+        messages += [
+            Message(name, pattern, template.axis, bytes_per_param * num_params)
+            for num_params in dense_param_counts
+        ]
     if sharding.num_expert_shards > 1:
-        expert_bytes = size * num_expert_params
+        expert_bytes = bytes_per_param * num_expert_params
         messages.append(Message(f"expert {name}", pattern, sharding.expert_axis, expert_bytes))
     return tuple(message for message in messages if message.num_bytes)
 
 
 @dataclass(slots=True)
 class ShardedPassEmitter:
-    """The `PassEmitter` of a rank with sharded model states.
+    """Emits a rank's passes with the all-gathers and reduce-scatters of ZeRO or FSDP.
 
     Fields:
         position: Index of the next segment.
@@ -189,14 +198,14 @@ class ShardedPassEmitter:
 
     @classmethod
     def build(cls, step: StepContext, rank: int, sharding: ShardingConfig) -> ShardedPassEmitter:
-        """Build the emitter of a rank's passes."""
+        """Decide a rank's all-gathers and reductions, and return the emitter of its passes."""
         rank_stages = get_rank_stages(step.stages, rank)
         spans = get_unit_spans(step.plan, sharding, rank_stages)
         segments = build_sharded_segments(sharding, step.schedule[rank], spans)
         return cls(step, rank, sharding, segments, PrefetchOrder(sharding, segments))
 
     def skip_compute_only(self, start: int) -> int:
-        """Skip unsplit passes that wait for no reduction and return the next index.
+        """Return the index of the first pass from `start` that issues or awaits a collective.
 
         The rank's last pass is never skipped, because casts may follow it.
         """
@@ -212,13 +221,13 @@ class ShardedPassEmitter:
 
     @property
     def final_reduction_keys(self) -> tuple[Hashable, ...]:
-        """The key of the last reduction on each stream."""
+        """The dependency key of the last gradient reduction on each stream."""
         return tuple(self.last_key_by_stream.values())
 
     def emit(
         self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
     ) -> None:
-        """Emit the next pass, segment by segment."""
+        """Emit the next pass, with an all-gather before and a reduction after each FSDP unit."""
         if self.segments[self.position].span is None:
             self._emit_unsplit_pass(emitter, action, deps, host_waits=host_waits)
         is_first = True
@@ -247,7 +256,7 @@ class ShardedPassEmitter:
         self.num_gathered = max(self.num_gathered, self.position)
 
     def try_skip_pair(self, forward: Action, backward: Action) -> list[Hashable] | None:
-        """Skip the next two passes if they can overlap, and return their extra deps."""
+        """Hand two passes without collectives to the caller to overlap, with their dependencies."""
         segments = self.segments[self.position : self.position + 2]
         unsplit_actions = [segment.action for segment in segments if segment.span is None]
         if unsplit_actions != [forward, backward]:
@@ -257,25 +266,25 @@ class ShardedPassEmitter:
         return self._pop_awaited_reductions()
 
     def _segment_key(self, index: int) -> Hashable:
-        """Return a segment's op key. The last segment takes the key of its pass."""
+        """Return the dependency key of one part of a pass; the last part takes the pass's key."""
         action = self.segments[index].action
         is_last = index + 1 == len(self.segments) or (self.segments[index + 1].action != action)
         return action if is_last else (action, index)
 
     def _emit_all_gathers(self, emitter: OpEmitter) -> None:
-        """Emit the current segment's all-gather and any backward prefetches."""
+        """Emit the current FSDP unit's all-gather and any backward prefetches."""
         action = self.segments[self.position].action
         prefetch_depth = 0 if action.kind == "F" else self.sharding.prefetch
         span = self.segments[self.position].span
         if span is not None and span.unit.zero_stage < self.sharding.zero_stage:
             prefetch_depth = 0
-        prefetched = self.prefetch_order.next_indices(self.position, prefetch_depth)
-        end = max([self.position, *prefetched]) + 1
-        for index in range(self.num_gathered, end):
+        prefetched_indices = self.prefetch_order.next_indices(self.position, prefetch_depth)
+        end_index = max([self.position, *prefetched_indices]) + 1
+        for index in range(self.num_gathered, end_index):
             segment = self.segments[index]
             if segment.action != action:
                 # Prefetching stops at the end of the pass.
-                end = index
+                end_index = index
                 break
             if segment.span is None or not segment.is_gathered:
                 continue
@@ -298,7 +307,7 @@ class ShardedPassEmitter:
             name = f"gather {segment.action} {unit.name}"
             emitter.emit(key, PendingOp(name, (self.rank,), "gather", sequence, deps))
             self.last_collective = (key,)
-        self.num_gathered = max(self.num_gathered, end)
+        self.num_gathered = max(self.num_gathered, end_index)
 
     def _emit_compute(
         self,
@@ -318,30 +327,30 @@ class ShardedPassEmitter:
         emitter.emit(self._segment_key(self.position), op)
 
     def _pop_awaited_reductions(self) -> list[Hashable]:
-        """Remove and return the reductions that the next segment must wait for."""
+        """Remove and return the gradient reductions that the next compute op must wait for."""
         if not self.pending_reductions:
             return []
         end = len(self.pending_reductions) - (1 if self.sharding.overlaps_reduction else 0)
-        awaited = self.pending_reductions[: max(end, 0)]
-        del self.pending_reductions[: len(awaited)]
-        return awaited
+        awaited_keys = self.pending_reductions[: max(end, 0)]
+        del self.pending_reductions[: len(awaited_keys)]
+        return awaited_keys
 
     def _get_segment_sequence(
         self, emitter: OpEmitter, segment: ShardedSegment, lowered: LoweredStage
     ) -> KernelSequence:
-        """Return a segment's kernel sequence, which all micro-batches share."""
+        """Return the cached kernels of one FSDP unit's layers, shared by all micro-batches."""
         kind, span = segment.action.kind, segment.span
         if span is None:
             return lowered.sequences[kind]
-        key = ("segment", kind, span, segment.is_gathered)
+        cache_key = ("segment", kind, span, segment.is_gathered)
         return emitter.get_or_build_sequence(
-            key, lambda: self._build_segment_sequence(emitter, segment, span, lowered)
+            cache_key, lambda: self._build_segment_sequence(emitter, segment, span, lowered)
         )
 
     def _build_segment_sequence(
         self, emitter: OpEmitter, segment: ShardedSegment, span: UnitSpan, lowered: LoweredStage
     ) -> KernelSequence:
-        """Build a segment's kernel sequence, which identical layers share."""
+        """Build the kernels of one FSDP unit's layers, including the all-gather copy-out."""
         kind, unit = segment.action.kind, span.unit
         layer_items = _span_items(lowered, span, kind)
         prologue = _span_prologue(lowered, span, kind)
@@ -353,15 +362,15 @@ class ShardedPassEmitter:
             gathered_bytes = sum(message.num_bytes for message in messages)
             copy_out = (memory_kernel("copy out", 2 * gathered_bytes),)
         # Identical layers share their item tuples, so `id` identifies them cheaply.
-        key = ("segment items", kind, prologue, copy_out, *map(id, layer_items))
-        if key not in emitter.sequences:
+        cache_key = ("segment items", kind, prologue, copy_out, *map(id, layer_items))
+        if cache_key not in emitter.sequences:
             items = (*prologue, *copy_out, *(Repeat(layer, 1) for layer in layer_items))
             phase = lowered.sequences[kind].phase
-            emitter.sequences[key] = KernelSequence(f"{phase} of {unit.name}", phase, items)
-        return emitter.sequences[key]
+            emitter.sequences[cache_key] = KernelSequence(f"{phase} of {unit.name}", phase, items)
+        return emitter.sequences[cache_key]
 
     def _emit_reductions(self, emitter: OpEmitter, segment: ShardedSegment) -> None:
-        """Emit a segment's gradient reduction, and HSDP's all-reduce after it."""
+        """Emit the current FSDP unit's gradient reduction, and HSDP's all-reduce after it."""
         if segment.span is None or not segment.is_reduced:
             return
         unit, deps = segment.span.unit, (self._segment_key(self.position),)
@@ -440,16 +449,16 @@ def _get_all_gather_sequence(
     if is_backward and unit.is_regathered:
         # Recomputation frees each weight after its use, except the last, which is used next.
         messages += messages[:-1]
-    key = ("gather", unit, len(messages))
+    cache_key = ("gather", unit, len(messages))
     return emitter.get_or_build_sequence(
-        key, lambda: KernelSequence(f"gather {unit.name}", "message", messages)
+        cache_key, lambda: KernelSequence(f"gather {unit.name}", "message", messages)
     )
 
 
 def _span_items(
     lowered: LoweredStage, span: UnitSpan, kind: PassKind
 ) -> tuple[tuple[SequenceItem, ...], ...]:
-    """Return the items of a span's layers in execution order."""
+    """Return the kernels and messages of each layer in a layer range, in execution order."""
     layers: list[LayerPasses] = []
     for run_passes, count in lowered.layer_passes:
         layers += [run_passes] * count
@@ -467,7 +476,7 @@ def _span_items(
 def _span_prologue(
     lowered: LoweredStage, span: UnitSpan, kind: PassKind
 ) -> tuple[SequenceItem, ...]:
-    """Return the stage's prologue if the span starts the pass."""
+    """Return the work before a pass's first layer if `span` contains that layer, else `()`."""
     if kind == "F":
         return lowered.forward_prologue if span.first_layer == 0 else ()
     is_first = span.last_layer == len(lowered.stage.layers) - 1

@@ -25,18 +25,18 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     param_storage_precision,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.pass_segments import (
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import (
     LiveBuffers,
     SegmentFields,
     SegmentTable,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
-from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     ShardedSegment,
     build_sharded_segments,
     segment_buffer_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.units import (
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     get_unit_spans,
     has_root_embeddings,
@@ -52,7 +52,7 @@ from rehearsal.topologies.units import Bytes, Count
 def iter_retained_bytes(
     plan: ResolvedPlan, segments: tuple[ShardedSegment, ...], stages: tuple[LoweredStage, ...]
 ) -> Iterator[Bytes]:
-    """Yield, per segment, the bytes that earlier segments of its pass keep alive."""
+    """Yield, as each FSDP unit runs, the bytes left allocated by earlier backward layers."""
     retained_by_layer = _retained_bytes_by_layer(plan, stages[0])
     for segment in segments:
         span = segment.span
@@ -69,17 +69,17 @@ def _retained_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[
     has_hooks = parallelism.fsdp_version == 1 and is_reentrant
     has_root = has_root_embeddings(plan)
     dtype_bytes = get_dtype_bytes(plan.training.precision)
-    retained = []
+    retained_bytes = []
     for layer in lowered.stage.layers:
-        size = 0.0
+        layer_bytes = 0.0
         if layer.role == "block" and layer.frozen_operators and has_hooks:
             elements = shard.samples * layer.output_elements / shard.sp_size
-            size = 2 * shard.dtype_bytes * elements
+            layer_bytes = 2 * shard.dtype_bytes * elements
         elif layer.role == "head" and has_root and not layer.tied_to:
             num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
-            size = dtype_bytes * num_params
-        retained.append(size)
-    return retained
+            layer_bytes = dtype_bytes * num_params
+        retained_bytes.append(layer_bytes)
+    return retained_bytes
 
 
 def sharded_state_bytes(
@@ -92,17 +92,21 @@ def sharded_state_bytes(
     `segment_buffer_bytes` covers gradients that accumulate unsharded.
     """
     # `replicas=2` stands for any count above one, which keeps the gradient buffers.
-    weights, gradients, optimizer = unsharded = unsharded_state_bytes(plan, replicas=2)
+    full_weight_bytes, grad_bytes, optimizer_bytes = unsharded_bytes = unsharded_state_bytes(
+        plan, replicas=2
+    )
     if zero_stage == 0:
-        return unsharded
+        return unsharded_bytes
     num_shards = sharding.num_expert_shards if for_experts else sharding.num_shards
-    optimizer /= num_shards
-    weight_bytes = weights if zero_stage < 3 else weights / num_shards
+    optimizer_bytes /= num_shards
+    weight_bytes = full_weight_bytes if zero_stage < 3 else full_weight_bytes / num_shards
     if zero_stage == 1:
-        return ModelStateBytes(weight_bytes, gradients, optimizer)
+        return ModelStateBytes(weight_bytes, grad_bytes, optimizer_bytes)
     # Offloaded gradients take 0 bytes, which must stay 0.
-    grad_dtype_bytes = gradients and max(get_dtype_bytes(param_storage_precision(plan)), gradients)
-    return ModelStateBytes(weight_bytes, grad_dtype_bytes / num_shards, optimizer)
+    grad_dtype_bytes = grad_bytes and max(
+        get_dtype_bytes(param_storage_precision(plan)), grad_bytes
+    )
+    return ModelStateBytes(weight_bytes, grad_dtype_bytes / num_shards, optimizer_bytes)
 
 
 def grad_sharding_savings(
@@ -121,14 +125,14 @@ def count_optimizer_shard_params(
     sharding: ShardingConfig, params_by_zero_stage: Mapping[int, ParamCounts]
 ) -> Count:
     """Return the number of parameters that one GPU's optimizer updates."""
-    total = 0.0
+    num_updated_params = 0.0
     for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
         if zero_stage == 0:
-            total += num_params
+            num_updated_params += num_params
         else:
             dense_shard = (num_params - num_expert_params) / sharding.num_shards
-            total += dense_shard + num_expert_params / sharding.num_expert_shards
-    return total
+            num_updated_params += dense_shard + num_expert_params / sharding.num_expert_shards
+    return num_updated_params
 
 
 def build_sharded_segment_table(
@@ -137,7 +141,7 @@ def build_sharded_segment_table(
     rank_schedule: RankSchedule,
     stages: tuple[LoweredStage, ...],
 ) -> SegmentTable:
-    """Split a rank's passes at their collectives and size each segment's buffers."""
+    """Split a rank's passes at their collectives and compute each part's buffer memory."""
     # ZeRO-2 reduces and frees gradients bucket by bucket even without overlap. Only the timing may
     # treat those messages as one.
     is_bucketed = sharding.zero_stage == 2 and sharding.reduces_every_microbatch
@@ -145,11 +149,13 @@ def build_sharded_segment_table(
     spans = get_unit_spans(plan, bucket_sharding, stages)
     segments = build_sharded_segments(sharding, rank_schedule, spans)
     params_by_zero_stage = count_params_by_zero_stage(stages)
-    sharded_counts = [counts for zero, counts in params_by_zero_stage.items() if zero > 1]
+    sharded_counts = [
+        counts for zero_stage, counts in params_by_zero_stage.items() if zero_stage > 1
+    ]
     num_params = sum(counts.num_params for counts in sharded_counts)
     num_expert_params = sum(counts.num_expert_params for counts in sharded_counts)
-    savings = grad_sharding_savings(plan, sharding, num_params, num_expert_params)
-    buffer_sizes = segment_buffer_bytes(sharding, segments, savings, num_params)
+    saved_grad_bytes = grad_sharding_savings(plan, sharding, num_params, num_expert_params)
+    buffer_sizes = segment_buffer_bytes(sharding, segments, saved_grad_bytes, num_params)
     if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
         buffer_sizes = tuple(map(add, buffer_sizes, iter_retained_bytes(plan, segments, stages)))
     actions = [segment.action for segment in segments]
@@ -159,7 +165,7 @@ def build_sharded_segment_table(
 def _iter_segment_fields(
     sharding: ShardingConfig, segments: tuple[ShardedSegment, ...], buffer_sizes: tuple[Bytes, ...]
 ) -> Iterator[SegmentFields]:
-    """Yield each segment's layer range, buffer size and buffers in use."""
+    """Yield the layer range, buffer size and buffers in use of each part of a pass."""
     previous_params = 0.0
     for index, (segment, buffer_bytes) in enumerate(zip(segments, buffer_sizes, strict=True)):
         span = segment.span
@@ -170,9 +176,9 @@ def _iter_segment_fields(
             continue
         next_segments = segments[index + 1 : index + 1 + sharding.prefetch]
         prefetched_params = sum(
-            later.span.unit.num_gathered_params
-            for later in next_segments
-            if later.span and later.is_gathered
+            next_segment.span.unit.num_gathered_params
+            for next_segment in next_segments
+            if next_segment.span and next_segment.is_gathered
         )
         live_buffers = _live_buffers(
             sharding, span.unit, buffer_bytes, previous_params, prefetched_params
@@ -193,10 +199,12 @@ def _live_buffers(
     FSDP keeps the previous reduce-scatter's input until this unit's starts, and reshards the unit
     first. `buffer_bytes` comes from `segment_buffer_bytes`.
     """
-    param_size, grad_size = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
-    base_bytes = buffer_bytes - grad_size * max(unit.num_params, previous_params)
-    resharded_bytes = param_size * unit.num_gathered_params * unit.reshard_after_forward
-    during_compute = base_bytes + grad_size * previous_params - param_size * unit.num_params
-    before_prefetch = during_compute - param_size * prefetched_params
-    during_reduce = base_bytes + grad_size * unit.num_params - resharded_bytes
+    param_dtype_bytes, grad_dtype_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
+    base_bytes = buffer_bytes - grad_dtype_bytes * max(unit.num_params, previous_params)
+    resharded_bytes = param_dtype_bytes * unit.num_gathered_params * unit.reshard_after_forward
+    during_compute = (
+        base_bytes + grad_dtype_bytes * previous_params - param_dtype_bytes * unit.num_params
+    )
+    before_prefetch = during_compute - param_dtype_bytes * prefetched_params
+    during_reduce = base_bytes + grad_dtype_bytes * unit.num_params - resharded_bytes
     return LiveBuffers(before_prefetch, during_compute, during_reduce)

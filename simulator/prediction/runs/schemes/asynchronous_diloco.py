@@ -32,7 +32,7 @@ from rehearsal.topologies.units import Bytes, Seconds
 
 
 class AsynchronousDilocoScheme(ParameterServerScheme):
-    """Workers that continue once a quorum of them has pushed."""
+    """Asynchronous DiLoCo: the servers take an outer step once a quorum of workers has pushed."""
 
     has_optimizer: ClassVar[bool] = True
     push_payload_name: ClassVar[str] = "update"
@@ -47,16 +47,18 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         sync, num_workers = self._context.sync, self._context.workers.num_workers
-        run = RunSimulation(self._context, sync.period)
-        servers = ParameterServers(run.env, self._context, has_optimizer=False)
-        outer_steps = OuterStepQuorum(run, sync.quorum, num_workers, sync.grace)
-        run.run_workers(partial(self._worker_loop, run, servers, outer_steps), stagger=False)
+        simulation = RunSimulation(self._context, sync.period)
+        servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
+        outer_steps = OuterStepQuorum(simulation, sync.quorum, num_workers, sync.grace)
+        simulation.run_workers(
+            partial(self._worker_loop, simulation, servers, outer_steps), stagger=False
+        )
         self.steps_per_update = outer_steps.merged_steps / outer_steps.version
-        return run
+        return simulation
 
     @override
     def steps_per_period(self) -> tuple[int, ...]:
-        """Return each worker's steps per period, fewer for slow ones if dynamic."""
+        """Return each worker's local steps between pushes, fewer for slow ones if dynamic."""
         return self._periods
 
     def _worker_loop(

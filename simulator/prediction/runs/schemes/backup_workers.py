@@ -27,7 +27,7 @@ from rehearsal.topologies.units import Bytes
 
 
 class BackupWorkersScheme(ParameterServerScheme):
-    """Workers of which only the fastest contribute to each update."""
+    """Synchronous SGD in which the slowest workers' gradients are dropped from each update."""
 
     has_optimizer: ClassVar[bool] = False
     buffer_bytes: Bytes = 0.0
@@ -39,13 +39,13 @@ class BackupWorkersScheme(ParameterServerScheme):
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, 1)
+        simulation = RunSimulation(self._context, 1)
         servers = ParameterServers(
-            run.env, self._context, pushes_per_update=self._gradients_per_update
+            simulation.env, self._context, pushes_per_update=self._gradients_per_update
         )
-        notifier = UpdateNotifier(run.env)
-        run.run_workers(partial(_worker_loop, run, servers, notifier), stagger=False)
-        return run
+        notifier = UpdateNotifier(simulation.env)
+        simulation.run_workers(partial(_worker_loop, simulation, servers, notifier), stagger=False)
+        return simulation
 
 
 class UpdateNotifier:

@@ -8,20 +8,20 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.simulator.lowering.data_parallel.compression import compressed_bytes
-from rehearsal.simulator.planning.workers import is_model_parallel
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import compressed_bytes
+from rehearsal.simulator.planning.worker_layout import is_model_parallel
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
 from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers, PushPayload
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
-from rehearsal.simulator.prediction.runs.transfers import (
+from rehearsal.simulator.prediction.runs.worker import WorkerRates
+from rehearsal.simulator.prediction.runs.worker_transfers import (
     WorkerTransfer,
     mean_receive_rate,
     mean_send_rate,
     mean_server_transfer_time,
 )
-from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.simulator.pricing.parameter_servers import server_fractions, variable_sizes
 from rehearsal.topologies.units import Bytes, Count
 
@@ -51,22 +51,22 @@ class SchemeTiming(ABC):
         """Run the workers until the throughput of each is measured."""
 
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
-        """Return the messages outside the local steps, at the measured rates."""
+        """Return the messages that workers exchange between local steps, and their frequencies."""
         del worker_rates
         return ()
 
     def steps_per_period(self) -> tuple[int, ...]:
-        """Return each worker's number of steps in one period."""
+        """Return each worker's number of steps until its pattern of exchanges repeats."""
         return (self._context.sync.cycle_steps,) * self._context.workers.num_workers
 
     def exchanges_per_period(self) -> tuple[CommTableRow, ...]:
-        """Return the messages of all workers in a period whose count is fixed."""
+        """Return the messages per synchronization cycle whose count is independent of timing."""
         sync = self._context.sync
         variable_ops = sync.spec.variable_messages(sync)
         return tuple(row for row in self._comm_table() if row.op not in variable_ops)
 
     def _comm_table(self) -> Iterable[CommTableRow]:
-        """Return the messages of all workers in one period."""
+        """Return the calls and bytes of all workers' messages in one synchronization cycle."""
         return ()
 
 

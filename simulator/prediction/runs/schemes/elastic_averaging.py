@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Protocol
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
 from rehearsal.simulator.prediction.runs.node_links import NeighborLinks, NodePorts
@@ -33,9 +33,9 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import (
     neighbor_transfers,
     worker_port_bandwidth,
 )
-from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
-from rehearsal.simulator.pricing.link_fits import connection_bandwidth
+from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
+from rehearsal.simulator.pricing.link_calibration import connection_bandwidth
 from rehearsal.topologies.units import Seconds
 
 _ELASTIC_UPDATE_PASSES = 5  # reads x, c and x again; writes d and x
@@ -43,7 +43,7 @@ _PASSES_PER_NEIGHBOR = 3  # reads two models, writes their sum (finally x)
 
 
 class ElasticAveragingScheme(ParameterServerScheme):
-    """Workers that are coupled to a centre or to their neighbours."""
+    """Elastic averaging SGD: workers move towards central parameters or their neighbours'."""
 
     has_optimizer: ClassVar[bool] = True
     push_payload_name: ClassVar[str] = "update"
@@ -58,11 +58,11 @@ class ElasticAveragingScheme(ParameterServerScheme):
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, self._period)
+        simulation = RunSimulation(self._context, self._period)
         is_central = self._context.sync.centre == "servers"
-        centre = ServerCentre(run) if is_central else NeighborCentre(run)
-        run.run_workers(partial(self._worker_loop, run, centre), stagger=True)
-        return run
+        centre = ServerCentre(simulation) if is_central else NeighborCentre(simulation)
+        simulation.run_workers(partial(self._worker_loop, simulation, centre), stagger=True)
+        return simulation
 
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
@@ -106,10 +106,10 @@ def _pull_after_push(
 
 
 class ElasticCentre(Protocol):
-    """The parameters that workers move towards."""
+    """The centre variable of elastic averaging: the parameters that workers move towards."""
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
-        """Send the centre to a worker, and return its version."""
+        """Send the centre parameters to a worker, and return their version."""
 
     def elastic_update_time(self, worker: SimulatedWorker) -> Seconds:
         """Return the time in which a worker moves towards the pulled parameters."""
@@ -119,7 +119,7 @@ class ElasticCentre(Protocol):
 
 
 class ServerCentre:
-    """A centre on parameter servers, which also moves towards the workers."""
+    """Elastic averaging's centre variable on parameter servers, moved by workers' pushes."""
 
     def __init__(self, run: RunSimulation) -> None:
         self._run, self._env = run, run.env
@@ -127,7 +127,7 @@ class ServerCentre:
         self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
-        """Send the centre to a worker, and return its version."""
+        """Send the centre parameters to a worker, and return their version."""
         self._run.record_event("pull", worker.index)
         version = self._servers.version
         yield from self._servers.pull(worker)
@@ -138,7 +138,7 @@ class ServerCentre:
         return self._update_time
 
     def push(self, worker: SimulatedWorker, pulled_version: int) -> simpy.Event:
-        """Push a worker's difference in the background, and return that process."""
+        """Push a worker's difference from the centre parameters in a background SimPy process."""
         return self._env.process(self._push_difference(worker, pulled_version))
 
     def _push_difference(self, worker: SimulatedWorker, pulled_version: int) -> SimProcess:
@@ -155,7 +155,7 @@ class NeighborCentre:
     """
 
     def __init__(self, run: RunSimulation) -> None:
-        """Route the pulls over the topology graph or the ports of a switch."""
+        """Route the workers' pulls over the network topology, or else over the nodes' ports."""
         context, num_workers = run.context, run.context.workers.num_workers
         self._run, self._context = run, context
         self._graph = to_undirected(build_gossip_graph(context))

@@ -24,7 +24,7 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import (
     NeighborLists,
@@ -36,13 +36,17 @@ from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages,
 from rehearsal.simulator.prediction.runs.parameter_servers import node_bandwidth
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
-from rehearsal.simulator.prediction.runs.transfers import (
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.prediction.runs.worker_transfers import (
     WorkerTransfer,
     mean_receive_rate,
     uncontended_time,
 )
-from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
-from rehearsal.simulator.pricing.link_fits import connection_bandwidth, get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import (
+    connection_bandwidth,
+    get_link_fit,
+    nic_bandwidth,
+)
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
@@ -50,12 +54,12 @@ _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
 
 
 def build_gossip_graph(context: RunContext) -> NeighborLists:
-    """Return the receivers of each worker."""
+    """Return, for each worker, the neighbours to which it sends its parameters."""
     return build_neighbor_graph(context.sync.neighbors, context.workers.num_workers, context.seed)
 
 
 class GossipScheme(SchemeTiming):
-    """Workers that exchange parameters with their neighbours."""
+    """Gossip SGD (D-PSGD, SGP, AD-PSGD): workers average parameters with their neighbours."""
 
     has_optimizer: ClassVar[bool] = True
 
@@ -66,21 +70,29 @@ class GossipScheme(SchemeTiming):
         self._graph = build_gossip_graph(context)
         self.neighbors = self._graph
         self.steps_per_update = 1.0
-        copies = 2 if self._algorithm == "ad-psgd" else 1  # received, and the one being sent
-        self.buffer_bytes: Bytes = copies * context.parameter_bytes * context.shard_fraction
+        num_parameter_copies = (
+            2 if self._algorithm == "ad-psgd" else 1
+        )  # received, and the one being sent
+        self.buffer_bytes: Bytes = (
+            num_parameter_copies * context.parameter_bytes * context.shard_fraction
+        )
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, 1)
+        simulation = RunSimulation(self._context, 1)
         if self._algorithm == "ad-psgd":
-            averager = BackgroundAverager(run, self._context, self._graph)
-            run.run_workers(partial(_ad_psgd_worker_loop, run, averager), stagger=True)
-            return run
+            averager = BackgroundAverager(simulation, self._context, self._graph)
+            simulation.run_workers(
+                partial(_ad_psgd_worker_loop, simulation, averager), stagger=True
+            )
+            return simulation
         rounds = gossip_rounds(self._algorithm, self._graph)
-        step_counter = StepCounter(run.env, self._context.workers.num_workers)
-        exchanges = GossipExchanges(run.env, self._context, rounds)
-        run.run_workers(partial(self._worker_loop, run, step_counter, exchanges), stagger=False)
-        return run
+        step_counter = StepCounter(simulation.env, self._context.workers.num_workers)
+        exchanges = GossipExchanges(simulation.env, self._context, rounds)
+        simulation.run_workers(
+            partial(self._worker_loop, simulation, step_counter, exchanges), stagger=False
+        )
+        return simulation
 
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
@@ -135,7 +147,7 @@ class GossipExchanges:
     """
 
     def __init__(self, env: Clock, context: RunContext, rounds: Sequence[NeighborLists]) -> None:
-        """Time all rounds on a switch, or route them over the topology graph."""
+        """Precompute exchange times on an ideal network, or else route over the topology."""
         self.rounds = rounds
         self._env, self._context = env, context
         self._links: NeighborLinks | None = None
@@ -147,7 +159,7 @@ class GossipExchanges:
         self._links = NeighborLinks(env, context.node_links, messages, len(senders))
 
     def receive(self, round_index: int, worker_index: int) -> SimProcess:
-        """Deliver the parameters of one round to a worker."""
+        """Wait until a worker has received its neighbours' parameters in one gossip round."""
         if self._links is None:
             yield self._env.timeout(self._exchange_times[round_index][worker_index])
             return
@@ -195,13 +207,15 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
     ]
     egress_by_node = Counter(a for a, b in node_pairs if a != b)
     ingress_by_node = Counter(b for a, b in node_pairs if a != b)
-    times = []
+    exchange_times = []
     for worker_index, worker_senders in enumerate(senders):
         max_concurrent = max(
             [len(worker_senders), *(sends_by_worker[sender] for sender in worker_senders)]
         )
         if workers_per_node == 1 or not worker_senders:
-            times.append(parameter_message_time(context, max_concurrent) if worker_senders else 0.0)
+            exchange_times.append(
+                parameter_message_time(context, max_concurrent) if worker_senders else 0.0
+            )
             continue
         local_node = worker_index // workers_per_node
         remote_nodes = {sender // workers_per_node for sender in worker_senders} - {local_node}
@@ -215,8 +229,8 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
         time_per_byte = max(
             max_concurrent / fabric_rate, nic_time_per_byte, connection_time_per_byte
         )
-        times.append(time_per_byte * context.parameter_bytes + message_latency(context))
-    return times
+        exchange_times.append(time_per_byte * context.parameter_bytes + message_latency(context))
+    return exchange_times
 
 
 def parameter_message_time(context: RunContext, num_concurrent: Count = 1.0) -> Seconds:
@@ -234,14 +248,14 @@ def _worker_connection_rate(context: RunContext) -> BytesPerSecond:
 
 
 def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
-    """Return the egress rate of a worker's nodes, or its fabric on a single node."""
+    """Return a worker's total NIC bandwidth, or the fabric's in a one-node job."""
     if context.inter_worker_cluster.num_nodes == 1:
         return nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
     return node_bandwidth(context) * context.nodes_per_worker
 
 
 def message_latency(context: RunContext) -> Seconds:
-    """Return the latency of a message, excluding that of the links on a graph."""
+    """Return the fixed latency of a message between workers, excluding per-hop latencies."""
     cluster = context.inter_worker_cluster
     link = cluster.fabric if cluster.num_nodes == 1 else cluster.network
     return get_link_fit(link, context.profile).transfer
@@ -335,13 +349,13 @@ class BackgroundAverager:
                 self._workers[member].record_exchange(self._uncounted_bytes.pop(member))
 
     def count_in_flight(self, worker: SimulatedWorker) -> None:
-        """Count the bytes sent so far, because an exchange may outlast the run."""
+        """Add the bytes sent so far in a worker's unfinished exchange to its traffic counters."""
         worker_index, now = worker.index, self._env.now
         if worker_index not in self._uncounted_bytes or not self._exchange_time:
             return
-        fraction = (now - self._counted_until[worker_index]) / self._exchange_time
+        elapsed_fraction = (now - self._counted_until[worker_index]) / self._exchange_time
         new_bytes = min(
-            fraction * self._context.parameter_bytes, self._uncounted_bytes[worker_index]
+            elapsed_fraction * self._context.parameter_bytes, self._uncounted_bytes[worker_index]
         )
         self._counted_until[worker_index] = now
         self._uncounted_bytes[worker_index] -= new_bytes

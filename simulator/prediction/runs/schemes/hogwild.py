@@ -39,7 +39,7 @@ _CROSS_SOCKET_LINE_TIME: Seconds = parse_quantity("105 ns", "s")
 
 
 class HogwildScheme(SchemeTiming):
-    """Threads that share their weights."""
+    """The timing of HOGWILD! threads that update shared weights on one machine."""
 
     has_optimizer: ClassVar[bool] = True
 
@@ -59,16 +59,16 @@ class HogwildScheme(SchemeTiming):
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, 1)
-        weights = SharedWeights(run.env, self._context.workers.num_workers)
+        simulation = RunSimulation(self._context, 1)
+        weights = SharedWeights(simulation.env, self._context.workers.num_workers)
         loops_by_mode = {
             "free": self._lock_free_loop,
             "in-turn": self._round_robin_loop,
             "locked": self._locked_loop,
         }
         worker_loop = loops_by_mode[self._context.sync.writes]
-        run.run_workers(partial(worker_loop, run, weights), stagger=True)
-        return run
+        simulation.run_workers(partial(worker_loop, simulation, weights), stagger=True)
+        return simulation
 
     def _lock_free_loop(
         self, run: RunSimulation, weights: SharedWeights, worker: SimulatedWorker

@@ -28,9 +28,10 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.schemes import synchronous_period_fraction
-from rehearsal.simulator.prediction.results.metrics import CommTableRow
-from rehearsal.simulator.prediction.runs.averaging import (
+from rehearsal.simulator.planning.tables.synchronization_schemes import synchronous_period_fraction
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_averaging import (
     AveragingCost,
     ChunkAverager,
     ParameterAveraging,
@@ -40,11 +41,10 @@ from rehearsal.simulator.prediction.runs.averaging import (
     equal_chunks,
     layer_chunks,
 )
-from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
-from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.topologies.units import Bytes, Count, PerSecond
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 
 class AveragingAction(NamedTuple):
-    """The fractional step of its period at which a worker sends a chunk or awaits its mean."""
+    """When, in steps since the period began, a worker sends a parameter chunk or awaits it."""
 
     progress: Count
     is_wait: bool
@@ -60,7 +60,7 @@ class AveragingAction(NamedTuple):
 
 
 class LocalSgdScheme(SchemeTiming):
-    """Workers that periodically average their parameters."""
+    """Local SGD and DiLoCo: workers step independently and periodically average parameters."""
 
     has_optimizer: ClassVar[bool] = True
 
@@ -77,8 +77,8 @@ class LocalSgdScheme(SchemeTiming):
         cycle_steps, synchronous_fraction = sync.period * sync.global_period, sync.synchronous_share
         averages_per_cycle = cycle_steps * synchronous_fraction + 1 - synchronous_fraction
         self.steps_per_update = cycle_steps * context.workers.num_workers / averages_per_cycle
-        copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
-        buffer_bytes = copies * context.parameter_bytes * context.shard_fraction
+        num_parameter_copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
+        buffer_bytes = num_parameter_copies * context.parameter_bytes * context.shard_fraction
         self.buffer_bytes: Bytes = buffer_bytes / sync.fragments
 
     @override
@@ -86,25 +86,29 @@ class LocalSgdScheme(SchemeTiming):
         sync = self._context.sync
         if sync.synchronous_share == 1:
             return self._simulate_phase(1, 1)
-        run = self._simulate_phase(sync.period, sync.global_period)
+        simulation = self._simulate_phase(sync.period, sync.global_period)
         if sync.synchronous_share:
-            run.set_initial_phase(self._simulate_phase(1, 1), sync.synchronous_share)
-        return run
+            simulation.set_initial_phase(self._simulate_phase(1, 1), sync.synchronous_share)
+        return simulation
 
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
-        """Return the all-reduces of every chunk, both global and within groups."""
-        rates = self._averaging_rates(worker_rates)
-        return [transfer for averaging, rate in rates for transfer in averaging.transfers(rate)]
+        """Return the all-reduces of every parameter chunk, both global and within groups."""
+        averaging_rates = self._averaging_rates(worker_rates)
+        return [
+            transfer
+            for averaging, rate in averaging_rates
+            for transfer in averaging.transfers(rate)
+        ]
 
     def link_rates(self, worker_rates: Sequence[WorkerRates]) -> FloatArray:
         """Return the bytes per second on every inter-node link."""
-        rates = self._averaging_rates(worker_rates)
-        return reduce(add, (rate * averaging.link_bytes() for averaging, rate in rates))
+        averaging_rates = self._averaging_rates(worker_rates)
+        return reduce(add, (rate * averaging.link_bytes() for averaging, rate in averaging_rates))
 
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:
-        """Yield the all-reduces: one per fragment or layer, and per group."""
+        """Yield the count and bytes of the parameter all-reduces in one synchronization cycle."""
         context, sync = self._context, self._context.sync
         if context.workers.num_workers == 1:
             return
@@ -120,7 +124,7 @@ class LocalSgdScheme(SchemeTiming):
     def _averaging_rates(
         self, worker_rates: Sequence[WorkerRates]
     ) -> Iterator[tuple[ParameterAveraging, PerSecond]]:
-        """Yield the global and the group averaging, each with its rate per worker."""
+        """Yield the global and the within-group parameter averaging, each with its frequency."""
         sync = self._context.sync
         total_steps_per_s = sum(worker_rate.steps_per_s for worker_rate in worker_rates)
         yield self._global_averaging, total_steps_per_s / self.steps_per_update
@@ -135,24 +139,24 @@ class LocalSgdScheme(SchemeTiming):
         The average is global once in `periods_per_global` periods, and within groups otherwise.
         """
         sync = self._context.sync
-        run = RunSimulation(self._context, period * periods_per_global, is_lockstep=True)
+        simulation = RunSimulation(self._context, period * periods_per_global, is_lockstep=True)
         schedule = build_averaging_schedule(
             period, sync.fragments, sync.overlap_steps, self._chunks
         )
-        global_averagers = self._global_averaging.create_averagers(run.env)
+        global_averagers = self._global_averaging.create_averagers(simulation.env)
         group_size = self._group_averaging.group_size
         group_averagers = [
-            self._group_averaging.create_averagers(run.env)
+            self._group_averaging.create_averagers(simulation.env)
             for _ in range(self._context.workers.num_workers // group_size)
         ]
 
         def worker_loop(worker: SimulatedWorker) -> SimProcess:
             own_group = group_averagers[worker.index // group_size]
             averagers_by_period = [own_group] * (periods_per_global - 1) + [global_averagers]
-            return _worker_loop(run, period, schedule, averagers_by_period, worker)
+            return _worker_loop(simulation, period, schedule, averagers_by_period, worker)
 
-        run.run_workers(worker_loop, stagger=False)
-        return run
+        simulation.run_workers(worker_loop, stagger=False)
+        return simulation
 
 
 def _worker_loop(
@@ -162,7 +166,7 @@ def _worker_loop(
     averagers_by_period: Sequence[Sequence[ChunkAverager]],
     worker: SimulatedWorker,
 ) -> SimProcess:
-    """Run one worker, period after period.
+    """Run one worker's local steps and parameter averaging forever.
 
     Args:
         schedule: When in a period the worker sends and waits for each chunk.
@@ -207,7 +211,7 @@ def get_parameter_chunks(context: RunContext) -> tuple[ParameterChunk, ...]:
 def build_averaging_schedule(
     period: int, num_fragments: int, delay: int, chunks: Sequence[ParameterChunk]
 ) -> tuple[AveragingAction, ...]:
-    """Return the sorted sends and waits of all chunks within one period.
+    """Return when a worker sends and awaits each parameter chunk in a period, in order.
 
     Args:
         period: H, the steps between two averages of a fragment.

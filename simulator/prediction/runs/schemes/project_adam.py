@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.runs.parameter_servers import (
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
+from rehearsal.simulator.pricing.analytical_kernel_times import DeviceRates, analytical_kernel_time
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -45,7 +45,7 @@ _FP32_BYTES = 4  # servers compute in fp32
 
 
 class ProjectAdamScheme(ParameterServerScheme):
-    """Workers whose servers compute the gradients of fully connected layers."""
+    """Project Adam: parameter servers compute the gradients of fully connected layers."""
 
     has_optimizer: ClassVar[bool] = False
 
@@ -64,16 +64,18 @@ class ProjectAdamScheme(ParameterServerScheme):
     @property
     @override
     def push_bytes(self) -> Bytes:
-        """The size of the convolution gradients and the fully connected vectors."""
+        """The bytes of a push: convolution gradients, and linear layers' inputs and errors."""
         return self._payload.size
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, self._n_push)
-        servers = ParameterServers(run.env, self._context, payload=self._payload)
-        replicator = ParameterReplicator(run.env, self._context, servers)
-        run.run_workers(partial(self._worker_loop, run, servers, replicator), stagger=True)
-        return run
+        simulation = RunSimulation(self._context, self._n_push)
+        servers = ParameterServers(simulation.env, self._context, payload=self._payload)
+        replicator = ParameterReplicator(simulation.env, self._context, servers)
+        simulation.run_workers(
+            partial(self._worker_loop, simulation, servers, replicator), stagger=True
+        )
+        return simulation
 
     def _worker_loop(
         self,

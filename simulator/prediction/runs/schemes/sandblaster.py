@@ -20,7 +20,7 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.formulas.servers import host_reduce_time
+from rehearsal.simulator.cost_models.formulas.parameter_server import host_reduce_time
 from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import (
@@ -32,12 +32,12 @@ from rehearsal.simulator.prediction.runs.parameter_servers import (
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing.link_fits import get_link_fit
+from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.topologies.units import Bytes, Seconds
 
 
 class SandblasterScheme(ParameterServerScheme):
-    """Replicas to which a coordinator assigns portions of a batch."""
+    """DistBelief's Sandblaster: a coordinator assigns portions of one batch to free replicas."""
 
     has_optimizer: ClassVar[bool] = False
     buffer_bytes: Bytes = 0.0
@@ -51,13 +51,18 @@ class SandblasterScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         period = self._num_portions // self._context.workers.num_workers
-        run = RunSimulation(self._context, period, is_lockstep=True)
-        servers = ParameterServers(run.env, self._context, has_optimizer=False)
+        simulation = RunSimulation(self._context, period, is_lockstep=True)
+        servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
         coordinator = SandblasterCoordinator(
-            run.env, self._num_portions, self._context.sync.backup_portions, self._optimizer_time
+            simulation.env,
+            self._num_portions,
+            self._context.sync.backup_portions,
+            self._optimizer_time,
         )
-        run.run_workers(partial(self._worker_loop, run, servers, coordinator), stagger=False)
-        return run
+        simulation.run_workers(
+            partial(self._worker_loop, simulation, servers, coordinator), stagger=False
+        )
+        return simulation
 
     @override
     def _count_pulls_and_pushes(self) -> tuple[int, int]:
@@ -113,7 +118,7 @@ def _push_in_background(
 
 
 class SandblasterCoordinator:
-    """Assigns portions and runs the optimizer step at the end of each batch."""
+    """Assigns portions of a batch to replicas, and runs the optimizer once all are done."""
 
     def __init__(
         self, env: simpy.Environment, num_portions: int, num_backups: int, optimizer_time: Seconds
@@ -125,7 +130,7 @@ class SandblasterCoordinator:
         self.batch = PortionQueue(env, num_portions, num_backups)
 
     def receive(self, num_portions: int) -> SimProcess:
-        """Count received portions, and finish the batch after the last one."""
+        """Count batch portions whose gradients arrived; after the last, run the optimizer step."""
         self._num_outstanding -= num_portions
         if self._num_outstanding:
             return
@@ -149,7 +154,7 @@ class PortionQueue:
         self._max_assignments = num_portions * (1 + num_backups)
 
     def next_portion(self) -> simpy.Event | None:
-        """Assign an unfinished portion and return its event, or None if none is left."""
+        """Assign an unfinished batch portion and return its completion event; None if none left."""
         while self._num_assigned < self._max_assignments:
             # After the first pass over the portions, the index wraps around to backup copies.
             portion_done = self._portion_events[self._num_assigned % len(self._portion_events)]
@@ -168,8 +173,10 @@ def sharded_optimizer_time(context: RunContext) -> Seconds:
     whose result the next one needs.
     """
     training, cluster = context.plan.training, context.inter_worker_cluster
-    traffic = optimizer_bytes_accessed(training.optimizer, "fp32", "fp32", training.history)
-    shard_bytes = traffic * context.num_parameters / effective_server_count(context)
+    bytes_per_parameter = optimizer_bytes_accessed(
+        training.optimizer, "fp32", "fp32", training.history
+    )
+    shard_bytes = bytes_per_parameter * context.num_parameters / effective_server_count(context)
     link = cluster.fabric if is_single_node(context) else cluster.network
     num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
     latency = get_link_fit(link, context.profile).transfer

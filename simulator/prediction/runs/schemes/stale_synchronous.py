@@ -27,7 +27,7 @@ from rehearsal.topologies.units import Bytes
 
 
 class StaleSynchronousScheme(ParameterServerScheme):
-    """Workers whose lead over the slowest one is bounded."""
+    """Stale synchronous parallel: a worker may lead the slowest by a bounded number of steps."""
 
     has_optimizer: ClassVar[bool] = False
     buffer_bytes: Bytes = 0.0
@@ -39,12 +39,12 @@ class StaleSynchronousScheme(ParameterServerScheme):
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, self._bound + 1)
-        servers = ParameterServers(run.env, self._context)
-        ssp_clock = SspClock(run.env, self._context.workers.num_workers)
-        worker_loop = partial(self._worker_loop, run, servers, ssp_clock)
-        run.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
-        return run
+        simulation = RunSimulation(self._context, self._bound + 1)
+        servers = ParameterServers(simulation.env, self._context)
+        ssp_clock = SspClock(simulation.env, self._context.workers.num_workers)
+        worker_loop = partial(self._worker_loop, simulation, servers, ssp_clock)
+        simulation.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
+        return simulation
 
     def _worker_loop(
         self,

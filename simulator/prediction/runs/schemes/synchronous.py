@@ -32,10 +32,12 @@ class SynchronousScheme(SchemeTiming):
 
     @override
     def simulate(self) -> RunSimulation:
-        run = RunSimulation(self._context, 1)
-        barrier = Barrier(run.env, self._context.workers.num_workers)
-        run.run_workers(partial(_worker_loop, run, barrier), stagger=False, cycle_steps=1)
-        return run
+        simulation = RunSimulation(self._context, 1)
+        barrier = Barrier(simulation.env, self._context.workers.num_workers)
+        simulation.run_workers(
+            partial(_worker_loop, simulation, barrier), stagger=False, cycle_steps=1
+        )
+        return simulation
 
 
 def _worker_loop(run: RunSimulation, barrier: Barrier, worker: SimulatedWorker) -> SimProcess:

@@ -1,0 +1,44 @@
+"""Shared entry point of the `python -m rehearsal.calibration...` programs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.process.atomic_write import back_up
+
+_INTERRUPTED = 130  # the shell's exit code for SIGINT
+
+
+def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
+    """Run a click command and return its exit code. Print errors to stderr.
+
+    Args:
+        command: Its name must be its module path below `rehearsal.calibration`.
+        arguments: The command line, or None for `sys.argv`.
+    """
+    try:
+        exit_code: int | None = command.main(
+            arguments,
+            prog_name=f"python -m rehearsal.calibration.{command.name}",
+            standalone_mode=False,
+            help_option_names=["-h", "--help"],
+        )
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    except click.Abort:
+        click.echo("interrupted", err=True)
+        return _INTERRUPTED
+    except RehearsalError as error:
+        click.echo(error, err=True)
+        return error.exit_code
+    return exit_code or 0
+
+
+def back_up_results(path: Path) -> None:
+    """Back up a results file before it is overwritten, and print where to."""
+    back_up(path, lambda line: click.echo(line, err=True))

@@ -1,0 +1,171 @@
+"""Measure the host overhead and contention of CPU training steps.
+
+On a CPU, the compute thread also runs Python, autograd, DTensor dispatch and FSDP hooks, so kernels
+hide none of them. Ranks also contend for shared caches, and Gloo's threads take cores from kernels.
+
+Contention is timed directly. Each host time is the gap between the measured and predicted step of a
+small probe plan, per kernel or collective. The probes are deep and narrow, so that host time
+dominates.
+
+Limits: two ranks only, on an otherwise idle machine.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.machine.step_benchmark import build_step_fn
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
+from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
+
+ProfileConstants = Mapping[str, float]  # by name, in SI units
+
+_RUN_OPTIONS = RunOptions(steps=15, is_profiled=False)
+_NUM_ROUNDS = 9
+_ALL_REDUCE_BYTES = int(parse_quantity("32 MiB", "B"))  # above the noise, shorter than a step
+_MAX_EXPOSED_FRACTION: Ratio = 0.95  # 100 % would be an infinite slowdown
+_INITIAL_HOST_TIME: Seconds = 1e-3  # long enough to be on the critical path
+_SECANT_STEPS = 2  # overlap makes a step slightly nonlinear in a host time
+_PROBE_MODEL = {
+    "family": "llama",
+    "layers": 6,
+    "hidden": 96,
+    "heads": 4,
+    "kv_heads": 2,
+    "feed_forward": 288,
+    "sequence_length": 48,
+    "vocabulary": 500,
+}
+
+
+class OverheadProbe(NamedTuple):
+    """A small test plan, given as overrides, and the host-time constants fitted to it."""
+
+    overrides: Mapping[str, Any]
+    constants: tuple[str, ...]
+
+
+_TWO_RANKS = {"cluster.devices_per_node": 2}
+_DATA_PARALLEL = _TWO_RANKS | {"batch.global": 6}
+PROBES = (
+    OverheadProbe({}, ("host_forward", "host_backward")),
+    OverheadProbe(_DATA_PARALLEL | {"synchronization.bucket": "200 kB"}, ("host_message",)),
+    OverheadProbe(_TWO_RANKS | {"parallelism.tensor": 2}, ("host_collective",)),
+    OverheadProbe(_DATA_PARALLEL | {"parallelism.zero": 3}, ("host_sharded",)),
+)
+
+
+def build_probe_plan(profile: Path, overrides: Mapping[str, Any]) -> Plan:
+    """Build the small Llama plan whose step time reveals a host overhead."""
+    plan_sections = {
+        "model": _PROBE_MODEL,
+        "batch": {"global": 3, "micro": 3},
+        "training": {"precision": "fp32", "optimizer": "momentum"},
+        "cluster": {"device": str(profile)},
+    }
+    return apply_backend_overrides(Plan.from_mapping(plan_sections, overrides))
+
+
+def measure_overheads(format_profile: Callable[[ProfileConstants], str]) -> dict[str, float]:
+    """Measure the slowdown from CPU contention and the host time per kernel and collective.
+
+    Args:
+        format_profile: Returns the profile so far with the given extra constants.
+
+    Raises:
+        RankError: A rank failed.
+    """
+    with TemporaryDirectory(prefix="rehearsal-") as folder:
+        path = Path(folder, "machine.toml")
+        path.write_text(format_profile({}), encoding="utf-8")
+        plans = [build_probe_plan(path, probe.overrides) for probe in PROBES]
+        contention_plan = build_probe_plan(path, {"batch.global": 12, "batch.micro": 12})
+        with LocalWorld(local_slots(2)) as world:
+            contention = world.run(partial(_measure_contention, resolve_plan(contention_plan)))[0]
+        times = [run(plan, _RUN_OPTIONS).step_time_s for plan in plans]
+    return fit_host_times(times, contention, format_profile)
+
+
+def fit_host_times(
+    times: list[Seconds],
+    fixed_constants: ProfileConstants,
+    format_profile: Callable[[ProfileConstants], str],
+) -> dict[str, float]:
+    """Return `fixed_constants` plus host overheads fitted to the probe plans' step `times`."""
+    constants = dict(fixed_constants)
+    for probe, measured in zip(PROBES, times, strict=True):
+        baseline = predict_probe_time(probe, format_profile(constants))
+        value = _INITIAL_HOST_TIME if measured > baseline else 0.0
+        for _ in range(_SECANT_STEPS if value else 0):
+            trial_profile = format_profile(constants | dict.fromkeys(probe.constants, value))
+            value *= (measured - baseline) / (predict_probe_time(probe, trial_profile) - baseline)
+        # Later probes include the host times of earlier ones, so the order of `PROBES` matters.
+        constants |= dict.fromkeys(probe.constants, value)
+    return constants
+
+
+def predict_probe_time(probe: OverheadProbe, profile_text: str) -> Seconds:
+    """Predict a probe plan's step time from the TOML text of a calibration profile."""
+    with TemporaryDirectory(prefix="rehearsal-") as folder:
+        path = Path(folder, "machine.toml")
+        path.write_text(profile_text, encoding="utf-8")
+        return simulate(build_probe_plan(path, probe.overrides)).step_time_s
+
+
+def _measure_contention(plan: ResolvedPlan, context: RankContext) -> dict[str, float]:
+    """Time a step alone, concurrently on two ranks, and overlapping an all-reduce."""
+    reduce_timing_noise()
+    step = build_step_fn(plan, "cpu")
+    buffer = torch.zeros(_ALL_REDUCE_BYTES // torch.float32.itemsize)
+
+    def overlapped_step() -> None:
+        work = dist.all_reduce(buffer, async_op=True)
+        step()
+        work.wait()
+
+    calls: list[Callable[[], object]] = [
+        step if context.rank == 0 else list,  # `list` is a no-op: rank 0 steps alone
+        step,
+        overlapped_step,
+        lambda: dist.all_reduce(buffer),
+    ]
+    step()
+    # Interleaved and compared within a round, because a machine's speed drifts.
+    rounds = [[_time_between_barriers(call) for call in calls] for _ in range(_NUM_ROUNDS)]
+    contention = statistics.median(
+        concurrent_time / solo_time for solo_time, concurrent_time, _, _ in rounds
+    )
+    exposed_fraction = statistics.median(
+        (overlapped_time - concurrent_time) / all_reduce_time
+        for _, concurrent_time, overlapped_time, all_reduce_time in rounds
+    )
+    exposed_fraction = min(max(exposed_fraction, 0.0), _MAX_EXPOSED_FRACTION)
+    return {
+        "crowding": max(contention, 1.0),
+        "overlap_slowdown": exposed_fraction / (1.0 - exposed_fraction),
+    }
+
+
+def _time_between_barriers(call: Callable[[], object]) -> Seconds:
+    dist.barrier()
+    start = time.perf_counter()
+    call()
+    dist.barrier()
+    return time.perf_counter() - start

@@ -1,0 +1,268 @@
+"""Fit the NCCL protocols of one link to nccl-tests results.
+
+NCCL selects an algorithm by message size. Each algorithm has a few protocols, each with a latency
+and a bandwidth efficiency, and the fastest is used. Every algorithm in the results gets its own
+protocols, added one by one until the fit is accurate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import count, islice
+from typing import NamedTuple
+
+import numpy as np
+from scipy.optimize import least_squares
+
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.pricing.link_calibration import get_protocol_fits
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.hardware import Link
+from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
+
+# All other algorithms share the ring's protocols.
+_SEPARATELY_FITTED_ALGORITHMS = ("double-binary-tree", "nvls-tree", "in-network", "pat")
+_TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
+_MAX_PROTOCOLS = 3
+_MAX_EVALUATIONS = 25
+_PRIOR_WEIGHT = 0.01  # pulls underdetermined values to the initial guess
+_LOSS_SCALE = 0.1  # larger residuals count linearly
+_NIC_RATE_MARGIN: Ratio = 1.02  # over its nominal rate, before another NIC is needed
+_IDLE_NIC_THRESHOLD: Ratio = 0.8  # of predicted / measured time
+_MIN_LATENCY = parse_quantity("1 ns", "s")
+_LOWER_BOUNDS = (1e-5, _MIN_LATENCY, _MIN_LATENCY)  # efficiency, start and hop
+_UPPER_BOUNDS = (1.0, 1.0, 1.0)
+_PROBE_EFFICIENCY: Ratio = 1e-3  # so low that only the link's bandwidth matters
+
+
+class CollectiveSample(NamedTuple):
+    """One nccl-tests result: the collective as a plan, and its measured time [s]."""
+
+    plan: CollectivePlan
+    time: Seconds
+
+
+def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> FloatArray:
+    """Return predicted / measured time - 1 for each measured collective."""
+    return np.array([predict_collective(plan, profile).time_s / time - 1 for plan, time in samples])
+
+
+def bottleneck_link(plan: CollectivePlan) -> Link:
+    """Return the network for a multi-node collective, else the intra-node link."""
+    cluster = plan.build_cluster()
+    return cluster.network if cluster.num_nodes > 1 else cluster.fabric
+
+
+def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> Ratio:
+    """Return the fraction of the link's line rate needed to reach the measured time."""
+    num_nics = sample.plan.build_cluster().adapters_per_node
+    fitter = _ProtocolFitter(bottleneck_link(sample.plan), profile, num_nics)
+    return fitter.implied_efficiency(sample)
+
+
+def fit_link(samples: Sequence[CollectiveSample], profile: Profile) -> dict[str, LinkFit]:
+    """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
+    fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile)
+    largest = max(samples, key=lambda sample: sample.plan.collective.size)
+    fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
+    efficiency = fitter.implied_efficiency(largest)
+    guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))
+    samples_by_algorithm: dict[str, list[CollectiveSample]] = {}
+    for sample in sorted(samples, key=lambda sample: sample.time):
+        samples_by_algorithm.setdefault(fitter.selected_algorithm(sample), []).append(sample)
+    protocols_by_algorithm = {
+        algorithm: fitter.fit_protocols(algorithm_samples, guess)
+        for algorithm, algorithm_samples in samples_by_algorithm.items()
+    }
+    protocols_by_algorithm.setdefault(
+        "", protocols_by_algorithm[fitter.selected_algorithm(largest)]
+    )
+    return fitter.to_link_fits(protocols_by_algorithm)
+
+
+class _ProtocolFitter(NamedTuple):
+    """Fits the latency and efficiency of NCCL's protocols on one link."""
+
+    link: Link
+    profile: Profile
+    num_nics: Count = math.inf
+
+    @property
+    def current_protocols(self) -> list[LinkFit]:
+        return get_protocol_fits(self.link, self.profile)
+
+    def with_inferred_nics(self, largest: CollectiveSample, latency: Seconds) -> _ProtocolFitter:
+        """Return a fitter with the fewest NICs that explain the largest message's time.
+
+        All NICs are kept unless that message is clearly slower than expected and not latency-bound,
+        since the bottleneck may be elsewhere.
+        """
+        cluster = largest.plan.build_cluster()
+        if cluster.num_nodes == 1:
+            return self
+        all_nics = self._replace(num_nics=cluster.adapters_per_node)
+        is_as_expected = relative_errors([largest], self.profile)[0] > _IDLE_NIC_THRESHOLD - 1
+        if is_as_expected or largest.time < 2 * latency:
+            return all_nics
+        transfer_only = largest._replace(time=largest.time - latency)
+        for num_nics in range(1, int(cluster.adapters_per_node)):
+            candidate = self._replace(num_nics=num_nics)
+            efficiency = candidate.implied_efficiency(transfer_only)
+            if efficiency <= self.link.efficiency * _NIC_RATE_MARGIN:
+                return candidate
+        return all_nics
+
+    def trial_profile(self, protocols: Sequence[LinkFit]) -> Profile:
+        """Return the calibration profile with `protocols` on this link for all algorithms."""
+        other_links = {
+            name: fit
+            for name, fit in self.profile.links.items()
+            if not name.startswith(f"{self.link.name}.")
+        }
+        all_algorithms = tuple(dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS))
+        # Repeat the first protocol: with only one, small messages use NCCL's defaults.
+        fits = [
+            replace(fit, algorithms=all_algorithms, nics=self.num_nics)
+            for fit in (protocols[0], *protocols)
+        ]
+        names = [self.link.name, *(f"{self.link.name}.{index}" for index in range(len(protocols)))]
+        return replace(self.profile, links=other_links | dict(zip(names, fits, strict=True)))
+
+    def selected_algorithm(self, sample: CollectiveSample) -> str:
+        """Return the algorithm that NCCL selects, or "" if it is fitted as a ring."""
+        profile = self.trial_profile(self.current_protocols[:1])
+        (phase,) = predict_collective(sample.plan, profile).parts
+        return phase.algorithm if phase.algorithm in _SEPARATELY_FITTED_ALGORITHMS else ""
+
+    def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
+        """Return the bandwidth efficiency that a sample implies at zero latency."""
+        slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
+        (error,) = relative_errors([sample], self.trial_profile([slow_protocol]))
+        return _PROBE_EFFICIENCY * (1 + float(error))
+
+    def fit_protocols(self, samples: Sequence[CollectiveSample], guess: LinkFit) -> list[LinkFit]:
+        """Fit the protocols of one algorithm to samples sorted by time."""
+        best_protocols: list[LinkFit] = []
+        best_error = math.inf
+        max_protocols = max(1, min(_MAX_PROTOCOLS, len(samples) // 2))
+        for num_protocols in range(1, max_protocols + 1):
+            index_ranges = np.array_split(np.arange(len(samples)), num_protocols)
+            initial = [
+                self._initial_protocol(samples[index_range[0]], samples[index_range[-1]], guess)
+                for index_range in index_ranges
+            ]
+            # Latency-bound samples say nothing about bandwidth, so keep the guess.
+            if len(samples) == 1 or samples[-1].time < 2 * samples[0].time:
+                initial = [replace(fit, efficiency=guess.efficiency) for fit in initial]
+            protocols = self._solve(samples, initial)
+            sample_errors = relative_errors(samples, self.trial_profile(protocols))
+            # Accept another protocol only if it clearly improves the fit.
+            if np.linalg.norm(sample_errors) < best_error - _TARGET_ERROR:
+                best_protocols, best_error = protocols, float(np.linalg.norm(sample_errors))
+            if np.abs(sample_errors).max() < _TARGET_ERROR:
+                break
+        return sorted(best_protocols, key=lambda fit: -fit.efficiency)
+
+    def _initial_protocol(
+        self, small_sample: CollectiveSample, large_sample: CollectiveSample, guess: LinkFit
+    ) -> LinkFit:
+        """Guess a protocol's latency and efficiency from a small and a large message's time."""
+        ideal_times = [
+            self.implied_efficiency(sample) * sample.time for sample in (small_sample, large_sample)
+        ]
+        efficiency = guess.efficiency
+        if large_sample.time > small_sample.time and ideal_times[1] > ideal_times[0]:
+            efficiency = min(
+                (ideal_times[1] - ideal_times[0]) / (large_sample.time - small_sample.time), 1.0
+            )
+        latency = max(small_sample.time - ideal_times[0] / efficiency, small_sample.time / 20)
+        (phase,) = predict_collective(small_sample.plan, self.trial_profile([guess])).parts
+        scale = latency / (guess.start + phase.steps * guess.hop)
+        return _make_protocol(guess, (efficiency, scale * guess.start, scale * guess.hop))
+
+    def _solve(
+        self, samples: Sequence[CollectiveSample], initial: Sequence[LinkFit]
+    ) -> list[LinkFit]:
+        """Fit protocols by least squares on log(predicted / measured)."""
+        low, high = (
+            np.log(np.tile(bounds, len(initial))) for bounds in (_LOWER_BOUNDS, _UPPER_BOUNDS)
+        )
+        values = np.ravel([(fit.efficiency, fit.start, fit.hop) for fit in initial])
+        guess = np.log(np.clip(values, np.exp(low), np.exp(high))).clip(low, high)
+
+        def to_protocols(log_values: FloatArray) -> list[LinkFit]:
+            values_by_protocol = np.exp(log_values).reshape(-1, len(_LOWER_BOUNDS)).tolist()
+            return [
+                _make_protocol(initial[0], protocol_values)
+                for protocol_values in values_by_protocol
+            ]
+
+        def residuals(log_values: FloatArray) -> FloatArray:
+            profile = self.trial_profile(to_protocols(log_values))
+            log_errors = np.log1p(relative_errors(samples, profile))
+            return np.append(log_errors, _PRIOR_WEIGHT * (log_values - guess))
+
+        solution = least_squares(
+            residuals,
+            guess,
+            bounds=(low, high),
+            loss="soft_l1",
+            f_scale=_LOSS_SCALE,
+            ftol=1e-3,
+            max_nfev=_MAX_EVALUATIONS,
+        )
+        return to_protocols(solution.x)
+
+    def to_link_fits(
+        self, protocols_by_algorithm: Mapping[str, Sequence[LinkFit]]
+    ) -> dict[str, LinkFit]:
+        """Return the fitted protocols keyed by `link.protocol`, replacing the existing ones.
+
+        The key "" of `protocols_by_algorithm` stands for all other algorithms.
+        """
+        primary, *secondary = self.current_protocols
+        labels_by_algorithm: dict[str, list[str]] = {name: [] for name in protocols_by_algorithm}
+        fit_by_label: dict[str, LinkFit] = {}
+        for fit in secondary:
+            fitted_algorithms = [name for name in fit.algorithms if name in protocols_by_algorithm]
+            if fitted_algorithms or not set(fit.algorithms) & set(_SEPARATELY_FITTED_ALGORITHMS):
+                labels_by_algorithm[next(iter(fitted_algorithms), "")].append(fit.protocol)
+            else:  # scale an unmeasured algorithm like the measured ones
+                prior_efficiency = max(
+                    other.efficiency for other in self.current_protocols if other is not fit
+                )
+                slowdown = min(protocols_by_algorithm[""][0].efficiency / prior_efficiency, 1.0)
+                fit_by_label[fit.protocol] = replace(fit, efficiency=slowdown * fit.efficiency)
+        assigned = {
+            *protocols_by_algorithm,
+            *(name for fit in fit_by_label.values() for name in fit.algorithms),
+        }
+        remaining_algorithms = tuple(
+            dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS if name not in assigned)
+        )
+        for name, protocols in protocols_by_algorithm.items():
+            algorithms = (name,) if name else remaining_algorithms
+            fits = [replace(fit, algorithms=algorithms) for fit in protocols]
+            if not name:
+                fit_by_label[""] = replace(fits[0], protocol=primary.protocol, nics=self.num_nics)
+                fits = fits[1:] or fits
+            new_labels = (f"{name or 'ring'}-{suffix}" for suffix in count(2))
+            labels = [
+                *labels_by_algorithm[name],
+                *islice(new_labels, max(len(fits) - len(labels_by_algorithm[name]), 0)),
+            ]
+            for index, label in enumerate(labels):
+                fit_by_label[label] = replace(fits[min(index, len(fits) - 1)], protocol=label)
+        link_name = self.link.name
+        return {f"{link_name}.{key}".rstrip("."): fit_by_label[key] for key in sorted(fit_by_label)}
+
+
+def _make_protocol(template: LinkFit, values: Sequence[float]) -> LinkFit:
+    """Build a protocol from (efficiency, start, hop) and `template`'s send latency."""
+    efficiency, start, hop = values
+    return LinkFit(efficiency=efficiency, start=start, hop=hop, transfer=template.transfer)

@@ -1,0 +1,144 @@
+"""Summarize cross-validated step-time errors by regime (class of transformer workload)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from statistics import fmean, median
+from typing import TYPE_CHECKING, NamedTuple
+
+from rehearsal.calibration.scoring.calibrated_errors import CalibratedError, load_calibrated_errors
+from rehearsal.calibration.scoring.coverage import get_source
+from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
+from rehearsal.topologies.units import Ratio
+
+if TYPE_CHECKING:
+    from rehearsal.calibration.scoring.report import FileScore
+
+BASELINE_MFU: Ratio = 0.4
+ACCURACY_TABLE_HEADER = (
+    *("regime", "sources", "rows", "error, source left out"),
+    "after calibration",
+    *(f"error at {100 * BASELINE_MFU:.0f} % of peak", "inside interval", "width"),
+)
+
+
+class RunAccuracy(NamedTuple):
+    """The step-time error and interval coverage of one published transformer run.
+
+    Fields:
+        error: predicted / measured step time - 1.
+        baseline_error: The error of assuming `BASELINE_MFU`.
+        is_inside: Whether the interval of the other sources contains it.
+        interval_width: Relative to the prediction.
+    """
+
+    table: str
+    source: str
+    error: float
+    baseline_error: float
+    is_inside: bool
+    interval_width: Ratio
+
+
+class RegimeAccuracy(NamedTuple):
+    """Step-time error and interval coverage over one class of transformer workloads.
+
+    Fields:
+        sources, rows: Their counts.
+        error, baseline: Median over tables of the MAPE, ours and at constant MFU.
+        coverage: Mean over sources of the fraction of rows inside the interval.
+        width: Mean over sources of the interval's width.
+        calibrated: `error` after calibration, or None if no run was tested.
+    """
+
+    sources: int
+    rows: int
+    error: Ratio
+    baseline: Ratio
+    coverage: Ratio
+    width: Ratio
+    calibrated: Ratio | None
+
+
+def accuracy_by_regime(files: Iterable[FileScore]) -> Mapping[str, RegimeAccuracy]:
+    """Return the step-time accuracy of each class of transformer workloads, then of `all`."""
+    rows_by_regime: dict[str, list[RunAccuracy]] = defaultdict(list)
+    for file_score in files:
+        for regime, row in _iter_run_accuracies(file_score):
+            rows_by_regime[regime].append(row)
+            rows_by_regime["all"].append(row)
+    scored_file_keys = {(Path(row.table).stem, row.source) for row in rows_by_regime.get("all", ())}
+    calibrated = [
+        row for row in load_calibrated_errors() if (row.table, row.source) in scored_file_keys
+    ]
+    return {
+        name: _summarize_regime(rows_by_regime[name], _calibrated_error(name, calibrated))
+        for name in (*REGIMES, "all")
+        if name in rows_by_regime
+    }
+
+
+def format_accuracy_rows(accuracies: Mapping[str, RegimeAccuracy]) -> list[tuple[str, ...]]:
+    """Format one accuracy table row per workload class, to go under `ACCURACY_TABLE_HEADER`."""
+    return [
+        (
+            *(name, str(accuracy.sources), str(accuracy.rows)),
+            *(
+                "-" if error is None else f"{100 * error:.1f} %"
+                for error in (accuracy.error, accuracy.calibrated, accuracy.baseline)
+            ),
+            f"{100 * accuracy.coverage:.0f} %",
+            f"{100 * accuracy.width:.0f} points",
+        )
+        for name, accuracy in accuracies.items()
+    ]
+
+
+def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccuracy]]:
+    file = file_score.file
+    for row in () if file.composed else file_score.rows:
+        predicted, interval, time_error = row.prediction, row.interval, row.time_error
+        if not isinstance(predicted, TrainingPrediction) or interval is None or time_error is None:
+            continue
+        if interval.kind in REGIMES:
+            run_accuracy = RunAccuracy(
+                table=file.path,
+                source=get_source(file),
+                error=1 / (1 + time_error) - 1,
+                baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
+                is_inside=interval.contains(time_error),
+                interval_width=interval.high - interval.low,
+            )
+            yield interval.kind, run_accuracy
+
+
+def _calibrated_error(regime: str, rows: Iterable[CalibratedError]) -> Ratio | None:
+    """Return the median over score files of the mean step-time error after calibration."""
+    errors: dict[str, list[float]] = defaultdict(list)
+    for run_error in rows:
+        if regime in {run_error.regime, "all"}:
+            errors[run_error.table].append(abs(run_error.error))
+    return median(map(fmean, errors.values())) if errors else None
+
+
+def _summarize_regime(
+    rows: Sequence[RunAccuracy], calibrated_error: Ratio | None
+) -> RegimeAccuracy:
+    def group_means(key: str, metric: Callable[[RunAccuracy], float]) -> list[float]:
+        groups: dict[str, list[float]] = defaultdict(list)
+        for row in rows:
+            groups[getattr(row, key)].append(metric(row))
+        return [fmean(group) for group in groups.values()]
+
+    return RegimeAccuracy(
+        sources=len({row.source for row in rows}),
+        rows=len(rows),
+        error=median(group_means("table", lambda row: abs(row.error))),
+        baseline=median(group_means("table", lambda row: abs(row.baseline_error))),
+        coverage=fmean(group_means("source", lambda row: row.is_inside)),
+        width=fmean(group_means("source", lambda row: row.interval_width)),
+        calibrated=calibrated_error,
+    )

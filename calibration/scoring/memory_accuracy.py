@@ -1,0 +1,139 @@
+"""Score out-of-memory predictions and the peak memory interval against measurements.
+
+The interval spans the 5 % to 95 % quantiles of measured / predicted peaks. Rows of one source are
+correlated, so a source counts as at most `_MAX_ROWS_PER_SOURCE` rows. With equal weights, a source
+with a single row could set either end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from rehearsal.calibration.score_files.records import QUANTITIES
+from rehearsal.calibration.scoring.coverage import get_source
+from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
+from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
+from rehearsal.topologies.units import Ratio
+
+if TYPE_CHECKING:
+    from rehearsal.calibration.scoring.report import FileScore
+
+_MAX_ROWS_PER_SOURCE = 10
+_MIN_SOURCES = 5  # fewer make leave-one-source-out coverage meaningless
+
+RatiosBySource = Mapping[str, Sequence[Ratio]]  # measured / predicted peaks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryScore:
+    """Counts of runs whose OOM outcome and peak memory were predicted rightly or wrongly.
+
+    Fields:
+        ran: Rows that ran.
+        ran_above_capacity: Those whose predicted peak exceeds the capacity.
+        ran_called_oom: Those whose entire interval exceeds the capacity.
+        oom: Rows that ran out of memory.
+        oom_called_safe: Those whose entire interval fits.
+        peaks: Rows with a measured peak.
+        peaks_inside: Those inside the prediction interval.
+        left_out_coverage: Mean leave-one-source-out coverage; None with too few sources.
+    """
+
+    ran: int
+    ran_above_capacity: int
+    ran_called_oom: int
+    oom: int
+    oom_called_safe: int
+    peaks: int
+    peaks_inside: int
+    left_out_coverage: Ratio | None
+
+    def text(self) -> str:
+        """Format the OOM misprediction rates as a table; "" if there is no memory data."""
+        counts = (
+            ("ran, but called OOM", self.ran_called_oom, self.ran),
+            ("ran, but peak predicted above capacity", self.ran_above_capacity, self.ran),
+            ("out of memory, but called a safe fit", self.oom_called_safe, self.oom),
+            ("measured peak inside the 90 % interval", self.peaks_inside, self.peaks),
+        )
+        table_rows = [
+            (name, f"{count} of {total}", f"{count / total:.1%}")
+            for name, count, total in counts
+            if total
+        ]
+        if self.left_out_coverage is not None:
+            name = "the same with its source left out, mean over sources"
+            table_rows.append((name, "", f"{self.left_out_coverage:.1%}"))
+        if not table_rows:
+            return ""
+        return "\n".join(align_columns([("memory", "rows", "share"), *table_rows], num_left=1))
+
+
+def score_memory(files: Sequence[FileScore]) -> MemoryScore:
+    """Compare predicted with measured OOM outcomes and peak memory over all runs."""
+    outcomes = [
+        (score.row.is_oom, score.prediction)
+        for file_score in files
+        for score in file_score.rows
+        if isinstance(score.prediction, TrainingPrediction)
+    ]
+    ran_predictions = [prediction for is_oom, prediction in outcomes if not is_oom]
+    oom_predictions = [prediction for is_oom, prediction in outcomes if is_oom]
+    ratios = peak_ratios(files)
+    all_ratios = [ratio for source_ratios in ratios.values() for ratio in source_ratios]
+    has_enough_sources = len(ratios) >= _MIN_SOURCES
+    return MemoryScore(
+        ran=len(ran_predictions),
+        ran_above_capacity=sum(not prediction.fits for prediction in ran_predictions),
+        ran_called_oom=sum(prediction.verdict == "no" for prediction in ran_predictions),
+        oom=len(oom_predictions),
+        oom_called_safe=sum(prediction.verdict == "yes" for prediction in oom_predictions),
+        peaks=len(all_ratios),
+        peaks_inside=sum(PEAK_ERROR[0] <= ratio <= PEAK_ERROR[1] for ratio in all_ratios),
+        left_out_coverage=held_out_peak_coverage(ratios) if has_enough_sources else None,
+    )
+
+
+def peak_ratios(files: Iterable[FileScore]) -> RatiosBySource:
+    """Return measured / predicted peak memory of each run, grouped by organisation."""
+    ratios: dict[str, list[Ratio]] = {}
+    for file_score in files:
+        for score in file_score.rows:
+            comparisons = (score.main, *score.others)
+            peaks = [
+                comparison
+                for comparison in comparisons
+                if comparison and QUANTITIES[comparison.quantity] == "B"
+            ]
+            if peaks:
+                peak = max(peaks, key=lambda comparison: comparison.measured)
+                source_ratios = ratios.setdefault(get_source(file_score.file), [])
+                source_ratios.append(peak.measured / peak.predicted)
+    return ratios
+
+
+def peak_error_interval(ratio_groups: Iterable[Sequence[Ratio]]) -> tuple[Ratio, Ratio]:
+    """Return the 90 % interval of measured / predicted peaks."""
+    groups = list(ratio_groups)
+    weights = [min(1.0, _MAX_ROWS_PER_SOURCE / len(group)) for group in groups for _ in group]
+    low, high = np.quantile(
+        np.concatenate(groups), [0.05, 0.95], method="inverted_cdf", weights=weights
+    )
+    return float(low), float(high)
+
+
+def held_out_peak_coverage(ratios: RatiosBySource) -> Ratio:
+    """Return the mean fraction of an organisation's peaks inside the others' interval."""
+    coverages = []
+    for source, source_ratios in ratios.items():
+        low, high = peak_error_interval(
+            other_ratios for other_source, other_ratios in ratios.items() if other_source != source
+        )
+        coverages.append(fmean(low <= ratio <= high for ratio in source_ratios))
+    return fmean(coverages)

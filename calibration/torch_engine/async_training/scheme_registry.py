@@ -1,0 +1,166 @@
+"""Map each asynchronous scheme to its workers' communication and its server policy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange
+from rehearsal.calibration.torch_engine.async_training.decentralized_easgd import (
+    DecentralizedElasticAveraging,
+)
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import ParameterExchange
+from rehearsal.calibration.torch_engine.async_training.gossip import GossipExchange
+from rehearsal.calibration.torch_engine.async_training.local_sgd import (
+    HierarchicalAverager,
+    PeriodicAverager,
+    PostLocalSgd,
+)
+from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
+    ParameterServerClient,
+)
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
+from rehearsal.calibration.torch_engine.async_training.update_policies import (
+    UpdatePolicy,
+    build_async_policy,
+    build_backup_worker_policy,
+    build_full_batch_policy,
+    build_quorum_policy,
+    build_stale_synchronous_policy,
+)
+from rehearsal.calibration.torch_engine.async_training.worker_exchanges import (
+    AsyncDilocoExchange,
+    DownpourExchange,
+    ElasticAveragingExchange,
+    ProjectAdamExchange,
+    StaleSynchronousExchange,
+)
+from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
+from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
+
+_Parameters = Sequence[nn.Parameter]
+_PeerExchangeFactory = Callable[
+    [SynchronizationSection, _Parameters, ProcessGroups, int], ParameterExchange
+]
+_ServerExchangeFactory = Callable[
+    [ResolvedPlan, nn.Module, _Parameters, ParameterServerClient], ParameterExchange
+]
+
+
+class ServerScheme(NamedTuple):
+    """The worker side and the server side of a scheme with parameter servers.
+
+    Fields:
+        build_exchange: Takes the global plan, the model, its parameters and the client.
+        build_policy: Takes the synchronization section and the number of workers.
+    """
+
+    build_exchange: _ServerExchangeFactory
+    build_policy: Callable[[SynchronizationSection, int], UpdatePolicy]
+
+
+def _build_no_exchange(*_: object) -> ParameterExchange:
+    return lambda _: None
+
+
+def _build_gossip(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    if sync.exchanges_in_background:
+        return AdPsgdExchange(sync, parameters, groups, seed)
+    return GossipExchange(sync, parameters, groups.group("data"), seed)
+
+
+def _build_local_sgd(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    group = (
+        parameters.inter_worker_group
+        if isinstance(parameters, OwnedParameters)
+        else groups.group("data")
+    )
+    if sync.synchronous_share:
+        every_step_sync = sync.model_copy(update={"period": 1, "global_period": 1})
+        every_step_averager = PeriodicAverager(every_step_sync, parameters, group)
+        periodic_sync = sync.model_copy(update={"synchronous_share": 0.0})
+        return PostLocalSgd(
+            sync, every_step_averager, _build_local_sgd(periodic_sync, parameters, groups, seed)
+        )
+    if sync.global_period > 1 and sync.groups is not None:
+        subgroup = groups.create_subgroups("data", sync.groups)
+        return HierarchicalAverager(sync, parameters, group, subgroup)
+    return PeriodicAverager(sync, parameters, group)
+
+
+def _adapt_exchange(
+    exchange_class: Callable[
+        [SynchronizationSection, _Parameters, ParameterServerClient], ParameterExchange
+    ],
+) -> _ServerExchangeFactory:
+    """Wrap an exchange class that takes `(sync, parameters, client)` as a scheme factory."""
+    return lambda global_plan, _, parameters, client: exchange_class(
+        global_plan.synchronization, parameters, client
+    )
+
+
+def _adapt_exchange_with_workers(
+    exchange_class: Callable[
+        [SynchronizationSection, _Parameters, ParameterServerClient, int], ParameterExchange
+    ],
+) -> _ServerExchangeFactory:
+    """Wrap an exchange class that also takes the number of workers as a scheme factory."""
+
+    def build_exchange(
+        global_plan: ResolvedPlan,
+        _: nn.Module,
+        parameters: _Parameters,
+        client: ParameterServerClient,
+    ) -> ParameterExchange:
+        num_workers = global_plan.world_size // devices_per_worker(global_plan)
+        return exchange_class(global_plan.synchronization, parameters, client, num_workers)
+
+    return build_exchange
+
+
+def _build_project_adam(
+    global_plan: ResolvedPlan, network: nn.Module, _: _Parameters, client: ParameterServerClient
+) -> ParameterExchange:
+    return ProjectAdamExchange(global_plan, network, client)
+
+
+PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
+    "elastic-averaging": DecentralizedElasticAveraging,
+    "local-sgd": _build_local_sgd,
+    "diloco": _build_local_sgd,
+    "gossip": _build_gossip,
+    "hogwild": _build_no_exchange,
+}
+SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
+    "asynchronous": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
+    "downpour": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
+    "sandblaster": ServerScheme(_adapt_exchange(DownpourExchange), build_full_batch_policy),
+    "stale-synchronous": ServerScheme(
+        _adapt_exchange_with_workers(StaleSynchronousExchange), build_stale_synchronous_policy
+    ),
+    "backup-workers": ServerScheme(_adapt_exchange(DownpourExchange), build_backup_worker_policy),
+    "elastic-averaging": ServerScheme(
+        _adapt_exchange_with_workers(ElasticAveragingExchange), build_async_policy
+    ),
+    "asynchronous-diloco": ServerScheme(_adapt_exchange(AsyncDilocoExchange), build_quorum_policy),
+    "project-adam": ServerScheme(_build_project_adam, build_async_policy),
+}
+
+
+def build_peer_exchange(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    """Build the callback that averages a worker's parameters with its peers after a step."""
+    group = parameters.inter_worker_group if isinstance(parameters, OwnedParameters) else None
+    if 1 in {sync.workers, groups.group_size("data"), group and group.size()}:
+        return _build_no_exchange()
+    return PEER_SCHEMES[sync.scheme](sync, parameters, groups, seed)

@@ -1,0 +1,112 @@
+"""All-reduce gradients with the algorithm and the rank order that the plan names.
+
+On a topology graph, the run must send exactly the messages that were simulated, so the backend's
+own all-reduce is replaced by point-to-point sends. They overlap with the backward pass on a
+background thread, or on a separate stream on a GPU.
+
+Limits: one all-reduce runs at a time. Multi-ring all-reduces are left to the backend. So are sizes
+that the plan lacks, such as DDP's before it rebuilds its buckets.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.torch_engine.p2p_collectives import (
+    P2PCommunicator,
+    run_collective_algorithm,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpan
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.topologies.units import Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
+
+
+class GradientTransport:
+    """All-reduces gradients with point-to-point messages.
+
+    Fields:
+        recorder: Set only during the recorded step.
+        intervals: Start and end of each all-reduce, by `time.perf_counter` [s].
+    """
+
+    def __init__(self, message_layouts: Iterable[MessageLayout], groups: ProcessGroups) -> None:
+        """Create the process group; all ranks must call this together."""
+        self._spec_by_size = {
+            round(message_layout.size): (message_layout, group)
+            for message_layout in message_layouts
+            for group in message_layout.groups
+            if groups.rank in group
+        }
+        self._rank = groups.rank
+        self._group = new_group()  # isolates these messages from all others
+        self._device = None if groups.device == "cpu" else get_device(groups.device)
+        if self._device is not None:
+            groups.transport_group_names.add(self._group.group_name)
+            # NCCL needs all ranks in a group's first call, which a batch may not have.
+            dist.all_reduce(torch.zeros(1, device=groups.device), group=self._group)
+        self._executor = ThreadPoolExecutor(max_workers=1)
+        self.recorder: Recorder | None = None
+        self.intervals: list[tuple[Seconds, Seconds]] = []
+
+    def handles(self, tensor: Tensor) -> bool:
+        """Return whether the simulated step has an all-reduce of `tensor`'s size on this rank."""
+        return tensor.nbytes in self._spec_by_size
+
+    def start_all_reduce(self, tensor: Tensor) -> Future[Tensor]:
+        """Start an in-place all-reduce of a flat tensor, and return its future."""
+        if self._device is not None:
+            # NCCL calls from two threads could be ordered differently on each rank.
+            return self._device.run_on_side_stream(partial(self._all_reduce, tensor), tensor)
+        future: Future[Tensor] = Future()
+        self._executor.submit(self._run_in_thread, tensor, future)
+        return future
+
+    def spans_since(self, since: Seconds) -> tuple[ProfiledSpan, ...]:
+        """Return timeline spans of the all-reduces that started after `since`, relative to it."""
+        return tuple(
+            ProfiledSpan("all-reduce", "communication", start - since, end - since)
+            for start, end in self.intervals
+            if start >= since
+        )
+
+    def close(self) -> None:
+        """Stop the background thread."""
+        self._executor.shutdown()
+
+    def _run_in_thread(self, tensor: Tensor, future: Future[Tensor]) -> None:
+        try:
+            start = time.perf_counter()
+            self._all_reduce(tensor)
+            self.intervals.append((start, time.perf_counter()))
+        except Exception as error:  # noqa: BLE001 - re-raised in the waiting thread
+            future.set_exception(error)
+        else:
+            future.set_result(tensor)
+
+    def _all_reduce(self, tensor: Tensor) -> None:
+        message_layout, group_ranks = self._spec_by_size[tensor.nbytes]
+        rank = group_ranks.index(self._rank)
+        peers = P2PCommunicator(group_ranks=group_ranks, rank=rank, group=self._group, timeout=None)
+        algorithm = COLLECTIVE_ALGORITHMS["all-reduce", message_layout.algorithm]
+        with torch.no_grad():
+            run_collective_algorithm(
+                algorithm, tensor, peers, len(group_ranks), message_layout.options
+            )
+        if self.recorder is not None:
+            self.recorder.record_message("all-reduce", "data", len(group_ranks), tensor.nbytes)

@@ -1,0 +1,343 @@
+"""How a real run handles each plan key, so that it matches the prediction.
+
+Each key is one of:
+
+* `ExecutedKey`: the run follows it. `plan_checks.py` rejects bad combinations.
+* `RejectedKey`: any value but the default is an error.
+* `OverriddenKey`: it selects an optimization that this backend lacks. It is replaced in both the
+  run and the prediction, and the report lists the change.
+* `DescriptiveKey`: it describes the hardware or the report, not the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+UNSUPPORTED_MESSAGE = "is not supported in real runs yet (only in simulation)"
+
+
+@dataclass(frozen=True, slots=True)
+class ExecutedKey:
+    """A plan key that a real run honors; `allowed_values`, if any, restrict its value."""
+
+    allowed_values: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RejectedKey:
+    """A plan key that real runs support only at its default; the error names `feature`."""
+
+    feature: str
+
+
+@dataclass(frozen=True, slots=True)
+class OverriddenKey:
+    """A plan key whose value is replaced in both the real run and its prediction.
+
+    Fields:
+        value: The replacement; None removes the key. A function computes it from the plan and the
+            requested value.
+        reason: Explanation shown to the user.
+    """
+
+    value: Callable[[Plan, Any], Any] | str | float | None
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class DescriptiveKey:
+    """A plan key that does not affect a real run: only predictions and reports read it."""
+
+
+KeyHandling = ExecutedKey | RejectedKey | OverriddenKey | DescriptiveKey
+
+
+def _override_kernels(plan: Plan, kernels: str | None) -> str | None:
+    """Select eager kernels, unless the model has no choice or uses cuDNN's LSTM."""
+    model = plan.build_model()
+    if model.shape is not None:
+        return "eager"
+    return "eager" if kernels and model.family == "convolutional" else None
+
+
+def _override_if_set(value: Any) -> Callable[[Plan, Any], Any]:
+    """Build an override that replaces a plan key with `value` only if the key is set."""
+    return lambda _, requested: None if requested is None else value
+
+
+def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
+    """Keep `model.loss_chunks` only for an unsharded LM head without fp16 loss scaling."""
+    model, parallelism = plan.build_model(), plan.parallelism
+    has_lora = any(" adapter " in op.name for op in model.layers[-1].operators)
+    has_plain_lm_head = model.attention == "causal" and not has_lora
+    is_head_unsharded = parallelism.tensor * parallelism.num_stages == 1
+    is_synchronous = plan.synchronization.scheme == "all-reduce"
+    is_supported = has_plain_lm_head and is_head_unsharded and is_synchronous
+    return requested if not requested or (is_supported and plan.training.precision != "fp16") else 1
+
+
+def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:
+    shape = plan.build_model().shape
+    is_masked = shape and shape.traits.has_padding_mask and not shape.traits.is_causal
+    return False if is_masked else requested
+
+
+def _override_recompute(_: Plan, recompute: str | None) -> str | None:
+    return "full" if recompute in PER_OP_RECOMPUTE_MODES else recompute
+
+
+def _override_overlap_passes(plan: Plan, requested: bool | None) -> bool | None:
+    """Turn `overlap_passes` off under TP, EP or CP; without them it has no effect."""
+    parallelism = plan.parallelism
+    has_collectives = parallelism.tensor * parallelism.expert * parallelism.context > 1
+    return False if parallelism.overlaps_passes and has_collectives else requested
+
+
+def _override_overlap_gather(plan: Plan, requested: bool) -> bool:
+    return requested and plan.parallelism.pipeline * plan.parallelism.expert == 1
+
+
+def _override_gradient_buffers(plan: Plan, requested: str | None) -> str | None:
+    """Return the dtype of the gradient all-reduce buckets, or None to leave the key unset."""
+    parallelism, training = plan.parallelism, plan.training
+    overlaps_gather = _override_overlap_gather(plan, parallelism.overlap_gather)
+    has_full_gradients = parallelism.zero == 0 or (parallelism.zero == 1 and not overlaps_gather)
+    has_buckets = (
+        parallelism.num_replicas > 1 and has_full_gradients and plan.synchronization.overlap
+    )
+    if not has_buckets or (requested is None and training.library is None):
+        return None
+    param_precision = training.parameter_precision or training.precision
+    return max(training.gradient_precision, param_precision, key=get_dtype_bytes)
+
+
+def _assign_handling(section: str, names: str, handling: KeyHandling) -> dict[str, KeyHandling]:
+    return {f"{section}.{name}": handling for name in names.split()}
+
+
+_NO_TP_OVERLAP = "TP collectives do not overlap with GEMMs"
+_CONTEXT_METHODS = ExecutedKey(("ring", "all-gather"))
+
+KEY_HANDLING: Mapping[str, KeyHandling] = {
+    "title": DescriptiveKey(),
+    "description": DescriptiveKey(),
+    "cluster": DescriptiveKey(),  # a table stands for all of its keys
+    "device_step": DescriptiveKey(),
+    "run": DescriptiveKey(),
+    "expect": DescriptiveKey(),
+    "stage_times": RejectedKey("a plan with fixed stage times"),
+    **_assign_handling("batch", "global micro", ExecutedKey()),
+    **_assign_handling(
+        "batch",
+        "mean_length length_deviation padding",
+        OverriddenKey(None, "all samples have the full length"),
+    ),
+    **_assign_handling(
+        "model",
+        """name family file layers hidden heads kv_heads head_width feed_forward
+        sequence_length vocabulary attention dropout experts top_k expert_feed_forward
+        shared_experts dense_layers query_rank kv_rank plain_width rotary_width
+        value_width tied_embeddings widths image thinning""",
+        ExecutedKey(),
+    ),
+    "model.mtp_layers": ExecutedKey((0,)),
+    "model.decoder_length": RejectedKey("an encoder-decoder model"),
+    "model.capacity_factor": ExecutedKey((1,)),
+    **_assign_handling("model", "adapter_rank adapter_matrices", ExecutedKey()),
+    "model.quantization": ExecutedKey(("none",)),
+    "model.double_quantization": RejectedKey("weight quantization"),
+    "model.kernels": OverriddenKey(_override_kernels, "the model runs on PyTorch's eager kernels"),
+    "model.fused_loss": OverriddenKey(_override_if_set(value=False), "the loss is not fused"),
+    "model.loss_chunks": OverriddenKey(
+        _override_loss_chunks, "the loss is chunked only without TP, PP and fp16"
+    ),
+    "model.loss_metrics": OverriddenKey(_override_if_set(0), "no metrics are computed"),
+    "model.padding_mask": OverriddenKey(_override_padding_mask, "samples have no padding"),
+    "training.framework": OverriddenKey("torch", "the run uses native PyTorch"),
+    "parallelism.fsdp_version": OverriddenKey(2, "the run uses FSDP2"),
+    "parallelism.root_embeddings": OverriddenKey(None, "each layer is an FSDP unit"),
+    **_assign_handling(
+        "parallelism",
+        """tensor pipeline context data expert expert_tensor zero shard reshard
+        reduce_each sequence context_balanced virtual_stages memory_limit stages balance
+        recompute_stops""",
+        ExecutedKey(),
+    ),
+    **_assign_handling(
+        "parallelism.layers",
+        """match blocks stage_blocks split scheme updates tensor zero reshard context
+        expert""",
+        ExecutedKey(),
+    ),
+    "parallelism.layers.context_method": _CONTEXT_METHODS,
+    "parallelism.layers.recompute": ExecutedKey(("none", "selective", "full")),
+    "parallelism.context_method": _CONTEXT_METHODS,
+    "parallelism.schedule": ExecutedKey(),
+    "parallelism.order": RejectedKey("a non-default rank order"),
+    "parallelism.expert_neighbours": RejectedKey("hierarchical MoE dispatch"),
+    "parallelism.expert_nodes": RejectedKey("node-limited routing"),
+    "parallelism.recompute": OverriddenKey(_override_recompute, "whole layers are checkpointed"),
+    "parallelism.recompute_modules": RejectedKey("checkpointing of single modules"),
+    "parallelism.recompute_early": OverriddenKey(False, "backward passes recompute"),
+    "parallelism.recompute_all": OverriddenKey(True, "every micro-batch is checkpointed"),
+    "parallelism.recompute_divided": OverriddenKey(False, "checkpoints are not sharded"),
+    "parallelism.prefetch": OverriddenKey(1, "FSDP prefetches one layer"),
+    "parallelism.gather": OverriddenKey("layer", "FSDP gathers whole layers"),
+    "parallelism.sum_whole": OverriddenKey(False, "PyTorch's ZeRO decides the reduction"),
+    "parallelism.overlap_gather": OverriddenKey(
+        _override_overlap_gather, "with PP or EP, parameters are gathered after the step"
+    ),
+    "parallelism.overlap_tensor": OverriddenKey(False, _NO_TP_OVERLAP),
+    "parallelism.async_tensor": OverriddenKey(False, _NO_TP_OVERLAP),
+    "parallelism.expert_imbalance": OverriddenKey(1.0, "routing is balanced"),
+    "parallelism.overlap_sends": OverriddenKey(
+        _override_if_set(value=True), "pipeline sends are asynchronous"
+    ),
+    "parallelism.scatter_sends": OverriddenKey(
+        _override_if_set(value=False), "each TP rank sends the full activation"
+    ),
+    "parallelism.overlap_passes": OverriddenKey(
+        _override_overlap_passes, "passes run one after the other"
+    ),
+    **_assign_handling(
+        "training",
+        """library precision fraction gradient_precision parameter_precision
+        master_weights autocast history foreach set_to_none post_validation""",
+        ExecutedKey(),
+    ),
+    "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "sgd")),
+    "training.quantized": RejectedKey("FP8 or FP4 training"),
+    "training.loss_parallel": OverriddenKey(_override_if_set(value=True), "logits stay sharded"),
+    "training.scale_group": RejectedKey("FP8 scaling"),
+    "training.dispatch_precision": OverriddenKey("compute", "tokens are not quantized"),
+    "training.attention_kernel": OverriddenKey(None, "PyTorch selects the kernel"),
+    "training.moe_dispatcher": OverriddenKey(None, "tokens go through all_to_all_single"),
+    "training.offload": OverriddenKey(False, "the optimizer runs on the device"),
+    "training.offload_parameters": OverriddenKey(False, "parameters stay on the device"),
+    "training.offload_activations": OverriddenKey(False, "activations stay on the device"),
+    "training.loss_copies": OverriddenKey(1, "eager kernels already count their copies"),
+    "training.convolution": OverriddenKey("auto", "PyTorch selects the algorithm"),
+    "training.channels_last": OverriddenKey(
+        lambda plan, requested: (
+            False if plan.build_model().family == "convolutional" else requested
+        ),
+        "activations are NCHW",
+    ),
+    "training.fused_accumulation": OverriddenKey(False, "autograd accumulates gradients"),
+    "training.gradient_copies": OverriddenKey(False, "the optimizer has no flat buffers"),
+    "training.gradient_buffers": OverriddenKey(
+        _override_gradient_buffers, "only all-reduce buckets copy gradients"
+    ),
+    "training.cuda_graph": OverriddenKey(False, "steps are not captured"),
+    "training.launch_blocking": OverriddenKey(False, "launches are asynchronous"),
+    **_assign_handling(
+        "synchronization",
+        """scheme workers servers dedicated_servers sum_on whole_variables pull softsync
+        n_push copies threads n_fetch portions backup_portions bound backups period
+        groups global_period synchronous_share centre prefetch payload fragments
+        by_layer overlap_steps quorum grace dynamic_steps exchange neighbors writes
+        compression compression_rank compression_share compression_between_nodes
+        algorithm overlap bucket ring_order""",
+        ExecutedKey(),
+    ),
+    "synchronization.support": OverriddenKey(1.0, "updates are dense"),
+    **_assign_handling("synchronization", "server_device bandwidth latency", DescriptiveKey()),
+}
+"""The handling of each dotted key. `apply_backend_overrides` applies them in this order."""
+
+
+class KeyChange(NamedTuple):
+    """A plan key whose value was replaced in the run and in its prediction."""
+
+    key: str
+    planned: Any
+    used: Any
+    reason: str
+
+    def __str__(self) -> str:
+        """Format the change as one report line."""
+        planned, used = (
+            "default" if value is None else toml_value(value) for value in (self.planned, self.used)
+        )
+        reason = f" ({self.reason})" if self.reason else ""
+        return f"{self.key}: {planned} → {used}{reason}"
+
+
+def apply_backend_overrides(plan: Plan) -> Plan:
+    """Return the plan with each `OverriddenKey` set to the value that real runs use."""
+    changes: dict[str, Any] = {}
+    if plan.training.framework != "torch":
+        # Its default depends on the framework, but the run can follow the plan.
+        changes["training.gradient_precision"] = plan.training.gradient_precision
+    for key, handling in KEY_HANDLING.items():
+        if isinstance(handling, OverriddenKey):
+            requested, value = _get_key_value(plan, key), handling.value
+            used = value(plan, requested) if callable(value) else value
+            if used != requested:
+                changes[key] = used
+    return plan.replace(changes)
+
+
+def list_backend_overrides(plan: Plan) -> tuple[KeyChange, ...]:
+    """Return the differences between `plan` and `apply_backend_overrides(plan)`."""
+    overridden = apply_backend_overrides(plan)
+    changes = (
+        KeyChange(key, _get_key_value(plan, key), _get_key_value(overridden, key), handling.reason)
+        for key, handling in KEY_HANDLING.items()
+        if isinstance(handling, OverriddenKey)
+    )
+    return tuple(change for change in changes if change.planned != change.used)
+
+
+def format_key_changes(
+    changes: Sequence[KeyChange], scope: str = "both the run and the prediction"
+) -> list[str]:
+    """Format report lines for changed keys; empty if the plan ran as written."""
+    header = [f"changed in {scope}:"] if changes else []
+    return [*header, *(f"  {change}" for change in changes)]
+
+
+def unsupported_key_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield an issue for each `RejectedKey` that is set and each unsupported value."""
+    for key, handling in KEY_HANDLING.items():
+        if isinstance(handling, OverriddenKey | DescriptiveKey):
+            continue
+        if isinstance(handling, ExecutedKey) and not handling.allowed_values:
+            continue
+        for full_key, section, name in _locate_key(plan, key):
+            value = getattr(section, name)
+            if value is None or value == type(section).model_fields[name].default:
+                continue
+            if isinstance(handling, RejectedKey):
+                problem = f"{handling.feature} {UNSUPPORTED_MESSAGE}"
+                yield PlanIssue(full_key, problem, "remove it")
+            elif value not in handling.allowed_values:
+                allowed = ", ".join(map(str, handling.allowed_values))
+                problem = f"{name} = {toml_value(value)} {UNSUPPORTED_MESSAGE}"
+                yield PlanIssue(full_key, problem, f"allowed: {allowed}")
+
+
+def _locate_key(plan: Plan, key: str) -> Iterator[tuple[str, Any, str]]:
+    """Yield `(full key, section, attribute)` for a dotted key, once per TOML array element."""
+    *path, name = key.split(".")
+    section: Any = plan
+    for attribute in path:
+        section = getattr(section, attribute)
+    if isinstance(section, tuple | list):
+        for index, array_section in enumerate(section):
+            yield f"{'.'.join(path)}[{index}].{name}", array_section, name
+    else:
+        yield key, section, name
+
+
+def _get_key_value(plan: Plan, key: str) -> Any:
+    ((_, section, name),) = _locate_key(plan, key)
+    return getattr(section, name)

@@ -1,0 +1,213 @@
+"""List the kernels and messages that each rank replays under `--compute timed`.
+
+Limits: one device per node. Messages with a fixed time from a calibration profile have no size, and
+are rejected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.workload import Axis, Op, Pattern, Stream
+from rehearsal.topologies.units import Bytes, Seconds
+
+OpIndices = tuple[int, ...]
+MessageKind = tuple[Pattern, Axis]
+
+
+class CommCall(NamedTuple):
+    """One rank's part in a collective or a point-to-point send.
+
+    Fields:
+        spec: The message's algorithm, size and single group of ranks.
+        kind: Its pattern and mesh axis.
+    """
+
+    spec: MessageLayout
+    group_rank: int
+    kind: MessageKind
+
+    @property
+    def group_ranks(self) -> tuple[int, ...]:
+        """The global ranks of the participants, in order."""
+        return self.spec.groups[0]
+
+
+class RankOp(NamedTuple):
+    """A run of kernels or a message of the simulated step, as one rank replays it.
+
+    Fields:
+        op_index: Its index in the workload, which also tags its messages.
+        dependencies: Local ops and incoming sends that must finish first.
+        host_waits: Whether the host waits for the dependencies before launching it.
+        launch_bound_time: Time from the start of its launch to its end on an idle device.
+        call: Its message. None for kernels.
+    """
+
+    op_index: int
+    name: str
+    stream: Stream
+    dependencies: OpIndices
+    host_waits: bool
+    device_time: Seconds
+    launch_bound_time: Seconds
+    host_time: Seconds
+    call: CommCall | None = None
+
+
+class IncomingSend(NamedTuple):
+    """A point-to-point message that another rank's op sends to this rank.
+
+    Fields:
+        op_index, stream: Those of the sender's op.
+    """
+
+    op_index: int
+    stream: Stream
+    sender: int
+    size: Bytes
+
+
+class RankProgram(NamedTuple):
+    """One rank's ops in program order, and the sends that it receives in a step."""
+
+    rank: int
+    ops: tuple[RankOp, ...]
+    receives: tuple[IncomingSend, ...]
+
+    @property
+    def streams(self) -> tuple[Stream, ...]:
+        """The distinct streams on which this rank's ops run."""
+        return tuple(dict.fromkeys(rank_op.stream for rank_op in self.ops))
+
+
+def build_rank_programs(job: Job) -> list[RankProgram]:
+    """List the ops that each rank replays and the sends it receives; rank k is device k.
+
+    Args:
+        job: A job that simulates every rank, on an explicit network topology.
+
+    Raises:
+        UnrunnableError: The job has communication that cannot be executed.
+    """
+    if job.cluster.devices_per_node != 1:
+        raise UnrunnableError("--compute timed requires one device per node")
+    if job.routed is None:
+        raise UnrunnableError(
+            "--compute timed requires an explicit network topology, not a single switch"
+        )
+    message_layouts = [_get_message_layout(job, op) for op in job.workload.ops]
+    receiver_by_op = {
+        index: message_layout.groups[0][1]
+        for index, message_layout in enumerate(message_layouts)
+        if message_layout is not None and message_layout.pattern == "send"
+    }
+    return [
+        RankProgram(
+            rank,
+            tuple(_iter_rank_ops(job, rank, message_layouts, receiver_by_op)),
+            tuple(_iter_incoming_sends(job.workload.ops, rank, message_layouts, receiver_by_op)),
+        )
+        for rank in range(len(job.workload.sim_ranks))
+    ]
+
+
+def expected_wire_bytes(job: Job) -> Bytes:
+    """Return the bytes that all sends of a step should carry."""
+    message_layouts = (_get_message_layout(job, op) for op in job.workload.ops)
+    return sum(
+        _wire_bytes(message_layout)
+        for message_layout in message_layouts
+        if message_layout is not None
+    )
+
+
+def _wire_bytes(message_layout: MessageLayout) -> Bytes:
+    if message_layout.pattern == "send":
+        return message_layout.size
+    algorithm = COLLECTIVE_ALGORITHMS[message_layout.pattern, message_layout.algorithm]
+    return algorithm.wire_bytes(
+        message_layout.size, len(message_layout.groups[0]), message_layout.options
+    )
+
+
+def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
+    """Return the algorithm and the ranks of an op's message; None if it has none."""
+    assert job.routed is not None, "checked by `build_rank_programs`"
+    routed_message = job.routed.messages.get(op.sequence)
+    if routed_message is None:
+        return None
+    if routed_message.message.time is not None:
+        raise UnrunnableError(
+            f"{op.name}: a transfer with a fixed measured time has no size, so it cannot be run"
+        )
+    message_layout = job.routed.builder.message_layout(routed_message)
+    if message_layout is None:
+        raise UnrunnableError(f"{op.name}: neighbor exchanges of unequal sizes cannot be run")
+    if len(message_layout.groups) != 1:
+        raise UnrunnableError(
+            f"{op.name}: an operation over {len(message_layout.groups)}"
+            " process groups cannot be run"
+        )
+    return message_layout if len(message_layout.groups[0]) > 1 else None
+
+
+def _iter_rank_ops(
+    job: Job,
+    rank: int,
+    message_layouts: Sequence[MessageLayout | None],
+    receiver_by_op: dict[int, int],
+) -> Iterator[RankOp]:
+    ops = job.workload.ops
+    for index, op in enumerate(ops):
+        if rank not in op.ranks:
+            continue
+        timing, message_layout = job.timings[op.sequence], message_layouts[index]
+        local_dependencies = [
+            dependency
+            for dependency in op.dependencies
+            if rank in ops[dependency].ranks or receiver_by_op.get(dependency) == rank
+        ]
+        if len(local_dependencies) < len(op.dependencies) and len(op.ranks) == 1:
+            raise UnrunnableError(
+                f"{op.name} depends on another rank without any communication, so it cannot be run"
+            )
+        call = None
+        if message_layout is not None:
+            assert job.routed is not None, "checked by `build_rank_programs`"
+            message = job.routed.messages[op.sequence].message
+            call = CommCall(
+                message_layout,
+                message_layout.groups[0].index(rank),
+                (message.pattern, message.axis),
+            )
+        is_kernel = call is None
+        yield RankOp(
+            op_index=index,
+            name=op.name,
+            stream=op.stream,
+            dependencies=tuple(local_dependencies),
+            host_waits=op.blocks_host,
+            device_time=float(timing.device_time) if is_kernel else 0.0,
+            launch_bound_time=float(timing.end_if_idle) if is_kernel else float(timing.host_time),
+            host_time=float(timing.host_time),
+            call=call,
+        )
+
+
+def _iter_incoming_sends(
+    ops: Sequence[Op],
+    rank: int,
+    message_layouts: Sequence[MessageLayout | None],
+    receiver_by_op: dict[int, int],
+) -> Iterator[IncomingSend]:
+    for index, receiver in receiver_by_op.items():
+        message_layout = message_layouts[index]
+        if receiver == rank and message_layout is not None:
+            sender, _ = message_layout.groups[0]
+            yield IncomingSend(index, ops[index].stream, sender, message_layout.size)

@@ -1,0 +1,209 @@
+"""The picklable training job that is sent to each rank, and the report it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from fractions import Fraction
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, cast
+
+from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
+from rehearsal.calibration.torch_engine.datasets import DiskDataset
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import Axis, Pattern
+from rehearsal.topologies.units import Bytes, Flop, Seconds
+
+DeviceName = Literal["cpu", "cuda"]
+
+DROPOUT = 0.1
+"""The dropout probability of every model that has dropout, as in GPT-2 and BERT."""
+
+StageBoundary = tuple[tuple[tuple[int, ...], Any], ...]
+"""Shape and torch dtype of each tensor that one pipeline stage hands to the next."""
+
+TORCH_DTYPE_NAMES = {
+    "fp32": "float32",
+    "tf32": "float32",
+    "fp16": "float16",
+    "bf16": "bfloat16",
+    "fixed16": "float32",  # emulated; see `fixed_point`
+    "fixed8": "float32",
+}
+"""The torch dtype name of each precision that real runs support."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingTask:
+    """A plan with everything that a rank needs to run it.
+
+    Fields:
+        schedule: The pipeline schedule that was simulated.
+        stage_layer_ranges: Start and end layer of every virtual stage.
+        warm_up, steps: Numbers of untimed and timed steps.
+        samples: Dataset on disk. None means synthetic data.
+        timeout: How long a rank waits for another [s].
+        return_parameters: Whether reports include the trained parameters.
+        is_profiled: Whether an extra step runs under the profiler.
+        all_reduce_specs: Algorithm and rank order for each gradient message size. If empty, the
+            backend chooses.
+        periods: Each worker's steps between parameter exchanges, if they differ.
+        target_step_times: Step times that each worker cycles through by sleeping [s].
+        dropout: Dropout probability. Masks depend on the parallel layout, so only runs without
+            dropout can be compared with a single process.
+        is_dry_run: Whether tensors are fake, so that their values must not be read.
+        boundaries: Inputs of all virtual stages and the last output, in a dry run.
+    """
+
+    plan: ResolvedPlan
+    schedule: Schedule
+    stage_layer_ranges: tuple[tuple[int, int], ...]
+    device: DeviceName = "cpu"
+    warm_up: int = 3
+    steps: int = 5
+    seed: int = 0
+    samples: DiskDataset | None = None
+    timeout: Seconds = 60.0
+    return_parameters: bool = False
+    is_profiled: bool = False
+    resume_checkpoint: TrainingCheckpoint | None = None
+    checkpoint_path: Path | None = None
+    all_reduce_specs: tuple[MessageLayout, ...] = ()
+    periods: tuple[int, ...] = ()
+    target_step_times: tuple[tuple[Seconds, ...], ...] = ()
+    dropout: float = 0.0
+    is_dry_run: bool = False
+    boundaries: tuple[StageBoundary, ...] = ()
+
+
+def total_num_steps(warm_up: int, steps: int) -> int:
+    """Return the warm-up plus timed steps, plus one recorded and one profiled step."""
+    return warm_up + 1 + steps + 1
+
+
+class ProfiledSpan(NamedTuple):
+    """One operator or collective in a profiled step.
+
+    Fields:
+        stream: `compute` or `communication`.
+        start, end: Seconds since the start of the step.
+    """
+
+    name: str
+    stream: str
+    start: Seconds
+    end: Seconds
+
+
+ProfiledSpans = tuple[ProfiledSpan, ...]
+
+
+class CommStats(NamedTuple):
+    """Total bytes and calls of one rank for one collective type on one mesh axis.
+
+    Fields:
+        pattern: The collective. A point-to-point message counts only on its sender.
+        group_size: Number of ranks that record the same call.
+    """
+
+    pattern: str
+    axis: Axis
+    group_size: int
+    total_bytes: int | Fraction
+    num_calls: int
+
+
+def build_comm_table(reports: Iterable[RankReport]) -> tuple[CommTableRow, ...]:
+    """Sum the communication of all ranks, counting each collective once per group."""
+    totals_by_collective: dict[tuple[str, Axis], list[Fraction]] = {}
+    for report in reports:
+        for stats in report.comm_stats:
+            totals = totals_by_collective.setdefault(
+                (stats.pattern, stats.axis), [Fraction(), Fraction()]
+            )
+            # Fractions keep the sum exact, because it is compared with the prediction for equality.
+            totals[0] += Fraction(stats.total_bytes, stats.group_size)
+            totals[1] += Fraction(stats.num_calls, stats.group_size)
+    return tuple(
+        CommTableRow(cast("Pattern", pattern), axis, float(num_bytes), int(num_calls))
+        for (pattern, axis), (num_bytes, num_calls) in sorted(totals_by_collective.items())
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankReport:
+    """The communication, FLOPs, memory, step times and losses that one rank measured.
+
+    Fields:
+        comm_stats: Communication of one step.
+        transport_bytes: Bytes of the sends that implement one step's pushes and pulls.
+        flop: This rank's FLOPs in one step.
+        parameters: Local parameter count.
+        memory_peak: Peak bytes of live tensors in one step.
+        times: Duration of each timed step [s].
+        allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
+        environment: Device name, backend and library versions.
+        spans: Timeline of one untimed step.
+        losses: Mean loss of each step; empty on ranks that compute no loss.
+        gradient_norm: Global norm in the last step, without the experts and neuron shards of other
+            ranks.
+        trained_parameters: Final parameters, by their names in the full model.
+        staleness: On a server, a histogram of the updates between a pull and its push.
+        num_dropped: Gradients that a server dropped.
+    """
+
+    comm_stats: tuple[CommStats, ...]
+    flop: Flop
+    parameters: int
+    memory_peak: Bytes
+    times: tuple[Seconds, ...]
+    allocated_peak: Bytes | None = None
+    reserved_peak: Bytes | None = None
+    environment: Mapping[str, str] = field(default_factory=dict)
+    transport_bytes: Bytes = 0
+    spans: ProfiledSpans = ()
+    losses: tuple[float, ...] = ()
+    gradient_norm: float = 0.0
+    trained_parameters: Mapping[str, Any] = field(default_factory=dict)
+    staleness: Mapping[int, int] | None = None
+    num_dropped: int = 0
+
+
+def build_task(job: Job, **task_fields: Any) -> TrainingTask:
+    """Build the `TrainingTask` of a simulated job; `task_fields` set its other fields."""
+    layer_offsets = accumulate((len(lowered.stage.layers) for lowered in job.stages), initial=0)
+    layer_ranges = tuple(pairwise(layer_offsets))
+    all_reduce_specs = tuple(iter_all_reduce_specs(job))
+    return TrainingTask(
+        plan=job.resolved,
+        schedule=job.schedule,
+        stage_layer_ranges=layer_ranges,
+        all_reduce_specs=all_reduce_specs,
+        **task_fields,
+    )
+
+
+def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
+    """Yield the algorithm and rank order of each gradient all-reduce on a network topology.
+
+    An all-reduce that runs on several rings at once is left to the backend.
+    """
+    if job.routed is None:
+        return
+    builder = job.routed.builder
+    for routed_message in job.routed.messages.values():
+        message = routed_message.message
+        if (message.pattern, message.axis) == ("all-reduce", "data"):
+            message_layout = builder.message_layout(routed_message)
+            ranks = (
+                [rank for group in message_layout.groups for rank in group]
+                if message_layout
+                else []
+            )
+            if message_layout and len(set(ranks)) == len(ranks) > 1:
+                yield message_layout

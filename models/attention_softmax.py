@@ -1,0 +1,146 @@
+"""The attention softmax, as Megatron-LM ran it before FlashAttention.
+
+One fused kernel scales, masks and normalises if the dtype has 16 bits and the local heads times
+samples are a multiple of four. Otherwise six PyTorch kernels do it in fp32; fp32 scores need no
+casts and are masked in place. Scripts without the fused kernel, and DeepSpeed in fp32, run scale,
+mask and softmax as eager operators.
+
+Limits: the maximum sequence length is that of later kernel versions; in 2021 it was 2048. Dropout
+after an autocast softmax is counted in 16 bits, although it runs in fp32.
+
+Source: Megatron-LM's FusedScaleMaskSoftmax.is_kernel_available, in versions with limits of 2048,
+4096 and 8192; the copies around in-place masking, pytorch/pytorch,
+torch/csrc/autograd/functions/tensor.cpp, CopySlices::apply_impl.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from rehearsal.models.elementwise_costs import ZERO_COST, ElementwiseCost
+from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.operators import ParameterFree, Split
+
+_ROWS_PER_BLOCK = 4
+_MAX_FUSED_SEQ_LEN = 8192
+_FP16_BYTES = 2
+
+# Bytes per score, for a 16-bit dtype. The fused forward reads the scores (half of them with a
+# causal mask) and writes all probabilities. Backward reads two tensors and writes one. The unfused
+# forward is scale (4), mask (5), upcast (6), softmax (8) and downcast (3, rounded). Its backward
+# reverses all but the mask.
+_FUSED_BYTES = {"causal": 3.0, "full": 4.0, "backward": 6.0}
+_UNFUSED_BYTES = {"forward": 26.0, "backward": 20.0}
+_UNFUSED_LAUNCHES = {"forward": 6, "backward": 4}
+# In fp32: mask (4), softmax (4). The mask is applied to a view, so after the softmax backward (6),
+# autograd copies the gradient, masks a copy and copies it back (18).
+_IN_PLACE_BYTES = {"forward": 8.0, "backward": 24.0}
+_IN_PLACE_LAUNCHES = {"forward": 2, "backward": 6}
+# Eager: scale (4), mask (4) and softmax (4), which upcasts internally. Backward: softmax (6) and
+# scale (4).
+_EAGER_BYTES = {"forward": 12.0, "backward": 10.0}
+_EAGER_LAUNCHES = {"forward": 3, "backward": 2}
+_MASK_KERNEL_BYTES = 4.0  # the mask kernel's part of `_EAGER_BYTES`
+# Autocast runs the softmax in fp32: scale (4), mask (6), softmax (8), downcast (6). Backward:
+# upcast (6), softmax (12), downcast (6), scale (4).
+_AUTOCAST_BYTES = {"forward": 24.0, "backward": 28.0}
+_AUTOCAST_LAUNCHES = {"forward": 4, "backward": 4}
+_FP32_BYTES = 4
+
+
+def scores_kernel_kind(row_length: int) -> KernelKind:
+    """Return the memory-bandwidth class of a kernel over attention rows of `row_length`.
+
+    Rows longer than 1024 reach less bandwidth: a warp can no longer hold its row without spilling,
+    and the scores exceed the cache.
+    """
+    return "memory" if row_length <= 1024 else "scores"
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedSoftmax(ParameterFree):
+    """The masked softmax over each head's score matrix.
+
+    Fields:
+        heads: Before sharding.
+        eager_min_dtype_bytes: Dtypes of at least this size use eager operators.
+        has_mask: Whether the eager operators add a mask to the scores.
+        is_autocast: Whether they upcast 16-bit scores to fp32, as under autocast.
+        saves_downcast: Whether the next GEMM saves the probabilities again in 16 bits.
+        extra_cost: Further operators on each score, such as a soft cap.
+    """
+
+    name: str
+    heads: int
+    seq_len: int
+    is_causal: bool
+    eager_min_dtype_bytes: int = 8
+    has_mask: bool = True
+    is_autocast: bool = False
+    saves_downcast: bool = False
+    extra_cost: ElementwiseCost = ZERO_COST
+
+    split = Split.INNER
+    is_core_attention = True
+
+    def _num_score_matrices(self, shard: ShardSpec) -> float:
+        return self.heads * shard.samples / shard.tp_size
+
+    def _is_upcast(self, shard: ShardSpec) -> bool:
+        """Return whether the probabilities are in fp32 while the GEMMs are 16-bit."""
+        return self.is_autocast and shard.dtype_bytes <= _FP16_BYTES
+
+    def _kernel(
+        self, name: str, shard: ShardSpec, fused_bytes: float, direction: str
+    ) -> KernelWork:
+        num_matrices = self._num_score_matrices(shard)
+        fits_fused_kernel = self.seq_len <= _MAX_FUSED_SEQ_LEN and shard.dtype_bytes <= _FP16_BYTES
+        # Arithmetic instead of a branch, so that the shard's fields may be arrays.
+        is_fused = (num_matrices % _ROWS_PER_BLOCK == 0) * fits_fused_kernel
+        bytes_per_score = is_fused * fused_bytes + (1 - is_fused) * _UNFUSED_BYTES[direction]
+        launches = is_fused + (1 - is_fused) * _UNFUSED_LAUNCHES[direction]
+        if self._is_upcast(shard):
+            bytes_per_score = _AUTOCAST_BYTES[direction]
+            launches = _AUTOCAST_LAUNCHES[direction]
+        elif shard.dtype_bytes >= self.eager_min_dtype_bytes:
+            is_unmasked = direction == "forward" and not self.has_mask
+            bytes_per_score = _EAGER_BYTES[direction] - is_unmasked * _MASK_KERNEL_BYTES
+            launches = _EAGER_LAUNCHES[direction] - is_unmasked
+        elif shard.dtype_bytes > _FP16_BYTES:
+            bytes_per_score = _IN_PLACE_BYTES[direction]
+            launches = _IN_PLACE_LAUNCHES[direction]
+        is_forward = direction == "forward"
+        bytes_per_score += (
+            self.extra_cost.forward_bytes if is_forward else self.extra_cost.backward_bytes
+        )
+        launches += self.extra_cost.launches[0 if is_forward else 1]
+        num_scores = num_matrices * self.seq_len * self.seq_len * shard.dtype_bytes / 2
+        kind = scores_kernel_kind(self.seq_len)
+        bytes_accessed = bytes_per_score * num_scores
+        function = f"softmax {direction}"
+        return memory_kernel(name, bytes_accessed, launches=launches, kind=kind, function=function)
+
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the forward softmax: one fused kernel, or up to six unfused ones."""
+        fused_bytes = _FUSED_BYTES["causal" if self.is_causal else "full"]
+        return (self._kernel(f"{self.name} F", shard, fused_bytes, "forward"),)
+
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels for the gradient of the scores."""
+        fused_bytes = _FUSED_BYTES["backward"]
+        return (self._kernel(f"{self.name} I", shard, fused_bytes, "backward"),)
+
+    def transient_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes allocated in backward beyond one gradient of the scores."""
+        num_scores = self._num_score_matrices(shard) * self.seq_len * self.seq_len
+        return self.extra_cost.temporary_bytes * num_scores * shard.dtype_bytes / _FP16_BYTES
+
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the attention probabilities that are saved for backward."""
+        bytes_per_score = shard.dtype_bytes
+        if self._is_upcast(shard):
+            bytes_per_score = _FP32_BYTES + self.saves_downcast * shard.dtype_bytes
+        bytes_per_score = (
+            bytes_per_score + self.extra_cost.saved_bytes * shard.dtype_bytes / _FP16_BYTES
+        )
+        return bytes_per_score * self._num_score_matrices(shard) * self.seq_len * self.seq_len

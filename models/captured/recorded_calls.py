@@ -1,0 +1,263 @@
+"""The work of a recorded PyTorch operator, from its name and its operands' shapes.
+
+GEMMs, convolutions and attention have FLOP. All other operators cost their memory traffic. That is
+a valid cost model for pointwise operators, reductions, norms, pooling, copies and lookups. The rest
+are reported as unmodelled.
+
+Limits: a GEMM runs at the rate of the plan's precision, whatever its own dtype.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import compress
+from math import prod
+from typing import Any, NamedTuple
+
+from rehearsal.models.captured.file_format import MAX_STEPS
+from rehearsal.models.captured.symbolic_size import ONE, SymbolicSize, size_product
+from rehearsal.models.context_parallel import ScoreBlock
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import (
+    ConvShape,
+    Direction,
+    KernelKind,
+    KernelWork,
+    ShardSpec,
+    gemm_kernel,
+    memory_kernel,
+)
+
+GEMM_OPS = frozenset({"mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot"})
+GROUPED_GEMM = "_grouped_mm"
+ATTENTION_OPS = frozenset({"attention", "_scaled_dot_product_flash_attention_for_cpu"})
+ATTENTION_BACKWARD_OPS = frozenset(f"{name}_backward" for name in ATTENTION_OPS)
+_CONV_AND_RNN_OPS = re.compile(r"(convolution|recurrence)(_backward)?")
+_OPS_WITHOUT_KERNEL = re.compile(
+    r"(new_)?empty.*|_local_scalar_dense|promote_types|_?is_\w+|_assert.*"
+)
+_FILL_OPS = re.compile(r"(new_)?(zeros?|ones|full|fill|rand[a-z]*|arange)(_like|_)?")
+_LOOKUP_OPS = re.compile(r"embedding|index|index_select|gather|nll_loss(2d)?_forward")
+_FEATURE_MAP_OPS = re.compile(r".*(batch_norm|pool|upsample).*")
+_STREAMING_OPS = re.compile(
+    r".*(_norm|softmax|pool|upsample|embedding|dropout|_loss|entropy|_pad|index|scatter"
+    r"|gather|masked|copy|cat|stack|repeat|roll|flip|tri[lu]|cum|glu|hard|sigmoid|relu"
+    r"|elu|softplus|mish|where|divide|slice|select|unfold|im2col|col2im|shuffle|diagonal"
+    r"|bernoulli|normal|uniform|scalar_tensor|linspace|eye|topk|sort|histc|bincount"
+    r"|nonzero|one_hot|max|min|as_strided|complex|polar|equal|isin).*"
+)
+
+
+class Operand(NamedTuple):
+    """A tensor that a kernel reads or writes."""
+
+    dtype_bytes: float
+    shape: tuple[SymbolicSize, ...]
+    broadcast_dims: tuple[int, ...] = ()
+
+    @property
+    def num_bytes(self) -> SymbolicSize:
+        """Bytes of the tensor, without its broadcast dimensions."""
+        dims = (dim for axis, dim in enumerate(self.shape) if axis not in self.broadcast_dims)
+        return size_product(dims) * self.dtype_bytes
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RecordedCall:
+    """One recorded call of a PyTorch operator.
+
+    Fields:
+        count: How often it runs.
+        is_streaming: Whether PyTorch tags it as pointwise or as a reduction.
+        options: Such as `is_causal`, `stride` and `groups`.
+    """
+
+    op: str
+    inputs: tuple[Operand, ...]
+    outputs: tuple[Operand, ...]
+    count: SymbolicSize
+    is_streaming: bool
+    options: Mapping[str, Any]
+
+    @property
+    def has_flop(self) -> bool:
+        """Whether the operator is a GEMM, a convolution, attention or an RNN."""
+        op_sets = (GEMM_OPS, ATTENTION_OPS, ATTENTION_BACKWARD_OPS, {GROUPED_GEMM})
+        is_conv_or_rnn = bool(_CONV_AND_RNN_OPS.fullmatch(self.op))
+        return is_conv_or_rnn or any(self.op in op_set for op_set in op_sets)
+
+    @property
+    def is_launched(self) -> bool:
+        """Whether the call launches a kernel."""
+        return not _OPS_WITHOUT_KERNEL.fullmatch(self.op)
+
+    @property
+    def has_cost_model(self) -> bool:
+        """Whether the operator has a cost model."""
+        is_known = _FILL_OPS.fullmatch(self.op) or _STREAMING_OPS.fullmatch(self.op)
+        is_aten_op = "::" not in self.op
+        return self.has_flop or self.is_streaming or (is_aten_op and bool(is_known))
+
+    @property
+    def kind(self) -> KernelKind:
+        """The call's memory-bandwidth class: `maps` over feature maps, otherwise `memory`."""
+        return "maps" if _FEATURE_MAP_OPS.fullmatch(self.op) else "memory"
+
+    @property
+    def bytes_accessed(self) -> SymbolicSize:
+        """Bytes of memory that the operator reads and writes, summed over its repetitions."""
+        written_bytes = sum((operand.num_bytes for operand in self.outputs), SymbolicSize())
+        read_bytes = [operand.num_bytes for operand in self.inputs]
+        if _FILL_OPS.fullmatch(self.op):
+            read_bytes = []
+        elif _LOOKUP_OPS.fullmatch(self.op):  # only the selected rows are read
+            read_bytes[0] = written_bytes
+        elif self.op.startswith("_embedding_bag") and "backward" not in self.op:
+            embedding_table, indices = self.inputs[:2]
+            read_bytes[0] = (
+                size_product((*indices.shape, embedding_table.shape[1]))
+                * embedding_table.dtype_bytes
+            )
+        elif self.op in {"copy_", "nll_loss_backward"}:
+            del read_bytes[self.op != "copy_"]  # only this input's shape is used
+        return sum(read_bytes, written_bytes) * self.count
+
+    def compute_kernels(
+        self, name: str, shard: ShardSpec, num_shards: float
+    ) -> tuple[KernelWork, ...]:
+        """Return one GPU's kernels for a recorded GEMM, convolution, attention or RNN call."""
+        shapes = [[_evaluate_dim(dim, shard) for dim in operand.shape] for operand in self.inputs]
+        num_repeats = self.count.evaluate(ShardSpec(samples=1))
+        # A loop with a fixed trip count runs small kernels in sequence, not one large kernel.
+        if self.count.is_constant and 1 < num_repeats <= MAX_STEPS and num_repeats.is_integer():
+            kernels = replace(self, count=ONE).compute_kernels(name, shard, num_shards)
+            return kernels * int(num_repeats)
+        scale = self.count.evaluate(shard) / num_shards
+        if self.op.startswith("convolution"):
+            return self._convolution_kernels(name, shard, shapes, scale)
+        if self.op.startswith("recurrence"):
+            return self._rnn_kernels(name, shard, shapes)
+        if "attention" in self.op:
+            return (self._attention_kernel(name, shard, shapes, scale),)
+        if self.op == GROUPED_GEMM:
+            return (_grouped_gemm_kernel(name, shard, shapes, scale),)
+        # `addmm` and its relatives take the bias first, so the matrices are the last two inputs.
+        left, right = shapes[-2:]
+        rows, batch = (left[-2] if len(left) > 1 else 1), prod(left[:-2])
+        is_batched = len(left) > 2
+        return (
+            gemm_kernel(
+                name,
+                rows=rows if is_batched else rows * scale,
+                columns=right[-1] if len(right) > 1 else 1,
+                inner=left[-1],
+                batch=batch * scale if is_batched else 1,
+                dtype_bytes=shard.dtype_bytes,
+            ),
+        )
+
+    def _attention_kernel(
+        self, name: str, shard: ShardSpec, shapes: list[list[float]], scale: float
+    ) -> KernelWork:
+        is_backward = self.op in ATTENTION_BACKWARD_OPS
+        # The backward operator has the output gradient as an extra first input.
+        (batch, heads, num_queries, head_dim), key_shape, value_shape = shapes[is_backward:][:3]
+        is_causal = bool(self.options.get("is_causal"))
+        dims: Any = batch * heads * scale, num_queries, head_dim, is_causal, value_shape[3]
+        attention = FlashAttention(name, *dims)
+        block = ScoreBlock(
+            num_queries, key_shape[2], 0.5 if is_causal else 1.0, key_shape[2] / num_queries
+        )
+        block_kernel = attention.backward_block if is_backward else attention.forward_block
+        return block_kernel(block, ShardSpec(1, dtype_bytes=shard.dtype_bytes))
+
+    def _convolution_kernels(
+        self, name: str, shard: ShardSpec, shapes: list[list[float]], scale: float
+    ) -> tuple[KernelWork, ...]:
+        """Return the kernels of a recorded convolution; a 3-D one has depth merged into height."""
+        output_mask = self.options.get("output_mask")
+        directions: list[Direction] = ["forward"]
+        if output_mask is None:
+            output_shape = [_evaluate_dim(dim, shard) for dim in self.outputs[0].shape]
+            input_shape, weight_shape = shapes[:2]
+        else:
+            output_shape, input_shape, weight_shape = shapes[:3]
+            gradients: tuple[Direction, ...] = ("input", "weight")
+            directions = list(compress(gradients, output_mask))
+        if self.options.get("transposed"):  # the input gradient of a convolution
+            input_shape, output_shape = output_shape, input_shape
+        groups, samples = self.options["groups"], input_shape[0] * scale
+        kernel_size: Any = prod(weight_shape[2:-1]), weight_shape[-1]
+        output_size: Any = prod(output_shape[2:-1]), output_shape[-1]
+        rows, columns = samples * prod(output_size), weight_shape[0] / groups
+        inner = prod(weight_shape[1:])
+        dims = {
+            "forward": (rows, columns, inner),
+            "input": (rows, inner, columns),
+            "weight": (inner, columns, rows),
+        }
+        elements = samples * (prod(input_shape[1:]) + prod(output_shape[1:])) + prod(weight_shape)
+        conv_shape = ConvShape(
+            *("forward", samples, groups, weight_shape[1], columns),
+            kernel_size=(round(kernel_size[0]), round(kernel_size[1])),
+            stride=max(self.options["stride"]),
+            output_size=output_size,
+            input_elements=prod(input_shape[1:]),
+            dtype_bytes=shard.dtype_bytes,
+        )
+        return tuple(
+            KernelWork(
+                f"{name} {direction}",
+                "matrix",
+                2.0 * groups * rows * columns * inner,
+                shard.dtype_bytes * elements,
+                *dims[direction],
+                groups,
+                conv_shape=replace(conv_shape, direction=direction),
+                function=f"convolution {direction}",
+            )
+            for direction in directions
+        )
+
+    def _rnn_kernels(
+        self, name: str, shard: ShardSpec, shapes: list[list[float]]
+    ) -> tuple[KernelWork, ...]:
+        """Return a GEMM and a fused cell per time step, and one wgrad GEMM for all."""
+        (steps, batch, _), (gate_features, hidden) = shapes[:2]
+
+        def gemm(rows: float, columns: float, inner: float) -> KernelWork:
+            dims = {"rows": rows, "columns": columns, "inner": inner, "batch": 1}
+            return gemm_kernel(name, dtype_bytes=shard.dtype_bytes, function="", **dims)
+
+        cell_bytes = 3 * shard.dtype_bytes * steps * batch * (gate_features + hidden)
+        cell_kernel = memory_kernel(f"{name} cells", cell_bytes, launches=steps)
+        if self.op == "recurrence":
+            return (*(gemm(batch, gate_features, hidden),) * round(steps), cell_kernel)
+        dgrad_gemms = (gemm(batch, hidden, gate_features),) * round(steps)
+        return (*dgrad_gemms, cell_kernel, gemm(gate_features, hidden, steps * batch))
+
+
+def _evaluate_dim(dimension: SymbolicSize, shard: ShardSpec) -> float:
+    """Return a symbolic tensor dimension's value on one GPU, or 1 if it is not positive."""
+    value = dimension.evaluate(shard)
+    return value * (value > 0) + (value <= 0)
+
+
+def _grouped_gemm_kernel(
+    name: str, shard: ShardSpec, shapes: list[list[float]], scale: float
+) -> KernelWork:
+    """Return a grouped GEMM with equal groups; a 2-D operand holds all of them."""
+    left, right = shapes[:2]
+    groups = next((shape[0] for shape in (left, right) if len(shape) > 2), shapes[-1][0])
+    rows, inner, columns = left[-2], left[-1], right[-1]
+    if len(left) == len(right) == 2:
+        inner = inner / groups
+    elif len(left) == 2:
+        rows = rows / groups
+    elif len(right) == 2:
+        columns = columns / groups
+    dims = {"rows": rows * scale, "columns": columns, "inner": inner, "batch": groups}
+    gemm = gemm_kernel(name, dtype_bytes=shard.dtype_bytes, function="", **dims)
+    return replace(gemm, kind="grouped")

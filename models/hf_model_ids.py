@@ -1,0 +1,147 @@
+"""Map Hugging Face repository ids to catalogue models.
+
+Only the publishers' own repositories and well-known mirrors are matched. Others may have another
+vocabulary or depth under the same name, so their config is fetched. `guess_catalogue_name` is the
+fallback if that fails.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from rehearsal.models import catalogue
+
+_TRUSTED_OWNERS = frozenset(
+    {
+        *("deepseek-ai", "google", "google-bert", "meta-llama", "mistralai"),
+        *("moonshotai", "openai", "openai-community", "qwen", "tinyllama"),
+        *("codellama", "microsoft", "nousresearch", "unsloth"),
+    }
+)
+_BNB_4_BIT = "-bnb-4bit"
+_FINE_TUNE_SUFFIXES = re.compile(r"-(instruct|chat|it|pt|base|hf|thinking|preview)(?=-|$)")
+_NAME_REWRITE_RULES = (
+    (r"^deepseek-r1-distill-llama-(8b|70b)$", r"llama3-\1"),
+    (r"^(meta-)?llama-?3(\.[13])?-", "llama3-"),
+    (r"^(meta-)?(llama|gemma|phi|qwen)-(?=[\d.]+(-|$))", r"\2"),
+    (r"^(code)?gemma(1\.1)?-(2b|7b)$", r"gemma-\3"),
+    (r"^phi-1_5$", "phi1.5"),
+    (r"^(phi3-(mini|medium))-4k$", r"\1"),
+    (r"^phi3-mini-128k$", "phi3.5-mini"),
+    (r"^(phi4(-mini)?)-reasoning(-plus)?$", r"\1"),
+    (r"^mistral-nemo-2407$", "mistral-nemo-12b"),
+    (r"^(llama4-scout)-17b-16e$", r"\1"),
+    (r"^(mixtral-.*)-v0\.1$", r"\1"),
+    (r"^mistral-small-24b-2501$", "mistral-small-24b"),
+    (r"^mistral-large-24(07|11)$", "mistral-large-123b"),
+    (r"^qwen2\.5-(coder|math)-", "qwen2.5-"),
+    (r"^(qwen2\.5-(7b|14b))-1m$", r"\1"),
+    (r"^qwen2-(0\.5b|1\.5b|7b|72b)$", r"qwen2.5-\1"),
+    (r"^qwq-32b$", "qwen2.5-32b"),
+    (r"^qwen3-coder-(30b-a3b)$", r"qwen3-\1"),
+    (r"^(qwen3-.*)-2507$", r"\1"),
+    (r"^(tinyllama-1\.1b)-(v1\.0|intermediate-step-1431k-3t)$", r"\1"),
+    (r"^deepseek-(v3-0324|v3\.1|r1|r1-0528)$", "deepseek-v3"),
+    (r"^kimi-k2-0905$", "kimi-k2"),
+    (r"^(bert-\w+)-uncased$", r"\1"),
+)
+"""Substitutions, applied in order, that turn a repository name into a catalogue name."""
+_FUZZY_NAME_REWRITE_RULES = (
+    (r"___", "."),  # as ModelScope writes a dot
+    (r"(llama|qwen|phi)[-_]?([123])[-_]([1235])(?=[-_]|$)", r"\1\2.\3"),
+    (r"(?<!code)(?<!code[-_])(llama|vicuna)[-_]?(7b|13b)", r"llama2-\2"),
+    (r"(llama|vicuna)[-_]?3[03]b", "llama-30b"),
+    (r"code[-_]llama2?", "codellama"),
+    (r"r1-distill-qwen-", "qwen2.5-"),
+    (r"r1-distill-llama-", "llama3-"),
+    (r"(mistral|zephyr)[-_]7b(?!.*v0\.[123])", "mistral-7b-v0.1"),
+    (r"mistral[-_]nemo(?![-_]minitron)", "mistral-nemo-12b"),
+    (r"(qwen[\d.]+)[-_](vl|omni)(?![a-z])", r"\1"),
+)
+"""Further substitutions for names that only hint at the architecture, as a fine-tune's does."""
+_OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])")
+_CHECKPOINT_FOLDERS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
+_MODEL_SIZE_PATTERN = re.compile(r"(\d+(?:\.\d+)?)([bm])")
+_MODEL_SIZE_TOLERANCE = 0.2  # names round the count, or leave out the embeddings
+
+
+def is_repository_id(name: str) -> bool:
+    """Return whether a model name has the form `owner/model`."""
+    return "/" in name
+
+
+def catalogue_name(repository: str) -> str | None:
+    """Return the built-in model name for a Hugging Face repository id, or None if unknown.
+
+    >>> catalogue_name("meta-llama/Llama-3.3-70B-Instruct")
+    'llama3-70b'
+    """
+    owner, _, name = repository.lower().partition("/")
+    if owner not in _TRUSTED_OWNERS:
+        return None
+    if is_stored_in_4_bits(repository):
+        name = name.removesuffix(_BNB_4_BIT)
+    return _normalise_name(name)
+
+
+def guess_catalogue_name(path: str) -> str | None:
+    """Guess the catalogue model that a repository id or a path is named after.
+
+    For Qwen's multimodal models, this is the language model.
+
+    >>> guess_catalogue_name("/runs/Llama-3-Chinese-8B/checkpoint-500")
+    'llama3-8b'
+    """
+    needs_size = False  # a project's folder may be named after any model
+    # The innermost folder is the most specific. The slices bound the search on long paths.
+    for folder in reversed(path.lower().split("/")[-8:]):
+        name = folder.rpartition("--")[2][:100]  # the Hub's cache: models--owner--name
+        for pattern, replacement in _FUZZY_NAME_REWRITE_RULES:
+            name = re.sub(pattern, replacement, name)
+        if _OTHER_ARCHITECTURES.search(name):
+            return None
+        words = re.split(r"[-_]", name)
+        sizes = [word for word in words if _MODEL_SIZE_PATTERN.fullmatch(word)]
+        if needs_size and not sizes:
+            continue
+        for phrase in _iter_phrases(words, sizes):
+            match = _normalise_name("-".join(phrase))
+            if match and (not sizes or {*sizes} & {*phrase} or _matches_size(match, sizes)):
+                return match
+        if sizes:  # the outer folders would name a different model
+            return None
+        needs_size = not _CHECKPOINT_FOLDERS.fullmatch(folder)
+    return None
+
+
+def _iter_phrases(words: list[str], size_words: list[str]) -> Iterator[list[str]]:
+    """Yield candidate model names as word lists: longest runs first, then runs plus a size."""
+    for length in range(len(words), 0, -1):
+        for start in range(len(words) - length + 1):
+            yield words[start : start + length]
+    for size in size_words[:1]:
+        for start in range(words.index(size)):
+            yield [*words[start : start + 2], size]
+            yield [words[start], size]
+
+
+def _matches_size(name: str, size_words: list[str]) -> bool:
+    """Return whether a model has about as many parameters as a word like `7b`."""
+    parameters = catalogue.create_model(name).parameters
+    stated_counts = (float(size.replace("b", "e9").replace("m", "e6")) for size in size_words)
+    return any(abs(count / parameters - 1) < _MODEL_SIZE_TOLERANCE for count in stated_counts)
+
+
+def _normalise_name(name: str) -> str | None:
+    """Return the catalogue name for a published model name, ignoring the owner."""
+    name = _FINE_TUNE_SUFFIXES.sub("", name)
+    for pattern, replacement in _NAME_REWRITE_RULES:
+        name = re.sub(pattern, replacement, name)
+    return name if catalogue.is_builtin_model(name) else None
+
+
+def is_stored_in_4_bits(repository: str) -> bool:
+    """Return whether a repository holds an Unsloth checkpoint in double-quantized NF4."""
+    name = repository.lower()
+    return name.startswith("unsloth/") and name.endswith(_BNB_4_BIT)

@@ -1,0 +1,65 @@
+"""The format in which a checkpoint stores its weights: `quantization_config`.
+
+Source: huggingface/transformers 5.27, `utils/quantization_config.py`.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.quantization import WeightFormat
+
+_QUANTIZATION_CONFIG_KEY = "quantization_config"
+
+
+class CheckpointFormat(NamedTuple):
+    """The contents of a `quantization_config`.
+
+    Fields:
+        method: The `quant_method` key.
+        weight_format: None if the format is not modelled.
+    """
+
+    method: str
+    weight_format: WeightFormat | None
+    is_double_quantized: bool = False
+
+    @property
+    def is_for_inference(self) -> bool:
+        """Whether the weight format is inference-only, so that training must dequantize it."""
+        return self.weight_format in {"fp8", "mxfp4"}
+
+
+def parse_checkpoint_format(text: str) -> CheckpointFormat | None:
+    """Return the quantization in the text of a `config.json`, if it has any.
+
+    Raises:
+        ConfigError: a value has the wrong type.
+    """
+    root_config = HfConfig.parse(text)
+    config = root_config.get_subconfig(_QUANTIZATION_CONFIG_KEY)
+    if not config.content:
+        config = root_config.get_subconfig("text_config").get_subconfig(_QUANTIZATION_CONFIG_KEY)
+    if not config.content:
+        return None
+    method = config.get_str("quant_method").lower()[:40] or "bitsandbytes"
+    if method == "bitsandbytes":
+        return _parse_bitsandbytes(config)
+    if method in {"gptq", "awq"}:
+        bits = config.get_int(config.resolve_key("bits", "w_bit"), 4)
+        return CheckpointFormat(method, "int4" if bits == 4 else None)
+    format_by_method: dict[str, WeightFormat] = {"fp8": "fp8", "mxfp4": "mxfp4"}
+    return CheckpointFormat(method, format_by_method.get(method))
+
+
+def _parse_bitsandbytes(config: HfConfig) -> CheckpointFormat:
+    def is_loaded_in_bits(bits: int) -> bool:
+        key = config.resolve_key(f"load_in_{bits}bit", f"_load_in_{bits}bit")
+        return config.get_bool(key, default=False)
+
+    if not is_loaded_in_bits(4):
+        return CheckpointFormat("bitsandbytes", "int8" if is_loaded_in_bits(8) else None)
+    is_double_quantized = config.get_bool("bnb_4bit_use_double_quant", default=False)
+    is_nf4 = config.get_str("bnb_4bit_quant_type") == "nf4"
+    return CheckpointFormat("bitsandbytes", "nf4" if is_nf4 else "fp4", is_double_quantized)

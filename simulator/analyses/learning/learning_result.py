@@ -1,0 +1,156 @@
+"""The result of `learn`: loss curves as a table, a plot and JSON."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import override
+
+from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
+from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_rate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.topologies.units import format_quantity
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_EMPTY_CELL = "–"
+_HEADINGS = (
+    *("plan", "scheme", "workers", "lr", "loss", "time to target"),
+    *("updates/s", "updates to target", "samples to target"),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class TrainingResult:
+    """The loss curves and best learning rate from training under one plan.
+
+    Fields:
+        settings: The swept values that were applied to the plan.
+        workers: Number of workers that compute gradients.
+        lr: The best learning rate that was tried.
+        curve: The loss curve at `lr`.
+        lr_trials: Every learning rate that was tried, with its curve. A curve stops early once the
+            best one has reached the target.
+    """
+
+    plan: Plan
+    settings: Mapping[str, Any]
+    workers: int
+    lr: float
+    curve: LossCurve
+    lr_trials: tuple[tuple[float, LossCurve], ...]
+
+    def to_json(self, target: float) -> dict[str, Any]:
+        """Return JSON-serializable data in SI units, for the target loss `target`."""
+        curve, target_point = self.curve, self.curve.reaches(target)
+        return {
+            "plan": self.plan.title,
+            "settings": dict(self.settings),
+            "scheme": self.plan.synchronization.scheme,
+            "workers": self.workers,
+            "rate": self.lr,
+            "diverged_at_s": curve.diverged_at,
+            "final_loss": curve.final_loss,
+            "time_to_target_s": target_point and target_point.time,
+            "updates_to_target": target_point and target_point.updates,
+            "samples_to_target": target_point and target_point.samples,
+            "updates_per_s": curve.updates_per_s,
+            "samples_per_s": curve.samples_per_s,
+            "curve": curve.to_json(),
+            "tried": [
+                {"rate": lr, "diverged_at_s": trial_curve.diverged_at}
+                for lr, trial_curve in self.lr_trials
+            ],
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class Learning:
+    """Result of `learn`: one loss curve per plan on the same task.
+
+    Fields:
+        problem: name of the task.
+        target: the target loss.
+        plans: the result of each plan, in the order given.
+    """
+
+    problem: str
+    target: float
+    plans: tuple[TrainingResult, ...]
+
+    @property
+    def panels(self) -> dict[str, dict[str, TrainingResult]]:
+        """Results grouped by the swept values, then by plan title or scheme name.
+
+        Duplicate names are numbered.
+        """
+        panels: dict[str, dict[str, TrainingResult]] = {}
+        for result in self.plans:
+            panel = panels.setdefault(", ".join(map(str, result.settings.values())), {})
+            name = title = result.plan.title or result.plan.synchronization.scheme
+            while name in panel:
+                name = f"{title} ({len(panel) + 1})"
+            panel[name] = result
+        return panels
+
+    def text(self) -> str:
+        """Return the table that `simulate learn` prints."""
+        table_rows: list[tuple[str, ...]] = [("", *_HEADINGS)]
+        for swept_values, panel in self.panels.items():
+            table_rows += [
+                (swept_values, *self._format_row(name, result)) for name, result in panel.items()
+            ]
+        if len(self.panels) == 1:
+            table_rows = [row[1:] for row in table_rows]
+        heading = f"{self.problem}: loss against simulated time, target {self.target:g}"
+        # Left-align the plan, the scheme and, if present, the swept values.
+        lines = align_columns(table_rows, num_left=len(table_rows[0]) - len(_HEADINGS) + 2)
+        return "\n".join([heading, *(f"  {line}" for line in lines)])
+
+    def _format_row(self, name: str, result: TrainingResult) -> tuple[str, ...]:
+        curve, target_point = result.curve, result.curve.reaches(self.target)
+        loss, time_to_target = f"{curve.final_loss:.3g}", _EMPTY_CELL
+        if curve.diverged_at is not None:
+            loss = f"diverged at {format_quantity(curve.diverged_at, 's')}"
+        if target_point is not None:
+            time_to_target = format_quantity(target_point.time, "s")
+        return (
+            name,
+            result.plan.synchronization.scheme,
+            f"{result.workers:,}",
+            f"{result.lr:.3g}",
+            loss,
+            time_to_target,
+            format_rate(curve.updates_per_s),
+            f"{target_point.updates:,}" if target_point else _EMPTY_CELL,
+            f"{target_point.samples:,}" if target_point else _EMPTY_CELL,
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data, in SI base units."""
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "problem": self.problem,
+            "target": self.target,
+            "plans": [result.to_json(self.target) for result in self.plans],
+        }
+
+    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+        """Plot loss against simulated time, and save the figure to `path` if given.
+
+        Raises:
+            UnknownFormat: the file extension of `path` is not supported.
+        """
+        from rehearsal.simulator.analyses.learning.loss_plot import draw_loss_curves  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
+
+        return render_figure(lambda: draw_loss_curves(self), path)
+
+    @override
+    def __repr__(self) -> str:
+        return f"<Learning: {self.problem}, {len(self.plans)} plans>"

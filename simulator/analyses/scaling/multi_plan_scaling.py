@@ -1,0 +1,118 @@
+"""Run the same scaling sweep on several plans, for one table and one plot."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import override
+
+from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, scale
+from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.reporting.text_encoding import format_csv
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.version import SCHEMA_VERSION
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class ScalingStudy(Tabular):
+    """The scaling curves of several plans, each with its own baseline.
+
+    Fields:
+        scalings: One result per plan, in order. The last one may be interrupted.
+    """
+
+    scalings: tuple[Scaling, ...]
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the user interrupted the study before all points were predicted."""
+        return any(scaling.is_interrupted for scaling in self.scalings)
+
+    @property
+    @override
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per sweep point of every plan, with the plan's name first."""
+        return [
+            {"plan": plan_name(scaling.plan), **row}
+            for scaling in self.scalings
+            for row in scaling.rows
+        ]
+
+    def text(self) -> str:
+        """Return the scaling reports of all plans as one text."""
+        return "\n\n\n".join(scaling.text() for scaling in self.scalings)
+
+    def to_csv(self) -> str:
+        """Return `rows` as CSV with a header line."""
+        return format_csv(self.rows)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data, in SI base units."""
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "is_interrupted": self.is_interrupted,
+            "scalings": [scaling.to_json() for scaling in self.scalings],
+        }
+
+    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+        """Plot each plan's scaling efficiency, and save the figure to `path` if given.
+
+        Raises:
+            UnknownFormat: the file extension of `path` is not supported.
+        """
+        from rehearsal.simulator.analyses.scaling.multi_plan_plot import draw_scaling_study  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
+
+        return render_figure(lambda: draw_scaling_study(self), path)
+
+    @override
+    def __repr__(self) -> str:
+        names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
+        return f"<Study: {names}, {len(self.rows)} points>"
+
+    def _repr_html_(self) -> str:
+        return "".join(scaling._repr_html_() for scaling in self.scalings)
+
+
+def run_study(  # noqa: PLR0913 - as `scale`
+    plans: Iterable[Plan],
+    over: SweepValues,
+    engine: Engine = "analytical",
+    *,
+    weak: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+    on_progress: Callable[[ScalingStudy], None] | None = None,
+) -> ScalingStudy:
+    """Run the same `scale` sweep on each plan.
+
+    `on_progress` receives the partial result after each point.
+
+    Raises:
+        PlanError: a key is unknown or has no values.
+        NoCluster: the cluster at `on` cannot be reached.
+
+    >>> run_study([alexnet, resnet], {"cluster.nodes": [1, 8]})  # doctest: +SKIP
+    """
+    scalings: list[Scaling] = []
+
+    def report_progress(current: Scaling) -> None:
+        if on_progress:
+            on_progress(ScalingStudy(scalings=(*scalings, current)))
+
+    for plan in plans:
+        scalings.append(
+            scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=report_progress)
+        )
+        if scalings[-1].is_interrupted:
+            break
+    return ScalingStudy(scalings=tuple(scalings))

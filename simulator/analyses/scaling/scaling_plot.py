@@ -1,0 +1,271 @@
+"""Plot the result of a scaling sweep.
+
+If the device count varies, plot step time and efficiency against it, with one curve per combination
+of the other keys. Otherwise plot one stacked bar per point.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from textwrap import fill
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
+from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
+
+from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    MIN_SPEEDUP_PER_DOUBLING,
+    fastest_per_size,
+    find_scaling_limit,
+)
+from rehearsal.simulator.analyses.scaling.scaling_summary import (
+    common_device_noun,
+    group_by_curve_label,
+)
+from rehearsal.simulator.output.plot.style import (
+    ALERT_COLOUR,
+    COMPONENT_STYLES,
+    MUTED_COLOUR,
+    TEXT_COLOUR,
+    extract_unit,
+    set_figure_title,
+)
+from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
+from rehearsal.topologies.units import Seconds, convert_to_unit, format_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+
+_MARKERS = "osD^vPX"
+_MAX_DETAILED_CURVES = 4  # curves with an interval band and a conclusion each
+_MAX_LINEAR_RATIO = 4  # ratio of step times that a linear axis still shows well
+_MAX_BARS = 24
+_MIN_TICK_SPACING = 0.1  # as a fraction of the axis
+_CAPTION_WIDTH = 150  # characters
+_IDEAL_STYLE: dict[str, Any] = {"color": MUTED_COLOUR, "linestyle": (0, (4, 3)), "linewidth": 1}
+_SLOWER_STYLE: dict[str, Any] = {"linestyle": "none", "markersize": 4, "alpha": 0.45}
+_OOM_STYLE = _SLOWER_STYLE | {"markerfacecolor": "white", "markersize": 5, "alpha": 0.8}
+_LIMIT_STYLE: dict[str, Any] = {
+    "linestyle": "none",
+    "marker": "o",
+    "markersize": 13,
+    "markerfacecolor": "none",
+    "markeredgecolor": ALERT_COLOUR,
+    "markeredgewidth": 1.6,
+}
+_Series = list[tuple[SweepPoint, PointMetrics]]
+
+
+def draw_scaling(scaling: Scaling) -> Figure:
+    """Plot a sweep as curves over the device count, or as bars if that count is fixed."""
+    device_counts = {metrics.devices for _, metrics in _predicted_points(scaling)}
+    return _draw_curves(scaling) if len(device_counts) > 1 else _draw_bars(scaling)
+
+
+def _predicted_points(scaling: Scaling) -> _Series:
+    return [(point, point.measures) for point in scaling.points if point.measures]
+
+
+# -- line charts -----------------------------------------------------------------------
+
+
+def _draw_curves(scaling: Scaling) -> Figure:
+    curves = group_by_curve_label(scaling.points)
+    is_detailed = len(curves) <= _MAX_DETAILED_CURVES
+    conclusion_lines = scaling.answer.splitlines()
+    # With many curves, show only the last line, which names the best point overall.
+    caption = "\n".join(
+        fill(line, _CAPTION_WIDTH)
+        for line in (conclusion_lines if is_detailed else conclusion_lines[-1:])
+    )
+    layout_engine = ConstrainedLayoutEngine(w_pad=0.12, h_pad=0.08)
+    height = max(4.2, 2.0 + 0.22 * len(curves)) + 0.16 * len(caption.splitlines())
+    width = 10.5 + 0.07 * max(map(len, curves))
+    figure = Figure(figsize=(width, height), layout=layout_engine)
+    time_axes, efficiency_axes = figure.subplots(1, 2)
+    set_figure_title(figure, fill(scaling.title, _CAPTION_WIDTH * 3 // 4))
+    predicted = sorted(_predicted_points(scaling), key=lambda pair: pair[1].devices)
+    fastest = fastest_per_size(scaling.points) or predicted
+    unit = extract_unit(format_quantity(fastest[0][1].step_time_s, "s"))
+
+    def step_time(point: SweepPoint) -> float:
+        return convert_to_unit(point.measures.step_time_s if point.measures else 0.0, unit)
+
+    def efficiency(point: SweepPoint) -> float:
+        return convert_to_unit(scaling.relative(point)[1] or 0.0, "%")
+
+    handles: list[Line2D | Patch] = []
+    for index, (curve_label, points) in enumerate(curves.items()):
+        colour = to_hex(colormaps["tab10"](index % 10))
+        style: dict[str, Any] = {"color": colour, "marker": _MARKERS[index % len(_MARKERS)]}
+        _draw_line(time_axes, points, step_time, style)
+        _draw_line(efficiency_axes, points, efficiency, style)
+        name = (curve_label or "predicted") + ("" if fastest_per_size(points) else " (cannot run)")
+        handles.append(Line2D([], [], markersize=4.5, label=name, **style))
+        if is_detailed:
+            _draw_prediction_interval(time_axes, fastest_per_size(points), unit, colour)
+    device_counts = np.array([metrics.devices for _, metrics in fastest])
+    ideal_time_ratios = (
+        np.ones(len(device_counts)) if scaling.is_weak else device_counts[0] / device_counts
+    )
+    time_axes.plot(device_counts, step_time(fastest[0][0]) * ideal_time_ratios, **_IDEAL_STYLE)
+    efficiency_axes.axhline(100, **_IDEAL_STYLE)
+    times = [step_time(point) for point, _ in predicted]
+    is_flat = scaling.is_weak and max(times) < _MAX_LINEAR_RATIO * min(times)
+    _format_time_axis(time_axes, unit, is_linear=is_flat)
+    device_noun = common_device_noun(scaling.points)
+    efficiency_axes.set_ylim(0, max(110.0, *(1.08 * efficiency(point) for point, _ in predicted)))
+    efficiency_axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0f}%"))
+    efficiency_axes.set_title("efficiency, relative to each curve's first size")
+    for axes in (time_axes, efficiency_axes):
+        _format_device_axis(
+            axes, sorted({metrics.devices for _, metrics in predicted}), device_noun
+        )
+    handles += _iter_legend_handles(curves.values(), has_intervals=is_detailed)
+    efficiency_axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.02, 1.0))
+    figure.supxlabel(caption, x=0.012, ha="left", fontsize=9, color=TEXT_COLOUR)
+    return figure
+
+
+def _draw_line(
+    axes: Axes,
+    points: Sequence[SweepPoint],
+    get_y: Callable[[SweepPoint], float],
+    style: Mapping[str, Any],
+) -> None:
+    """Plot a line through the fastest point per GPU count; mark the rest and the scaling limit."""
+    fastest = [point for point, _ in fastest_per_size(points)]
+    device_counts = [point.devices or 0 for point in fastest]
+    axes.plot(device_counts, [get_y(point) for point in fastest], markersize=4.5, **style)
+    for point in _off_curve_points(points):
+        marker_style = _SLOWER_STYLE if point.is_feasible else _OOM_STYLE
+        axes.plot(point.devices or 0, get_y(point), **style, **marker_style)
+    if scaling_limit := find_scaling_limit(points):
+        axes.plot(scaling_limit.before.devices or 0, get_y(scaling_limit.before), **_LIMIT_STYLE)
+
+
+def _off_curve_points(points: Sequence[SweepPoint]) -> list[SweepPoint]:
+    """Return the sweep points that are out of memory or not the fastest at their GPU count."""
+    on_curve_ids = {id(point) for point, _ in fastest_per_size(points)}
+    return [point for point in points if point.measures and id(point) not in on_curve_ids]
+
+
+def _draw_prediction_interval(axes: Axes, fastest: _Series, unit: str, colour: str) -> None:
+    low, high = (
+        [convert_to_unit(metrics.interval_s[side], unit) for _, metrics in fastest]
+        for side in (0, 1)
+    )
+    device_counts = [metrics.devices for _, metrics in fastest]
+    axes.fill_between(device_counts, low, high, color=colour, alpha=0.13, linewidth=0)
+
+
+def _iter_legend_handles(
+    curves: Collection[Sequence[SweepPoint]], *, has_intervals: bool
+) -> Iterator[Line2D | Patch]:
+    """Yield legend entries for the ideal line, prediction interval and special markers."""
+    yield Line2D([], [], label="ideal", **_IDEAL_STYLE)
+    if has_intervals:
+        yield Patch(color=MUTED_COLOUR, alpha=0.3, label="90 % prediction interval")
+    off_curve_feasibility = {
+        point.is_feasible for curve in curves for point in _off_curve_points(curve)
+    }
+    for is_feasible, marker_style, label in (
+        (True, _SLOWER_STYLE, "slower point of the same size"),
+        (False, _OOM_STYLE, "out of memory"),
+    ):
+        if is_feasible in off_curve_feasibility:
+            yield Line2D([], [], color=TEXT_COLOUR, marker="o", label=label, **marker_style)
+    if any(find_scaling_limit(curve) for curve in curves):
+        label = f"scaling limit: next size\ngives < {MIN_SPEEDUP_PER_DOUBLING}x per doubling"
+        yield Line2D([], [], label=label, **_LIMIT_STYLE)
+
+
+def _format_time_axis(axes: Axes, unit: str, *, is_linear: bool) -> None:
+    if is_linear:
+        axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
+    else:
+        axes.set_yscale("log", base=2)
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.5g}"))
+        axes.yaxis.set_minor_locator(NullLocator())
+    axes.set_title(f"step time [{unit}]")
+
+
+def _format_device_axis(axes: Axes, devices: list[int], device_noun: str) -> None:
+    axes.set_xscale("log", base=2)
+    min_tick_ratio = (devices[-1] / devices[0]) ** _MIN_TICK_SPACING
+    ticks = devices[:1]
+    for num_devices in devices[1:]:
+        if num_devices >= min_tick_ratio * ticks[-1]:
+            ticks.append(num_devices)
+    axes.set_xticks(ticks, [f"{n:,}" for n in ticks])
+    axes.xaxis.set_minor_locator(NullLocator())
+    axes.xaxis.set_minor_formatter(NullFormatter())
+    axes.set_xlim(devices[0] / 1.12, devices[-1] * 1.12)
+    axes.set_xlabel(f"{device_noun}s")
+    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+    axes.set_axisbelow(True)
+
+
+# -- bar chart -------------------------------------------------------------------------
+
+
+def _draw_bars(scaling: Scaling) -> Figure:
+    """Draw each sweep point's step time breakdown as a stacked bar, fastest on top."""
+    plotted = sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
+    truncation_note = f", fastest {_MAX_BARS} of {len(plotted)}" if len(plotted) > _MAX_BARS else ""
+    plotted = plotted[:_MAX_BARS]
+    figure = Figure(figsize=(9.5, 1.7 + 0.34 * max(1, len(plotted))), layout="constrained")
+    axes = figure.subplots()
+    set_figure_title(figure, scaling.title)
+    if not plotted:
+        axes.set_axis_off()
+        axes.text(0, 0.5, scaling.answer, va="center", color=ALERT_COLOUR)
+        return figure
+    max_step_time: Seconds = max(metrics.step_time_s for _, metrics in plotted)
+    unit = extract_unit(format_quantity(max_step_time, "s"))
+    for bar_index, (point, metrics) in enumerate(plotted):
+        _draw_bar(axes, bar_index, point, metrics, unit)
+    names = [format_settings(point.settings) for point, _ in plotted]
+    axes.set_yticks(range(len(plotted)), names)
+    for label, (point, _) in zip(axes.get_yticklabels(), plotted, strict=True):
+        label.set_color(TEXT_COLOUR if point.is_feasible else MUTED_COLOUR)
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(False)
+    axes.set_ylim(len(plotted) - 0.45, -0.55)  # the fastest on top
+    axes.set_xlim(0, 1.22 * convert_to_unit(max_step_time, unit))
+    axes.set_xlabel(f"step time [{unit}]{truncation_note}")
+    handles = [
+        Patch(color=colour, label=name)
+        for component, (name, colour) in COMPONENT_STYLES.items()
+        if any(metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION for _, metrics in plotted)
+    ]
+    figure.legend(handles=handles, loc="outside lower left", ncols=4, handlelength=0.9)
+    return figure
+
+
+def _draw_bar(
+    axes: Axes, bar_index: int, point: SweepPoint, metrics: PointMetrics, unit: str
+) -> None:
+    left = 0.0
+    for component, (_, colour) in COMPONENT_STYLES.items():
+        width = convert_to_unit(getattr(metrics.breakdown, component), unit)
+        if metrics.time_fraction(component) < MIN_VISIBLE_FRACTION:
+            continue
+        axes.barh(
+            bar_index, width, left=left, height=0.72, color=colour, edgecolor="white",
+            linewidth=0.6, alpha=1.0 if point.is_feasible else 0.3,
+        )  # fmt: skip
+        left += width
+    status_text = "" if point.is_feasible else f"  {point.status.replace('_', ' ')}"
+    axes.text(
+        left, bar_index, f"  {format_quantity(metrics.step_time_s, 's')}{status_text}",
+        va="center", color=TEXT_COLOUR if point.is_feasible else ALERT_COLOUR, fontsize=8.5,
+    )  # fmt: skip

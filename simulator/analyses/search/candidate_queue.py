@@ -1,0 +1,188 @@
+"""Generate parallel layouts lazily, in order of their estimated step time.
+
+A large job has millions of layouts, too many to enumerate. A priority queue holds partial layouts,
+keyed by a lower bound on their step time, and expands the one at its head. Timing a layer is the
+expensive part, so the settings that affect it (a `LayerLayout`) are explored by local search from
+several seeds. The search continues from every layout that is nearly as fast as the head of the
+queue.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import Any
+
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.analyses.search.stage_partitions import iter_stage_partitions
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+Candidate = tuple[Layout, LayoutEstimate]
+
+MEMORY_TOLERANCE: Ratio = 1.03
+"""Factor by which a memory estimate may be too high."""
+_NEIGHBOUR_SLACK: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
+_STANDARD_SCHEDULES = frozenset({"1f1b", "interleaved"})
+_BIDIRECTIONAL_SCHEDULES = ("dualpipe", "dualpipe-v", "zb-v")
+_MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
+_MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until one fits
+
+
+class CandidateQueue:
+    """A best-first queue of parallel layouts whose estimated peak memory is within a limit.
+
+    Args:
+        memory_limit: Bytes per GPU.
+        pruned: Counter that is incremented for layouts above the limit.
+    """
+
+    def __init__(self, space: SearchSpace, memory_limit: Bytes, pruned: Counter[str]) -> None:
+        self._space, self._pruned = space, pruned
+        self._memory_limit = MEMORY_TOLERANCE * memory_limit
+        self.estimator = LayoutEstimator(space)
+        # Entries are (priority, tie breaker, action, item). A complete layout has no action.
+        self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
+        self._tie_breaker = count()
+        self._visited: set[LayerLayout] = set()
+        self._best_times: dict[LayerLayout, Seconds] = {}
+        for seed in space.seeds():
+            self._queue_pipeline_sizes(seed)
+        self._max_visited = len(self._visited) + _MAX_LAYOUTS_WITHOUT_FIT
+
+    @property
+    def lower_bound(self) -> Seconds:
+        """A lower bound on the estimated step time of all layouts still in the queue [s]."""
+        return self._queue[0][0] if self._queue else inf
+
+    @property
+    def num_pending(self) -> int:
+        """Number of complete layouts that have been estimated but not yet returned."""
+        return sum(action is None for _, _, action, _ in self._queue)
+
+    def advance(self) -> Candidate | None:
+        """Pop the queue's head: return it if it is a complete layout, otherwise expand it."""
+        _, _, action, payload = heappop(self._queue)
+        if action is None:
+            candidate: Candidate = payload
+            return candidate
+        action(payload)
+        return None
+
+    def stop_local_search(self) -> None:
+        """Stop exploring neighbouring layouts; only those already queued are completed."""
+        self._max_visited = 0
+
+    def _push(self, time: Seconds, action: Callable[[Any], None] | None, payload: Any) -> None:
+        # The counter keeps ties in insertion order and stops tuples from comparing actions.
+        heappush(self._queue, (time, next(self._tie_breaker), action, payload))
+
+    def _queue_pipeline_sizes(self, layer_layout: LayerLayout) -> None:
+        if layer_layout in self._visited:
+            return
+        self._visited.add(layer_layout)
+        for layout in self._space.pipelines(layer_layout):
+            time = self.estimator.lower_bounds(self._space.with_max_interleaving(layout)).time
+            if layout.pipeline > 1:
+                for schedule_name in _BIDIRECTIONAL_SCHEDULES:
+                    variant = layout._replace(schedule=schedule_name)
+                    if self._space.supports(variant, ("schedule",)):
+                        time = min(time, self.estimator.lower_bounds(variant).time)
+            self._push(time / _NEIGHBOUR_SLACK, self._queue_schedules, layout)
+
+    def _queue_schedules(self, layout: Layout) -> None:
+        """Queue a layout with each pipeline schedule, keyed by a lower bound on its step time."""
+        estimator, ideal_pipeline = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
+        shardings = [
+            layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
+        ]
+        memories = [estimator.peak_memory(sharded, ideal_pipeline) for sharded in shardings]
+        min_memory = min(memories, default=inf)
+        if min_memory > self._memory_limit:
+            self._pruned["out of memory"] += len(shardings)
+            self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
+            return
+        overhead = -ideal_pipeline.time + min(
+            estimator.step_time(variant, ideal_pipeline)
+            for sharded, memory in zip(shardings, memories, strict=True)
+            if memory <= self._memory_limit
+            for variant in {sharded, self._space.with_max_interleaving(sharded)}
+        )
+        activation_budget = (
+            self._memory_limit - min_memory + ideal_pipeline.ranks[0].activation_bytes
+        )
+        bounds = {
+            variant: estimator.lower_bounds(variant) for variant in self._space.schedules(layout)
+        }
+        fitting_variants = [
+            variant for variant in bounds if bounds[variant].memory <= activation_budget
+        ]
+        # One standard schedule is completed early, to decide whether the search goes on.
+        standard_variants = [
+            variant
+            for variant in fitting_variants
+            if variant.schedule in _STANDARD_SCHEDULES and variant.chunks <= 4
+        ]
+        early_variants = standard_variants[-1:] or fitting_variants[:1]
+        for variant in fitting_variants:
+            slack = _NEIGHBOUR_SLACK if variant in early_variants else 1
+            self._push(
+                (bounds[variant].time + overhead) / slack, self._queue_complete_layouts, variant
+            )
+
+    def _queue_complete_layouts(self, layout: Layout) -> None:
+        """Queue a layout with each split of layers into stages and each ZeRO sharding option."""
+        for partitioned in self.stage_variants(layout):
+            pipeline_estimate = self.estimator.estimate_layout_pipeline(partitioned)
+            if pipeline_estimate is None:
+                continue
+            min_memory = inf
+            for zero, shard in self._space.shardings(layout):
+                sharded = partitioned._replace(zero=zero, shard=shard)
+                memory = self.estimator.peak_memory(sharded, pipeline_estimate)
+                min_memory = min(min_memory, memory)
+                if memory > self._memory_limit:
+                    self._pruned["out of memory"] += 1
+                    continue
+                time = self.estimator.step_time(sharded, pipeline_estimate)
+                estimate = LayoutEstimate(time, memory, time - pipeline_estimate.time)
+                self._push(time, None, (sharded, estimate))
+                self._queue_neighbours(time, layout)
+                # A layout fits, so raise the cap, unless the search was stopped (0).
+                self._max_visited = self._max_visited and _MAX_LAYER_LAYOUTS
+            if min_memory > self._memory_limit:
+                self._queue_oom_neighbours(pipeline_estimate.time, min_memory, layout)
+
+    def stage_variants(self, layout: Layout) -> list[Layout]:
+        """Return `layout` with each allowed split of transformer blocks into pipeline stages."""
+        options = [*iter_stage_partitions(layout, self.estimator.get_layer_costs(layout))]
+        if not all(map(self._space.respects_pinned_stages, options)):
+            options.append(self._space.with_user_stages(layout))
+        return [
+            variant
+            for variant in dict.fromkeys(options)
+            if self._space.respects_pinned_stages(variant)
+            and (variant.pipeline == 1 or self._space.supports(variant, ("stages", "balance")))
+        ]
+
+    def _queue_oom_neighbours(self, time: Seconds, memory: Bytes, layout: Layout) -> None:
+        """Queue the neighbours of an out-of-memory layout, penalized by its excess memory."""
+        self._queue_neighbours(time * _NEIGHBOUR_SLACK * (memory / self._memory_limit) ** 2, layout)
+
+    def _queue_neighbours(self, time: Seconds, layout: Layout) -> None:
+        """Queue a visit to the layouts adjacent to `layout`, prioritized by its step `time`."""
+        layer_layout = LayerLayout.from_layout(layout)
+        if time < self._best_times.get(layer_layout, inf):
+            self._best_times[layer_layout] = time
+            self._push(time / _NEIGHBOUR_SLACK, self._visit_neighbours, layer_layout)
+
+    def _visit_neighbours(self, layer_layout: LayerLayout) -> None:
+        if self._best_times[layer_layout] and len(self._visited) < self._max_visited:
+            # No time beats 0, so this layout is never expanded again.
+            self._best_times[layer_layout] = 0.0
+            for neighbour in self._space.neighbours(layer_layout):
+                self._queue_pipeline_sizes(neighbour)

@@ -1,0 +1,294 @@
+"""Closed-form cost of data parallelism: model states, collectives and optimizer.
+
+Source: Rajbhandari et al., arXiv:1910.02054, sections 5 and 7 (ZeRO); Zhao et al.,
+arXiv:2304.11277, section 3.2.2 (HSDP).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+
+from rehearsal.simulator.analyses.search.layer_costs import CostColumn, LayerCosts
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.pipeline_estimate import PipelineEstimate, RankMemory
+from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
+    GradBuffer,
+    compressed_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    build_cpu_optimizer_step,
+    ddp_bucket_bytes_per_param,
+    optimizer_temp_bytes,
+    optimizer_traffic_per_param,
+    unsharded_state_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
+from rehearsal.topologies.units import Bytes, Count, Seconds
+
+
+class ShardingEstimate:
+    """Estimates data-parallel time and memory for one device mesh, ZeRO stage and shard size.
+
+    Collectives are timed on first use, because most layouts run out of memory. Pairs of values are
+    for dense and for expert parameters.
+
+    Args:
+        costs: The layer costs, of which only the parameter counts are used.
+        get_cost_model: Returns the cost model for the plan's mesh.
+    """
+
+    def __init__(
+        self, plan: ResolvedPlan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
+    ) -> None:
+        self._plan, self._get_cost_model = plan, get_cost_model
+        self._sharding = sharding = get_sharding_config(plan)
+        self._zero_stage = sharding.zero_stage if sharding else 0
+        self._grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+        self._dtype_bytes = get_dtype_bytes(plan.training.precision)
+        self._shard_sizes = (
+            (sharding.num_shards, sharding.num_expert_shards) if sharding else (1, 1)
+        )
+        if sharding:
+            self._state_bytes_per_param = tuple(
+                sum(sharded_state_bytes(plan, sharding, sharding.zero_stage, for_experts=is_expert))
+                for is_expert in (False, True)
+            )
+        else:
+            unsharded_bytes = sum(unsharded_state_bytes(plan))
+            has_buckets = plan.parallelism.num_replicas > 1
+            self._state_bytes_per_param = (
+                unsharded_bytes + has_buckets * ddp_bucket_bytes_per_param(plan),
+                unsharded_bytes,
+            )
+        self._update_bytes_per_param = optimizer_temp_bytes(plan)
+        block_costs = costs.prefix_sums[costs.block_end] - costs.prefix_sums[costs.block_start]
+        self._params_per_block = max(
+            float(block_costs[CostColumn.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
+        )
+        total_params = max(float(costs.total[CostColumn.PARAMETERS]), 1.0)
+        self._expert_fraction = float(costs.total[CostColumn.EXPERT_PARAMETERS]) / total_params
+        bucket_params = max(
+            plan.synchronization.bucket / self._grad_dtype_bytes, self._params_per_block
+        )
+        stage_params = total_params / plan.parallelism.pipeline
+        self._mean_rank = RankMemory(0.0, stage_params, stage_params * self._expert_fraction)
+        self._params_per_collective = (
+            min(bucket_params, stage_params) if plan.synchronization.overlap else stage_params
+        )
+        frozen_block_bytes = float(block_costs[CostColumn.FROZEN_BYTES]) / max(costs.num_blocks, 1)
+        self._gathered_block_bytes = self._dtype_bytes * self._params_per_block + frozen_block_bytes
+        if self._zero_stage == 3:
+            self._params_per_collective = self._gathered_block_bytes / self._dtype_bytes
+
+    def _reduces_every_microbatch(self, num_microbatches: int) -> bool:
+        is_requested = self._plan.parallelism.reduce_each
+        if is_requested is None:
+            is_requested = self._plan.parallelism.pipeline == 1
+        return self._zero_stage > 1 and (is_requested or num_microbatches == 1)
+
+    def _num_updated_params(self, rank: RankMemory) -> Count:
+        num_dense_params = rank.num_parameters - rank.num_expert_parameters
+        return (
+            num_dense_params / self._shard_sizes[0]
+            + rank.num_expert_parameters / self._shard_sizes[1]
+        )
+
+    def _frozen_bytes(self, rank: RankMemory) -> Bytes:
+        """Return the size of one GPU's shard of a rank's frozen weights [B]."""
+        if self._plan.training.offload_parameters:
+            return 0.0
+        dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
+        dense_bytes = rank.frozen_bytes - rank.frozen_expert_bytes
+        return dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
+
+    def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
+        """Return the peak size of all tensors on the GPU that needs most memory [B]."""
+        num_microbatches, unsharded_grad_bytes = pipeline.num_microbatches, 0.0
+        if self._zero_stage > 1 and not self._reduces_every_microbatch(num_microbatches):
+            # Unsharded gradients accumulate until the last micro-batch.
+            num_chunks = layout.num_stages // layout.pipeline
+            has_many_microbatches = (
+                layout.pipeline == 1 or num_microbatches > min(num_chunks, 2) * layout.pipeline
+            )
+            unsharded_fraction = has_many_microbatches if self._zero_stage == 3 else 1 / num_chunks
+            unsharded_grad_bytes = (
+                unsharded_fraction * self._grad_dtype_bytes * (1 - 1 / self._shard_sizes[1])
+            )
+        elif not self._zero_stage and num_microbatches == layout.pipeline == 1:
+            # Negative: if gradients are freed between steps, they are absent at the activation
+            # peak.
+            unsharded_grad_bytes = -self._grad_dtype_bytes * frees_gradients(self._plan)
+        # FSDP holds the current block and the prefetched one.
+        gathered_bytes = 2 * self._gathered_block_bytes if self._zero_stage == 3 else 0.0
+        return max(
+            self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
+            + self._state_bytes_per_param[1] * rank.num_expert_parameters
+            + self._frozen_bytes(rank)
+            + max(
+                rank.activation_bytes + gathered_bytes + unsharded_grad_bytes * rank.num_parameters,
+                self._update_bytes_per_param * self._num_updated_params(rank),
+            )
+            for rank in pipeline.ranks
+        )
+
+    def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
+        """Return the step time, including data parallelism and the optimizer [s]."""
+        parallelism, num_microbatches = self._plan.parallelism, pipeline.num_microbatches
+        largest_rank = max(pipeline.ranks, key=lambda rank: rank.num_parameters)
+        reduce_rate, hsdp_rate, gather_rate = self._collective_times_for_rank(largest_rank)
+        time = pipeline.time + self._update_time_per_param * self._num_updated_params(largest_rank)
+        if self._zero_stage > 1:  # passes with collectives between their layers do not pair
+            time += pipeline.hidden_time
+        forward, backward = pipeline.forward_time, pipeline.backward_time
+        num_chunks = layout.num_stages // layout.pipeline
+        overlaps = self._plan.synchronization.overlap
+        num_params = largest_rank.num_parameters
+        num_slots = num_microbatches + (layout.pipeline - 1) / num_chunks  # includes the bubble
+        if self._zero_stage == 3:
+            has_prefetch, sharding = parallelism.prefetch > 0, self._sharding
+            assert sharding
+            # Frozen weights are gathered, but have no gradients to reduce.
+            trainable_bytes = self._dtype_bytes * max(num_params, 1.0)
+            gather_rate *= 1 + largest_rank.frozen_bytes / trainable_bytes
+            regathers = parallelism.reshard and not sharding.keeps_params_after_backward
+            forward_rate, regather_rate = gather_rate, gather_rate * regathers
+            if sharding.keeps_params_until_step_end and not parallelism.reshard:
+                forward_rate = gather_rate / num_microbatches  # one gather per step
+            backward_rate = regather_rate
+            if self._reduces_every_microbatch(num_microbatches):
+                backward_rate = max(regather_rate + reduce_rate, hsdp_rate)
+            extra_time = self._exposed_time(forward_rate, num_params, forward * has_prefetch)
+            extra_time += self._exposed_time(
+                backward_rate, num_params, backward * (has_prefetch or overlaps)
+            )
+            time += num_slots * extra_time
+            if self._reduces_every_microbatch(num_microbatches):
+                return time
+            backward = max(backward - regather_rate * num_params, 0.0)
+        else:
+            overlap_window = forward * parallelism.overlap_gather
+            # With overlap, each rank starts to gather when a micro-batch reaches it.
+            *_, mean_gather_rate = self._collective_times_for_rank(self._mean_rank)
+            chunk_params = self._mean_rank.num_parameters / num_chunks
+            chunk_gather_time = self._exposed_time(
+                mean_gather_rate, chunk_params, forward / num_chunks
+            )
+            staggered_gather_time = layout.pipeline * chunk_gather_time * parallelism.overlap_gather
+            time += max(
+                self._exposed_time(gather_rate, num_params, overlap_window), staggered_gather_time
+            )
+        reduce_rate = max(reduce_rate, hsdp_rate) if overlaps else reduce_rate + hsdp_rate
+        if self._reduces_every_microbatch(num_microbatches):
+            overlap_window = (forward + backward) * overlaps
+            time += (num_microbatches - 1) * self._exposed_time(
+                reduce_rate, num_params, overlap_window, has_tail=False
+            )
+        elif num_chunks > 1 and self._sharding and self._sharding.reduces_after_each_run:
+            num_rounds = num_microbatches / layout.pipeline
+            overlap_window = layout.pipeline * (forward + backward) * overlaps
+            time += (num_rounds - 1) * self._exposed_time(
+                reduce_rate, num_params, overlap_window, has_tail=False
+            )
+        # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
+        num_params = pipeline.ranks[0].num_parameters
+        reduce_rate, hsdp_rate, _ = self._collective_times_for_rank(pipeline.ranks[0])
+        reduce_rate = max(reduce_rate, hsdp_rate) if overlaps else reduce_rate + hsdp_rate
+        # With virtual stages, a chunk's gradients are final up to a round earlier.
+        lead_time = (
+            (num_chunks - 1) * min(layout.pipeline, num_microbatches) * (backward + forward / 2)
+        )
+        return time + self._exposed_time(
+            reduce_rate, num_params, (backward + lead_time) / num_chunks * overlaps
+        )
+
+    def _exposed_time(
+        self,
+        time_per_param: Seconds,
+        num_params: Count,
+        compute_time: Seconds,
+        *,
+        has_tail: bool = True,
+    ) -> Seconds:
+        """Return the time that collectives add to the compute that overlaps them.
+
+        If `has_tail` is set, one of the collectives cannot overlap with anything.
+        """
+        total_time = time_per_param * num_params
+        tail_time = time_per_param * min(self._params_per_collective, num_params) * has_tail
+        hidden_time = min(total_time - tail_time, compute_time)
+        return total_time - hidden_time * self._overlap_efficiency
+
+    @cached_property
+    def _overlap_efficiency(self) -> float:
+        return 1 / (1 + self._get_cost_model().profile.overlap_slowdown)
+
+    @cached_property
+    def _update_time_per_param(self) -> Seconds:
+        plan, cost_model = self._plan, self._get_cost_model()
+        if plan.training.has_cpu_optimizer:
+            step = build_cpu_optimizer_step(plan, self._params_per_collective)
+            return cost_model.item_timing(step, "step").device_time / self._params_per_collective
+        return optimizer_traffic_per_param(plan) / cost_model.copy_bandwidth
+
+    def _collective_times_for_rank(self, rank: RankMemory) -> list[Seconds]:
+        """Return each collective's time per parameter for a rank's mix of dense and expert ones."""
+        expert_fraction = rank.num_expert_parameters / max(rank.num_parameters, 1.0)
+        return [
+            dense + expert_fraction * (expert - dense)
+            for dense, expert in self._collective_times_per_param
+        ]
+
+    @cached_property
+    def _collective_times_per_param(self) -> list[tuple[Seconds, Seconds]]:
+        """Time of each data-parallel collective per dense and per expert parameter [s].
+
+        The entries are the gradient reduction, HSDP's all-reduce and the all-gather.
+        """
+        sharding, num_params, no_cost = self._sharding, self._params_per_collective, (0.0, 0.0)
+        gradients = GradBuffer(num_params, self._grad_dtype_bytes)
+        grad_bytes = compressed_bytes(self._plan.synchronization, gradients)
+        if sharding is None:
+            all_reduce = self._collective_time_per_param(
+                "all-reduce", ("data", "expert-data"), grad_bytes
+            )
+            return [all_reduce, no_cost, no_cost]
+        axes: tuple[Axis, Axis] = ("shard", sharding.expert_axis)
+        pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
+        hsdp_all_reduce = no_cost
+        if sharding.num_shard_replicas > 1:
+            shard_fraction = (
+                self._num_updated_params(self._mean_rank) / self._mean_rank.num_parameters
+            )
+            message = Message("gradients", "all-reduce", "replicate", grad_bytes * shard_fraction)
+            time_per_param = self._get_cost_model().message_time(message) / (
+                num_params * shard_fraction
+            )
+            hsdp_all_reduce = (
+                time_per_param / self._shard_sizes[0],
+                time_per_param / self._shard_sizes[1],
+            )
+        gather = self._collective_time_per_param("all-gather", axes, self._dtype_bytes * num_params)
+        return [self._collective_time_per_param(pattern, axes, grad_bytes), hsdp_all_reduce, gather]
+
+    def _collective_time_per_param(
+        self, pattern: Pattern, axes: tuple[Axis, Axis], num_bytes: Bytes
+    ) -> tuple[Seconds, Seconds]:
+        """Return one collective's time per dense and per expert parameter [s]."""
+        message_time, expert_fraction = self._get_cost_model().message_time, self._expert_fraction
+        dense_time, expert_time = (
+            param_fraction
+            and message_time(Message("states", pattern, axis, num_bytes * param_fraction))
+            / param_fraction
+            for axis, param_fraction in zip(
+                axes, (1 - expert_fraction, expert_fraction), strict=True
+            )
+        )
+        num_params = self._params_per_collective
+        return float(dense_time) / num_params, float(expert_time) / num_params

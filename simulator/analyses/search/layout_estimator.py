@@ -1,0 +1,247 @@
+"""Fast step time and memory estimates that decide which layouts are simulated first.
+
+The engines' cost models time the layers and collectives, and closed forms combine them. Everything
+else (link contention, slow nodes, the exchanges of asynchronous schemes) is treated as free, so an
+estimate is optimistic and excludes no layout. Estimates are never shown to the user.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.search.data_parallel_estimate import ShardingEstimate
+from rehearsal.simulator.analyses.search.layer_costs import (
+    CostColumn,
+    CostRowCache,
+    LayerCosts,
+    compute_layer_costs,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.pipeline_estimate import (
+    PAIRED_OVERLAP_FRACTION,
+    PipelineConditions,
+    PipelineEstimate,
+    RankMemory,
+    estimate_pipeline,
+)
+from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.analyses.search.stage_partitions import get_blocks_per_stage
+from rehearsal.simulator.lowering.stage_lowering import sends_activation_shards
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.step.job import build_cost_model, plan_straggler_factor
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+_BUBBLE_LOWER_BOUND: Ratio = 0.9  # relative to the bubble with equal stages
+_ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
+
+
+class LayoutEstimate(NamedTuple):
+    """Estimated step time, peak memory per GPU, and time added by data parallelism."""
+
+    time: Seconds
+    memory: Bytes
+    dp_overhead: Seconds = 0.0
+
+
+class LayoutEstimator:
+    """Estimates step time and peak memory of parallel layouts, caching what they share."""
+
+    def __init__(self, space: SearchSpace) -> None:
+        self._space = space
+        self._cost_models: dict[tuple[object, ...], CostModel] = {}
+        self._mesh_cost_models: dict[tuple[object, ...], CostModel] = {}
+        self._layer_costs: dict[tuple[object, ...], LayerCosts] = {}
+        self._shardings: dict[tuple[object, ...], ShardingEstimate] = {}
+        self._cost_row_cache: CostRowCache = {}
+        self._straggler_factors: dict[int, Ratio] = {}
+        self._sends_shards: dict[int, bool] = {}
+        self._send_times: dict[tuple[object, ...], Seconds] = {}
+
+    def __call__(self, layout: Layout) -> LayoutEstimate | None:
+        """Estimate a layout's step time and memory; None if its stage split is invalid."""
+        pipeline_estimate = self.estimate_layout_pipeline(layout)
+        if pipeline_estimate is None:
+            return None
+        time = self.step_time(layout, pipeline_estimate)
+        return LayoutEstimate(
+            time, self.peak_memory(layout, pipeline_estimate), time - pipeline_estimate.time
+        )
+
+    def get_layer_costs(self, layout: Layout) -> LayerCosts:
+        """Return the time and memory of each model layer under the parallel layout."""
+        cache_key = (LayerLayout.from_layout(layout), layout.pipeline > 1)
+        if cache_key not in self._layer_costs:
+            self._layer_costs[cache_key] = self._compute_layer_costs(layout)
+        return self._layer_costs[cache_key]
+
+    def _compute_layer_costs(self, layout: Layout) -> LayerCosts:
+        # Some libraries use other kernels in a pipeline; the others share the costs.
+        canonical_layout = layout._replace(
+            schedule="1f1b", chunks=1, zero=0, shard=None, stages=None, overlap_passes=None
+        )
+        template_plan = self._space.get_template(canonical_layout)
+        cache_key = (LayerLayout.from_layout(layout), _calibration_profile_key(template_plan))
+        if cache_key not in self._layer_costs:
+            plan = self._freeze_layout(canonical_layout)
+            self._layer_costs[cache_key] = compute_layer_costs(
+                plan, self._get_cost_model(plan.source), self._cost_row_cache
+            )
+        return self._layer_costs[cache_key]
+
+    def lower_bounds(self, layout: Layout) -> LayoutEstimate:
+        """Return lower bounds on step time and activation memory over all stage splits and ZeRO."""
+        layer_costs = self.get_layer_costs(layout)
+        num_microbatches = self._space.count_microbatches(layout)
+        model_costs, pp_size = layer_costs.total, layout.pipeline
+        pass_time = model_costs[CostColumn.FORWARD] + model_costs[CostColumn.BACKWARD]
+        if self._space.get_template(layout).parallelism.overlaps_passes:
+            compute_time = model_costs[CostColumn.COMPUTE]
+            pass_time -= PAIRED_OVERLAP_FRACTION * min(compute_time, pass_time - compute_time)
+        exposed_time = pass_time
+        if SCHEDULES[layout.schedule].splits_backward:
+            exposed_time = model_costs[CostColumn.FORWARD] / 2
+
+        bubble_time = exposed_time * (pp_size - 1) / layout.num_stages * _BUBBLE_LOWER_BOUND
+        num_in_flight = (
+            num_microbatches if layout.schedule == "gpipe" else min(num_microbatches, pp_size)
+        )
+        activation_bytes = (
+            layer_costs.prefix_sums[layer_costs.block_end, CostColumn.SAVED_ACTIVATIONS]
+            * num_in_flight
+        )
+        if SCHEDULES[layout.schedule].splits_backward:
+            wgrad_bytes = model_costs[CostColumn.WGRAD_ACTIVATIONS] * min(
+                num_microbatches, pp_size / 2
+            )
+            activation_bytes = max(activation_bytes, wgrad_bytes)
+        imbalance_factor = _ACTIVATION_LOWER_BOUND if pp_size > 1 else 1.0
+        busy_time = num_microbatches * max(pass_time, model_costs[CostColumn.HOST_TIME]) / pp_size
+        memory = imbalance_factor * activation_bytes / pp_size
+        return LayoutEstimate(float(busy_time + bubble_time), float(memory))
+
+    def estimate_ideal_pipeline(self, layout: Layout) -> PipelineEstimate:
+        """Estimate pipeline time and memory per rank as if all stages were equally large."""
+        mean_costs = (self.get_layer_costs(layout).total / layout.pipeline).tolist()
+        time, memory, _ = self.lower_bounds(layout)
+        rank_load = RankMemory(
+            memory, mean_costs[CostColumn.PARAMETERS], mean_costs[CostColumn.EXPERT_PARAMETERS]
+        )
+        num_microbatches = self._space.count_microbatches(layout)
+        forward, backward = mean_costs[CostColumn.FORWARD], mean_costs[CostColumn.BACKWARD]
+        backward = max(backward, mean_costs[CostColumn.HOST_TIME] - forward)
+        return PipelineEstimate(time, 0.0, num_microbatches, forward, backward, (rank_load,))
+
+    def estimate_layout_pipeline(self, layout: Layout) -> PipelineEstimate | None:
+        """Estimate a layout's pipeline time and memory per rank; None if its stages are invalid."""
+        layer_costs = self.get_layer_costs(layout)
+        blocks_per_stage = get_blocks_per_stage(layout, layer_costs)
+        if blocks_per_stage is None:
+            return None
+        stage_costs, boundary_bytes = layer_costs.stage_costs(blocks_per_stage)
+        template_plan = self._space.get_template(layout)
+        num_microbatches = self._space.count_microbatches(layout)
+        if num_microbatches not in self._straggler_factors:
+            plan = self._freeze_layout(layout)
+            self._straggler_factors[num_microbatches] = plan_straggler_factor(
+                plan, self._get_cost_model(plan.source).profile, num_microbatches
+            )
+        send_time = 0.0
+        if layout.pipeline > 1:
+            # The space keeps its templates alive, so their IDs are stable.
+            if id(template_plan) not in self._sends_shards:
+                plan = self._freeze_layout(layout)
+                self._sends_shards[id(template_plan)] = sends_activation_shards(plan)
+            num_shards = layout.tensor if self._sends_shards[id(template_plan)] else 1
+            send_time = self._send_time(layout, round(boundary_bytes.mean() / num_shards))
+        parallelism = template_plan.parallelism
+        slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
+        conditions = PipelineConditions(
+            num_microbatches,
+            self._straggler_factors[num_microbatches],
+            send_time,
+            slowdown / (1 + slowdown),
+            not parallelism.overlaps_sends,
+            parallelism.overlaps_passes,
+        )
+        return estimate_pipeline(layout, layer_costs, stage_costs, conditions)
+
+    def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
+        """Return peak memory per GPU, with allocator and context overhead [B]."""
+        calibration_profile = self._get_cost_model(self._space.get_template(layout)).profile
+        tensor_bytes = self._get_sharding_estimate(layout).peak_tensor_bytes(layout, pipeline)
+        return (
+            1 + calibration_profile.allocator_share
+        ) * tensor_bytes + calibration_profile.device_overhead
+
+    def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
+        """Return a layout's estimated step time, with data parallelism and the optimizer [s]."""
+        return self._get_sharding_estimate(layout).step_time(layout, pipeline)
+
+    def _send_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
+        """Return the mean time of a send to the nearest and the farthest stage [s]."""
+        dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
+        cache_key = (*_mesh_key(dense_layout), num_bytes)
+        if cache_key not in self._send_times:
+            cost_model = self._get_mesh_cost_model(dense_layout)
+            nearest_time, farthest_time = (
+                cost_model.message_time(Message("send", "send", "pipeline", num_bytes, (0, rank)))
+                for rank in (1, layout.pipeline - 1)
+            )
+            self._send_times[cache_key] = float(nearest_time + farthest_time) / 2
+        return self._send_times[cache_key]
+
+    def _get_sharding_estimate(self, layout: Layout) -> ShardingEstimate:
+        cache_key = (*_mesh_key(layout), layout.zero)
+        if cache_key not in self._shardings:
+            self._shardings[cache_key] = ShardingEstimate(
+                self._freeze_layout(layout),
+                self.get_layer_costs(layout),
+                partial(self._get_mesh_cost_model, layout),
+            )
+        return self._shardings[cache_key]
+
+    def _get_mesh_cost_model(self, layout: Layout) -> CostModel:
+        cache_key = _mesh_key(layout)
+        if cache_key not in self._mesh_cost_models:
+            plan = self._space.build_unvalidated_plan(layout)
+            dims = plan.parallelism.parallel_dims
+            self._mesh_cost_models[cache_key] = replace(self._get_cost_model(plan), dims=dims)
+        return self._mesh_cost_models[cache_key]
+
+    def _freeze_layout(self, layout: Layout) -> ResolvedPlan:
+        """Return one worker's resolved plan with `layout` applied and no automatic choices."""
+        return freeze_plan(self._space.build_unvalidated_plan(layout))
+
+    def _get_cost_model(self, plan: Plan) -> CostModel:
+        """Return a cost model for the plan's calibration profile; callers set its device mesh."""
+        cache_key = _calibration_profile_key(plan)
+        if cache_key not in self._cost_models:
+            # A template is not validated, so its derived sizes can still be 0.
+            parallelism = plan.parallelism.with_derived(data=plan.parallelism.data or 1)
+            batch = plan.batch.with_derived(micro=plan.batch.micro or 1)
+            plan = plan.model_copy(update={"parallelism": parallelism, "batch": batch})
+            sync_config = plan.synchronization.with_derived(scheme="all-reduce")
+            synchronous_plan = plan.model_copy(update={"synchronization": sync_config})
+            # `plan` is a layout's. The cluster is built first, because it depends on the scheme.
+            cost_model = build_cost_model(replace(freeze_plan(plan), source=synchronous_plan))
+            # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
+            self._cost_models[cache_key] = replace(cost_model, straggler_factor=1.0)
+        return self._cost_models[cache_key]
+
+
+def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:
+    """Return the plan settings that vary in a search and change the calibration profile."""
+    has_hooks = plan.training.library == "deepspeed" and plan.parallelism.zero == 3
+    return plan.model.kernels, plan.moe_dispatcher, has_hooks
+
+
+def _mesh_key(layout: Layout) -> tuple[object, ...]:
+    """Return the fields that decide which GPUs form each process group."""
+    return layout[:6], layout.expert_tensor, layout.order, layout.shard

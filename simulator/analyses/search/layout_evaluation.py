@@ -1,0 +1,167 @@
+"""Validate a parallel layout, check that it fits in memory, and predict its step time."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.training_budget import compute_run_metrics
+from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.worker_layout import even_worker_layout
+from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
+from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
+from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Bytes, Count, Seconds
+
+_MIN_PREDICTION_WORK: Count = 200
+_CHECK_WORK: Count = 100
+_MAX_SIMULATED_WORK: Count = 10_000  # above this, a topology graph may take minutes
+_PASSES_PER_ZERO3_LAYER = 2
+_PASSES_PER_OVERLAPPED_LAYER = 6  # when forward and backward passes overlap
+
+
+class LayoutCheck(NamedTuple):
+    """The reason for rejecting a layout, if any, and its peak memory if known."""
+
+    problem: str
+    memory: Bytes = inf
+
+
+class LayoutEvaluator:
+    """Validates and predicts parallel layouts of one plan, counting the simulation work.
+
+    Fields:
+        work_done: Simulated passes of a micro-batch through a stage so far. Unlike CPU time, this
+            measure is the same on every machine.
+    """
+
+    def __init__(self, request: SearchRequest, predictions: PointEvaluator) -> None:
+        self._request, self._predictions = request, predictions
+        self._num_blocks = request.resolved.built_model.num_blocks
+        self.work_done: Count = 0
+
+    def check(self, layout: Layout) -> LayoutCheck:
+        """Validate a layout and compute its memory, which is faster than timing it."""
+        request = self._request
+        self.work_done += _CHECK_WORK
+        try:
+            plan = request.plan.replace(layout_overrides(request.plan, layout))
+            if request.library and (issues := check_library_support(plan)):
+                return LayoutCheck(f"not launchable: {issues[0].problem}")
+            worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
+            worst_device = find_worst_device(worker_plan, stops_at_oom=True)
+        except PlanError as error:
+            return LayoutCheck(f"invalid: {error.faults[0].key}")
+        except RehearsalError as error:
+            return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
+        memory = worst_device.utilization * request.capacity
+        return LayoutCheck("out of memory" if memory > request.memory_limit else "", memory)
+
+    def predict(self, layout: Layout) -> SweepPoint:
+        """Predict a layout's step time; long simulations on a network topology are approximated."""
+        is_long = self.estimate_work(layout) > _MAX_SIMULATED_WORK
+        method = FastEstimate(max_overlap=inf) if is_long else FastEstimate()
+        return self._run_prediction(layout, method)
+
+    def simulate(self, layout: Layout) -> SweepPoint:
+        """Predict a layout's step time with the event engine, never with an approximation."""
+        return self._run_prediction(layout, "event")
+
+    def _run_prediction(self, layout: Layout, method: PredictionMethod) -> SweepPoint:
+        plan = self._request.plan
+        self.work_done += self.estimate_work(layout)
+        num_devices = layout.nodes * plan.cluster.devices_per_node
+        request = PointRequest(
+            plan, layout.settings, layout_overrides(plan, layout), method, num_devices
+        )
+        ((_, point),) = self._predictions.evaluate([request])
+        return point
+
+    def estimate_work(self, layout: Layout) -> Count:
+        """Estimate how many micro-batch passes through a stage predicting `layout` simulates."""
+        plan = self._request.plan
+        num_microbatches = plan.batch.global_ // (layout.micro * layout.data)
+        num_truncated = num_simulated_microbatches(
+            plan.cluster, layout.schedule, layout.pipeline, num_microbatches
+        )
+        # If a short step does not reach a steady state, the whole step is simulated.
+        expected_microbatches = (num_truncated + num_microbatches) / 2
+        passes_per_microbatch = layout.num_stages
+        if layout.zero == 3:
+            passes_per_microbatch = max(
+                passes_per_microbatch, _PASSES_PER_ZERO3_LAYER * self._num_blocks
+            )
+        if layout.is_paired:
+            passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * self._num_blocks
+        return max(expected_microbatches * passes_per_microbatch, _MIN_PREDICTION_WORK)
+
+
+def _single_worker_plan(plan: Plan) -> Plan:
+    """Return one worker's plan for an asynchronous or local-update scheme."""
+    sync_config = plan.synchronization
+    if not sync_config.spec.has_independent_workers or sync_config.has_threads:
+        return plan
+    worker_layout = even_worker_layout(plan.cluster, sync_config.workers or plan.parallelism.data)
+    # Schemes differ in where the optimizer is; the prediction decides.
+    return build_worker_plan(
+        plan.replace(HOMOGENEOUS_OVERRIDES), worker_layout, has_optimizer=False
+    )
+
+
+def step_time(point: SweepPoint) -> Seconds:
+    """Return the step time of a predicted layout [s]."""
+    assert point.measures
+    return point.measures.step_time_s
+
+
+def is_estimate(point: SweepPoint) -> bool:
+    """Whether a layout's step time ignores contention between its collectives."""
+    return point.measures is not None and point.measures.is_estimate
+
+
+def _scaled_peak_memory(point: SweepPoint, request: SearchRequest) -> Bytes:
+    """Return peak memory, scaled to the plan's GPU type on heterogeneous nodes [B]."""
+    metrics = point.measures
+    if metrics is None or not point.is_feasible:
+        return inf
+    return metrics.memory_peak_bytes / metrics.memory_capacity_bytes * request.capacity
+
+
+def fits_memory(point: SweepPoint, request: SearchRequest) -> bool:
+    """Whether a layout's peak memory leaves the requested fraction of GPU memory free."""
+    return _scaled_peak_memory(point, request) <= request.memory_limit
+
+
+def fits_with_error_margin(point: SweepPoint, request: SearchRequest) -> bool:
+    """Whether a layout fits in GPU memory even if its peak memory is underestimated."""
+    return _scaled_peak_memory(point, request) <= request.safe_memory_limit
+
+
+def is_launchable(point: SweepPoint, request: SearchRequest) -> bool:
+    """Whether the requested training library, if any, supports the point's layout."""
+    return not (request.library and point.plan and check_library_support(point.plan))
+
+
+def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float, float]:
+    """Return the key that ranks layouts by the search objective; smaller is better."""
+    metrics = point.measures
+    assert metrics is not None
+    time, num_devices = metrics.step_time_s, metrics.devices
+    match request.objective:
+        case "time":
+            return time, num_devices
+        case "throughput":
+            return num_devices / metrics.samples_per_s, num_devices
+        case "devices":
+            return num_devices, time
+        case "days" | "money" | "energy" as metric_name:
+            return compute_run_metrics(point)._asdict()[metric_name], num_devices

@@ -1,0 +1,419 @@
+"""Find the fastest layout on a given number of nodes, with few predictions.
+
+The most promising candidate is predicted next, and each prediction corrects the estimates of
+similar candidates. When no candidate is expected to beat the best layout, all single changes to
+that layout become candidates too. The search ends when none of them is an improvement.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from operator import ne
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.search.candidate_queue import MEMORY_TOLERANCE, CandidateQueue
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    LayoutEvaluator,
+    fits_with_error_margin,
+    step_time,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+
+NUM_ALTERNATIVES = 3
+"""Layouts of different families that a search tries to offer."""
+MAX_WORK: Count = 600_000
+"""Work after which a search without a time budget stops; see `LayoutEvaluator.work_done`."""
+
+_CORRECTION_DECAY: Ratio = 0.8  # per field in which two layouts differ
+_MIN_CORRECTION: Ratio = 0.97  # a prediction further below its estimate is an outlier
+_IMPROVEMENT_RATIO: Ratio = 0.995  # of the best time; faster candidates are always predicted
+# Estimates can be too high, so a few slower candidates are explored as well. The margin is wider if
+# nothing similar has been predicted.
+_EXPLORATION_RATIO: Ratio = 1.06
+_NEAR_EXPLORATION_RATIO: Ratio = 1.01
+_EXPLORATION_BUDGET: Count = 48_000
+_MAX_EXPLORATIONS = 8
+_NEIGHBOUR_BUDGET: Count = 64_000  # for single changes that are not expected to win
+_MAX_NEIGHBOURS = 40
+_TYPICAL_ESTIMATE_ERROR: Ratio = 0.1
+_MAX_HIDDEN_DP_FRACTION: Ratio = 0.6
+_MAX_PREDICTION_WORK: Count = 60_000  # applies only without a time budget
+_WORK_PER_SECOND = 10_000  # roughly
+_LONG_IMPROVEMENT_RATIO: Ratio = 0.99  # a long prediction must promise a larger gain
+_LONG_PREDICTION_WORK: Count = 40_000
+_LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may prune long ones
+_MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
+_MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
+_MAX_NEAR_OOM_LAYOUTS = 2
+_MAX_TRIES = 12  # to find one alternative or one risky layout
+
+
+class SearchLimit(NamedTuple):
+    """When a search stops: at a `time.monotonic` deadline, or after simulating enough passes."""
+
+    deadline: Seconds = inf
+    work: Count = inf
+
+
+@dataclass(slots=True)
+class _PendingCandidate:
+    """An unpredicted layout, with the estimation error of the most similar predicted one."""
+
+    layout: Layout
+    estimate: LayoutEstimate
+    work: Count
+    distance: int = len(Layout._fields) + 1
+    correction: Ratio = 1.0
+
+
+@dataclass(slots=True)
+class SearchState:
+    """The layouts that a search has predicted or pruned so far.
+
+    Fields:
+        points: The predicted layouts.
+        pruned: The number of other layouts, by reason.
+        is_complete: False if any search stopped at its `SearchLimit`.
+    """
+
+    points: dict[Layout, SweepPoint] = field(default_factory=dict)
+    pruned: Counter[str] = field(default_factory=Counter)
+    is_complete: bool = True
+
+
+class LayoutOptimizer:
+    """Finds the fastest layouts for one node count and adds them to a `SearchState`."""
+
+    def __init__(
+        self, request: SearchRequest, nodes: int, evaluator: LayoutEvaluator, state: SearchState
+    ) -> None:
+        self._request, self._evaluator, self._state = request, evaluator, state
+        self._space = SearchSpace(request, nodes)
+        self._candidates = CandidateQueue(self._space, request.memory_limit, state.pruned)
+        self._pool: list[_PendingCandidate] = []
+        self._near_oom: list[_PendingCandidate] = []
+        self._seen: set[Layout] = set()
+        self._corrections: list[tuple[Layout, Ratio]] = []
+        # Ratio of prediction to estimate, by `_formula_key` and for unseen keys.
+        self._base_corrections: dict[tuple[bool, ...], Ratio] = {}
+        self._default_correction: Ratio = 1.0
+        self._is_lockstep = not request.plan.is_run
+        self._step_times: dict[Layout, Seconds] = {}  # of the layouts that fit safely
+        self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
+        self._refined_layout: Layout | None = None
+        # Ratios of peak memory to its estimate, for layouts with similar activations.
+        self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
+        self._limit = SearchLimit()
+        self._on_predict: Callable[[Layout], None] = lambda _: None
+
+    def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
+        """Find the best layout, then alternatives, then faster layouts close to OOM."""
+        self._limit, self._on_predict = limit, on_predict
+        self._find_best()
+        self._candidates.stop_local_search()
+        self._find_alternatives()
+        self._find_near_oom_layouts()
+        self._find_best()  # either may have come across a better layout
+        num_pending = len(self._pool) + self._candidates.num_pending
+        reason = "estimated to be slower" if self._state.is_complete else "not predicted"
+        self._state.pruned[reason] += num_pending
+        self._state.pruned["close to OOM"] += len(self._near_oom)
+
+    def _find_best(self) -> None:
+        """Predict candidate layouts until none is expected to beat the fastest so far."""
+        while not self._must_stop():
+            margin = _EXPLORATION_RATIO if self._exploration_budget > 0 else _IMPROVEMENT_RATIO
+            pool_entry = self._pop_candidate(self._best_time * margin, self._may_beat_best)
+            best_layout = min(self._step_times, key=self._step_times.__getitem__, default=None)
+            if not pool_entry and best_layout and best_layout != self._refined_layout:
+                self._refined_layout = best_layout
+                self._try_single_changes(best_layout)
+                continue
+            # Long predictions come last: the others may have ruled them out by then.
+            pool_entry = pool_entry or self._pop_candidate(
+                self._best_time * _LONG_IMPROVEMENT_RATIO, lambda _: True
+            )
+            if pool_entry is None:
+                return
+            if self._step_times and not self._can_afford(pool_entry):
+                self._state.is_complete = False
+                self._state.pruned["too long to predict"] += 1
+                continue
+            self._predict(pool_entry, self._request.safe_memory_limit)
+
+    def _can_afford(self, pool_entry: _PendingCandidate) -> bool:
+        """Whether predicting a candidate is expected to end within the time and work limits."""
+        remaining_work = (self._limit.deadline - time.monotonic()) * _WORK_PER_SECOND
+        if not self._request.budget:
+            remaining_work = _MAX_PREDICTION_WORK
+        return pool_entry.work <= min(remaining_work, self._limit.work - self._evaluator.work_done)
+
+    def find_any(self, limit: SearchLimit) -> SweepPoint | None:
+        """Return any layout that fits, with as little work as possible."""
+        self._limit = limit
+        self._candidates.stop_local_search()
+        while not self._step_times and not self._must_stop():
+            if not (pool_entry := self._pop_candidate(inf, lambda _: True)):
+                break
+            self._predict(pool_entry, self._request.safe_memory_limit)
+        return next((self._state.points[layout] for layout in self._step_times), None)
+
+    @property
+    def _best_time(self) -> Seconds:
+        return min(self._step_times.values(), default=inf)
+
+    def _must_stop(self) -> bool:
+        """Whether the work limit is reached, or the deadline has passed with a layout found."""
+        if time.monotonic() > self._limit.deadline:
+            self._candidates.stop_local_search()
+            self._state.is_complete = False
+            return bool(self._step_times) or self._evaluator.work_done > MAX_WORK
+        if self._evaluator.work_done > self._limit.work:
+            self._state.is_complete = False
+            return True
+        return False
+
+    def _corrected_time(self, pool_entry: _PendingCandidate) -> Seconds:
+        """Return a candidate's estimated step time, scaled by errors seen in past predictions."""
+        base_correction = self._base_corrections.get(_formula_key(pool_entry.layout))
+        if base_correction is None:
+            return pool_entry.estimate.time * self._default_correction
+        neighbour_correction = (pool_entry.correction - base_correction) * _CORRECTION_DECAY ** (
+            pool_entry.distance - 1
+        )
+        return pool_entry.estimate.time * (base_correction + neighbour_correction)
+
+    def _priority(self, pool_entry: _PendingCandidate) -> Seconds:
+        """Return a candidate's corrected step time, slightly raised if it is slow to simulate."""
+        penalty = _LONG_PREDICTION_PENALTY * min(pool_entry.work / _LONG_PREDICTION_WORK, 1)
+        return self._corrected_time(pool_entry) * (1 + penalty)
+
+    def _may_beat_best(self, pool_entry: _PendingCandidate) -> bool:
+        expected_time = self._corrected_time(pool_entry)
+        if pool_entry.work > _LONG_PREDICTION_WORK:
+            return False
+        if expected_time < self._best_time * _IMPROVEMENT_RATIO:
+            return True
+        margin = _EXPLORATION_RATIO if pool_entry.distance > 2 else _NEAR_EXPLORATION_RATIO
+        return (
+            expected_time < self._best_time * margin
+            and pool_entry.work < self._exploration_budget / 3
+        )
+
+    def _pop_candidate(
+        self, max_time: Seconds, predicate: Callable[[_PendingCandidate], bool]
+    ) -> _PendingCandidate | None:
+        """Pop the best candidate that satisfies `predicate` and may beat `max_time`."""
+        eligible = (
+            candidate
+            for candidate in self._pool
+            if self._corrected_time(candidate) < max_time and predicate(candidate)
+        )
+        best = min(eligible, key=self._priority, default=None)
+        best_priority = self._priority(best) if best else max_time
+        # Expand the queue until its lower bound cannot beat the best entry found so far.
+        while (
+            self._candidates.lower_bound * self._default_correction < best_priority
+            and not self._must_stop()
+        ):
+            candidate = self._candidates.advance()
+            pool_entry = candidate and self._add_candidate(*candidate)
+            if pool_entry and self._priority(pool_entry) < best_priority and predicate(pool_entry):
+                best, best_priority = pool_entry, self._priority(pool_entry)
+        if best:
+            self._pool.remove(best)
+        return best
+
+    def _add_candidate(
+        self, layout: Layout, estimate: LayoutEstimate | None
+    ) -> _PendingCandidate | None:
+        """Add a layout to the candidates; None if it is a duplicate or needs too much memory."""
+        if estimate is None or layout in self._seen:
+            return None
+        if estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
+            return None
+        self._seen.add(layout)
+        pool_entry = _PendingCandidate(layout, estimate, self._evaluator.estimate_work(layout))
+        for predicted_layout, correction in self._corrections:
+            _update_nearest(pool_entry, predicted_layout, correction)
+        if estimate.memory > MEMORY_TOLERANCE * self._request.safe_memory_limit:
+            self._near_oom.append(pool_entry)
+            return None
+        self._pool.append(pool_entry)
+        return pool_entry
+
+    def _try_single_changes(self, best: Layout) -> None:
+        """Add the neighbours of the best layout, and predict the promising ones.
+
+        The overlap of data-parallel collectives is the least accurate part of an estimate. A
+        neighbour is promising if it would win with most of that time hidden.
+        """
+        estimator, layouts = self._candidates.estimator, []
+        for changed in self._space.single_changes(best):
+            for layout in self._candidates.stage_variants(changed):
+                self._add_candidate(layout, estimator(layout))
+                layouts.append(layout)
+        time_balanced = best._replace(balance="time", stages=None)
+        if best.stages and self._space.respects_pinned_stages(time_balanced):
+            # The engine's own stage partition breaks ties differently and may be better.
+            self._add_candidate(time_balanced, estimator(best))
+        neighbours, previous_best_time = {*layouts, time_balanced}, self._best_time
+        while self._best_time == previous_best_time and not self._must_stop():
+            max_work = self._neighbour_budget / 2
+            neighbour_entries = [
+                pool_entry
+                for pool_entry in self._pool
+                if pool_entry.layout in neighbours and pool_entry.work < max_work
+            ]
+            pool_entry = min(neighbour_entries, key=self._optimistic_time, default=None)
+            if pool_entry is None or self._optimistic_time(pool_entry) > previous_best_time:
+                return
+            self._pool.remove(pool_entry)
+            if self._predict(pool_entry, self._request.safe_memory_limit):
+                self._neighbour_budget -= max(pool_entry.work, _NEIGHBOUR_BUDGET / _MAX_NEIGHBOURS)
+
+    def _optimistic_time(self, pool_entry: _PendingCandidate) -> Seconds:
+        """Return a candidate's lowest plausible step time, given the estimation errors so far."""
+        best, shard = self._refined_layout, pool_entry.layout.shard
+        if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
+            is_adjacent = pool_entry.layout == best._replace(shard=shard)
+            if is_adjacent:  # estimates misjudge groups that begin to span nodes
+                return 0.0
+        estimate_error = (
+            max(abs(pool_entry.correction - 1) - _TYPICAL_ESTIMATE_ERROR, 0.0)
+            * pool_entry.estimate.time
+        )
+        hidden_time = _MAX_HIDDEN_DP_FRACTION * pool_entry.estimate.dp_overhead
+        return self._corrected_time(pool_entry) - hidden_time - estimate_error
+
+    def _predict(self, pool_entry: _PendingCandidate, max_memory: Bytes) -> SweepPoint | None:
+        """Predict a candidate if it is valid and needs at most `max_memory`."""
+        layout = pool_entry.layout
+        self._on_predict(layout)
+        memory_key = (
+            *(layout.schedule, layout.pipeline, layout.zero == 3, layout.is_paired),
+            *(layout.recompute, layout.recompute_modules),
+        )
+        memory_ratios = self._memory_errors.setdefault(memory_key, [])
+        # Skip the memory check if similar layouts were all underestimated by enough to be OOM.
+        min_error = min(memory_ratios) if len(memory_ratios) >= _MIN_MEMORY_SAMPLES else 0.0
+        if min_error * pool_entry.estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
+            self._state.pruned["out of memory"] += 1
+            return None
+        check = self._evaluator.check(layout)
+        if check.memory < inf:
+            memory_ratios.append(check.memory / pool_entry.estimate.memory)
+        if max_memory < check.memory <= self._request.memory_limit:
+            self._near_oom.append(pool_entry)
+            return None
+        if check.problem:
+            self._state.pruned[check.problem] += 1
+            return None
+        if self._corrected_time(pool_entry) >= self._best_time * _IMPROVEMENT_RATIO:
+            self._exploration_budget -= max(
+                pool_entry.work, _EXPLORATION_BUDGET / _MAX_EXPLORATIONS
+            )
+        point = self._evaluator.predict(layout)
+        if not point.measures:
+            self._state.pruned[f"cannot run: {point.reason}"] += 1
+            return None
+        self._state.points[layout] = point
+        if fits_with_error_margin(point, self._request):
+            self._step_times[layout] = step_time(point)
+        self._record_correction(layout, step_time(point) / pool_entry.estimate.time)
+        return point
+
+    def _record_correction(self, layout: Layout, correction: Ratio) -> None:
+        """Rescale all candidates by a layout's ratio of predicted to estimated step time."""
+        self._corrections.append((layout, correction))
+        corrections_by_formula: dict[tuple[bool, ...], list[Ratio]] = {}
+        for predicted_layout, past_correction in self._corrections:
+            corrections_by_formula.setdefault(_formula_key(predicted_layout), []).append(
+                past_correction
+            )
+        self._base_corrections = {
+            key: _optimistic_correction(corrections)
+            for key, corrections in corrections_by_formula.items()
+        }
+        self._default_correction = min(self._base_corrections.values())
+        if len(self._base_corrections) == 1 and self._is_lockstep:
+            self._default_correction = min(self._default_correction, 1.0)
+        for pool_entry in (*self._pool, *self._near_oom):
+            _update_nearest(pool_entry, layout, correction)
+
+    def _find_alternatives(self) -> None:
+        """Predict the best layouts with other parallel sizes, to offer as alternatives."""
+        for _ in range(_MAX_TRIES):
+            if not self._step_times or self._must_stop():
+                return
+            time_by_family: dict[tuple[int, ...], Seconds] = {}
+            for layout in sorted(self._step_times, key=self._step_times.__getitem__):
+                time_by_family.setdefault(layout.family, self._step_times[layout])
+            # Once enough families are known, a new one must beat the last that is offered.
+            cutoff = [*time_by_family.values()][NUM_ALTERNATIVES - 1 :][:1]
+            max_time = _IMPROVEMENT_RATIO * min(
+                [*cutoff, _MAX_ALTERNATIVE_SLOWDOWN * self._best_time]
+            )
+            pool_entry = self._pop_candidate(
+                max_time, partial(_is_alternative, set(time_by_family))
+            )
+            if pool_entry is None:
+                return
+            self._predict(pool_entry, self._request.safe_memory_limit)
+
+    def _find_near_oom_layouts(self) -> None:
+        """Predict layouts that may be faster than the best, but are close to OOM."""
+        num_found = 0
+        for pool_entry in sorted(self._near_oom, key=self._priority)[:_MAX_TRIES]:
+            if num_found == _MAX_NEAR_OOM_LAYOUTS or self._must_stop():
+                return
+            if (
+                self._corrected_time(pool_entry) < _IMPROVEMENT_RATIO**2 * self._best_time
+                and pool_entry.work < _LONG_PREDICTION_WORK / 4
+            ):
+                self._near_oom.remove(pool_entry)
+                num_found += bool(self._predict(pool_entry, self._request.memory_limit))
+
+
+def _is_alternative(known_families: set[tuple[int, ...]], pool_entry: _PendingCandidate) -> bool:
+    return (
+        pool_entry.work < _LONG_PREDICTION_WORK / 4
+        and pool_entry.layout.family not in known_families
+    )
+
+
+def _formula_key(layout: Layout) -> tuple[bool, ...]:
+    """Return a key shared by layouts whose step time is estimated with the same formula."""
+    splits_backward = SCHEDULES[layout.schedule].splits_backward
+    return (
+        *(layout.pipeline > 1, splits_backward, layout.is_paired),
+        *(layout.zero == 3, splits_backward and layout.zero == 2),
+    )
+
+
+def _optimistic_correction(corrections: list[Ratio]) -> Ratio:
+    """Return the lowest predicted-to-estimated time ratio, shrunk towards 1 for few samples."""
+    lowest = max(min(corrections), _MIN_CORRECTION)
+    return min(lowest, 1 + (lowest - 1) * (1 - 0.5 ** len(corrections)))
+
+
+def _update_nearest(pool_entry: _PendingCandidate, layout: Layout, correction: Ratio) -> None:
+    """Give a candidate the correction factor of `layout` if no predicted layout is closer."""
+    if _formula_key(pool_entry.layout) != _formula_key(layout):
+        return
+    distance = sum(map(ne, pool_entry.layout, layout))
+    # At equal distance the lower correction wins, which keeps the estimate optimistic.
+    pool_entry.distance, pool_entry.correction = min(
+        (pool_entry.distance, pool_entry.correction), (distance, correction)
+    )

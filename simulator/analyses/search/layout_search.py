@@ -1,0 +1,411 @@
+"""`search`: find the best parallel layout of a job.
+
+Layouts are enumerated, ordered by estimated step time, and the promising ones are predicted with
+the event engine. If no layout fits, single changes to the request are tried.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import combinations
+from math import inf
+from typing import Any
+
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    LayoutEvaluator,
+    fits_memory,
+    fits_with_error_margin,
+    is_estimate,
+    is_launchable,
+    objective_sort_key,
+    step_time,
+)
+from rehearsal.simulator.analyses.search.layout_formatting import (
+    format_gpu_count,
+    format_parallel_sizes,
+)
+from rehearsal.simulator.analyses.search.layout_optimizer import (
+    MAX_WORK,
+    LayoutOptimizer,
+    SearchLimit,
+    SearchState,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout, get_layout
+from rehearsal.simulator.analyses.search.request import (
+    Objective,
+    SearchRequest,
+    make_search_request,
+)
+from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.training_budget import (
+    describe_closest_run,
+    is_within_limits,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+from rehearsal.simulator.planning.text.parser import load_toml
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.simulation_cost import check_search_cost
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
+
+DEFAULT_MARGIN: Ratio = 0.05
+_MAX_RANKED_LAYOUTS = 10
+_MAX_RANKED_PER_FAMILY = 2
+_MAX_NEAR_OOM_LAYOUTS = 3
+
+_MAX_NODE_DOUBLINGS = 5
+_RELAXATION_WORK = MAX_WORK / 50  # for each change
+
+_DERIVED_FIELDS = frozenset({"data", "shard", "stages"})  # follow from the other settings
+_ENABLING_FIELDS = frozenset({"zero", "micro"})
+_MIN_GAIN_FRACTION: Ratio = 0.25  # of the best layout's gain
+_FIRST_CHANGE_WORK: Count = 8_000  # see `LayoutEvaluator.work_done`
+
+
+def suggest_first_change(
+    request: SearchRequest, user_point: SweepPoint, best: SweepPoint, predictions: PointEvaluator
+) -> SweepPoint | None:
+    """Return the user's plan with the one setting of the best layout that helps it most.
+
+    If no single setting yields a quarter of the total gain, each is also paired with the ZeRO
+    stage, which frees memory, and with the micro-batch size. Returns None if nothing helps.
+    """
+    user_layout, best_layout = Layout.from_point(user_point), Layout.from_point(best)
+    differing_fields = [
+        name
+        for name in LAYOUT_KEYS
+        if name not in _DERIVED_FIELDS and getattr(user_layout, name) != getattr(best_layout, name)
+    ]
+    evaluator = LayoutEvaluator(request, predictions)
+
+    def is_improvement(point: SweepPoint) -> bool:
+        return fits_with_error_margin(point, request) and (
+            not fits_with_error_margin(user_point, request)
+            or objective_sort_key(point, request) < objective_sort_key(user_point, request)
+        )
+
+    def find_improvements(
+        choices: Sequence[tuple[str, ...]],
+    ) -> list[tuple[SweepPoint, dict[str, Any]]]:
+        points = []
+        for combination in choices:
+            has_modules = "recompute" in combination and best_layout.recompute_modules
+            field_names = (*combination, "recompute_modules") if has_modules else combination
+            layout = _copy_settings(user_layout, best_layout, field_names)
+            if (
+                layout is None
+                or evaluator.work_done + evaluator.estimate_work(layout) > _FIRST_CHANGE_WORK
+            ):
+                continue
+            if evaluator.check(layout).memory > request.safe_memory_limit:
+                continue
+            point = evaluator.predict(layout)
+            if is_improvement(point):
+                settings = {LAYOUT_KEYS[name]: getattr(best_layout, name) for name in field_names}
+                points.append((point, settings))
+        return points
+
+    improvements = find_improvements([(name,) for name in differing_fields])
+    total_gain = step_time(user_point) - step_time(best)
+    target_time = step_time(user_point) - _MIN_GAIN_FRACTION * total_gain
+    if not any(step_time(point) < target_time for point, _ in improvements):
+        improvements += find_improvements(
+            [
+                pair
+                for pair in combinations(differing_fields, 2)
+                if not _ENABLING_FIELDS.isdisjoint(pair)
+            ]
+        )
+    if not improvements:
+        return None
+    point, settings = min(improvements, key=lambda pair: objective_sort_key(pair[0], request))
+    # An estimate ignores contention, so confirm the gain with a full simulation.
+    if is_estimate(point):
+        point = evaluator.simulate(Layout.from_point(point))
+    return replace(point, settings=settings) if is_improvement(point) else None
+
+
+def _copy_settings(user_layout: Layout, target: Layout, names: Sequence[str]) -> Layout | None:
+    """Copy the named layout fields from `target`; None if the parallel sizes are invalid."""
+    layout = user_layout._replace(**{name: getattr(target, name) for name in names})
+    num_gpus = user_layout.tensor * user_layout.pipeline * user_layout.context * user_layout.data
+    num_gpus = num_gpus // user_layout.nodes * layout.nodes
+    dp_size, remainder = divmod(num_gpus, layout.tensor * layout.pipeline * layout.context)
+    if remainder:
+        return None
+    is_fully_sharded = user_layout.shard in {None, user_layout.data * user_layout.context}
+    shard_size = dp_size * layout.context if is_fully_sharded else user_layout.shard
+    return layout._replace(data=dp_size, shard=shard_size if layout.zero else None)
+
+
+def iter_relaxations(
+    request: SearchRequest, predictions: PointEvaluator, deadline: Seconds
+) -> Iterator[str]:
+    """Yield a hint for each relaxed constraint, such as more nodes, that lets a layout fit."""
+
+    def try_relaxation(relaxed: SearchRequest, change: str) -> list[str]:
+        for num_nodes in relaxed.nodes if time.monotonic() < deadline else ():
+            evaluator = LayoutEvaluator(relaxed, predictions)
+            optimizer = LayoutOptimizer(relaxed, num_nodes, evaluator, SearchState())
+            if point := optimizer.find_any(SearchLimit(deadline, _RELAXATION_WORK)):
+                time_text = format_quantity(step_time(point), "s")
+                return [f"with {change}, a layout fits ({time_text} per step)"]
+        return []
+
+    without_margin = replace(request, margin=0.0)
+    if without_margin.safe_memory_limit > request.safe_memory_limit:
+        yield from try_relaxation(without_margin, "--margin 0")
+    if request.library:
+        yield from try_relaxation(replace(request, library=None), "--any-library")
+    for name in sorted(request.pinned):
+        yield from try_relaxation(
+            replace(request, pinned=request.pinned - {name}), f"any {LAYOUT_KEYS[name]}"
+        )
+    for doubling in range(1, _MAX_NODE_DOUBLINGS + 1):
+        nodes = max(request.nodes) * 2**doubling
+        num_gpus = nodes * request.plan.cluster.devices_per_node
+        if num_gpus > MAX_DEVICES:
+            return
+        if lines := try_relaxation(
+            replace(request, nodes=(nodes,)), f"{nodes} nodes ({format_gpu_count(num_gpus)})"
+        ):
+            yield from lines
+            return
+
+
+def search(  # noqa: PLR0913 - public API
+    plan: Plan | SearchInput | str | os.PathLike[str],
+    objective: Objective = "time",
+    *,
+    nodes: Sequence[int] | None = None,
+    keep: Sequence[str] = (),
+    margin: Ratio = DEFAULT_MARGIN,
+    within: Mapping[str, float | str] | None = None,
+    budget: Seconds | None = None,
+    any_library: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+) -> Search:
+    """Find the best parallel layouts for a plan's model, batch and cluster.
+
+    The model, global batch size, precision, optimizer and synchronization scheme do not change.
+
+    Args:
+        plan: a plan, or the path of a plan file, which needs no valid layout.
+        objective: `time` (fastest step), `throughput` (most samples per second per GPU), `devices`
+            (fewest GPUs), or the run with the least `days`, `money` or `energy`.
+        nodes: node counts to try. Default: the plan's.
+        keep: dotted keys that keep the plan's value, such as `parallelism.zero`.
+        margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
+            whatever the margin.
+        within: limits on the whole run, such as
+            `{"days": 30, "money": 250000, "energy": "500 MWh"}`.
+        budget: wall-clock time after which the best layout so far is returned [s].
+        any_library: also consider layouts that `training.library` cannot launch.
+        on, fresh: as for `scale`.
+
+    Raises:
+        NoCluster: no scheduler answers at `on`.
+        PlanError: an invalid argument or plan.
+
+    >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
+    """
+    start_time = time.monotonic()
+    nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
+    search_input = to_search_input(plan, keep)
+    check_search_cost(search_input.plan)
+    # A placeholder layout is never predicted, so there is nothing to choose for it.
+    resolve = freeze_plan if search_input.layout_error else resolve_plan
+    request = make_search_request(
+        resolve(search_input.plan),
+        objective,
+        nodes=nodes,
+        keep=keep,
+        margin=margin,
+        within=within,
+        budget=budget,
+        any_library=any_library,
+    )
+    deadline = start_time + (budget or inf)
+    with SweepExecutor(on) as executor:
+        predictions = PointEvaluator(request.plan, executor, is_fresh=fresh)
+        user_point = _predict_user_layout(request, search_input.layout_error, predictions)
+        state, is_interrupted = SearchState(), True
+        with suppress(KeyboardInterrupt):
+            _search_node_counts(request, predictions, state, deadline)
+            is_interrupted = False
+        if user_point.measures and request.plan.cluster.nodes in request.nodes:
+            layout = get_layout(request.plan)
+            state.points.pop(layout, None)
+            state.points = {layout: user_point, **state.points}  # first, so that it wins ties
+        if not is_interrupted:
+            try:
+                _simulate_best(request, predictions, state, deadline)
+            except KeyboardInterrupt:
+                is_interrupted = True
+        ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
+        is_complete = state.is_complete and not is_interrupted
+        suggestion = None
+        relaxation_hints: tuple[str, ...] = ()
+        if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
+            suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
+        if not ranked and not over_limits and is_complete:
+            relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
+    is_too_costly = over_limits and not ranked
+    return Search(
+        request=request,
+        ranked=tuple(ranked),
+        risky=tuple(near_oom_points),
+        own=user_point,
+        num_priced=len(state.points),
+        left_out=dict(+state.pruned),  # unary plus drops the zero counts
+        relaxations=relaxation_hints,
+        first_change=suggestion,
+        is_interrupted=is_interrupted,
+        is_complete=is_complete,
+        nearest=describe_closest_run(over_limits, request.limits) if is_too_costly else "",
+    )
+
+
+def to_search_input(
+    plan: Plan | SearchInput | str | os.PathLike[str], keep: Sequence[str]
+) -> SearchInput:
+    """Convert any input that `search` accepts to a `SearchInput`."""
+    if isinstance(plan, SearchInput):
+        return plan
+    if isinstance(plan, Plan):
+        return SearchInput(plan)
+    return SearchInput.from_text(*load_toml(plan), plan, [], keep)
+
+
+def _predict_user_layout(
+    request: SearchRequest, layout_error: str, predictions: PointEvaluator
+) -> SweepPoint:
+    plan = request.plan
+    num_devices = plan.cluster.num_devices
+    if layout_error:
+        settings = dict.fromkeys(LAYOUT_KEYS.values()) | {LAYOUT_KEYS["nodes"]: plan.cluster.nodes}
+        return SweepPoint(
+            settings=settings, devices=num_devices, plan=None, status="invalid", reason=layout_error
+        )
+    prediction_request = PointRequest(plan, get_layout(plan).settings, {}, "event", num_devices)
+    ((_, user_point),) = predictions.evaluate([prediction_request])
+    return user_point
+
+
+def _search_node_counts(
+    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+) -> None:
+    """Search each node count in turn, splitting the remaining time evenly."""
+    with Progress("searching, node counts", len(request.nodes)) as progress:
+        for num_done, num_nodes in enumerate(request.nodes):
+
+            def report_progress(layout: Layout, num_done: int = num_done) -> None:
+                predicted = f"{len(state.points)} layouts predicted"
+                progress.update(num_done, f"{predicted}, now {format_parallel_sizes(layout)}")
+
+            now, num_remaining = time.monotonic(), len(request.nodes) - num_done
+            allowed_points = _allowed_points(request, state.points.values())
+            # Node counts are sorted, so the first one that works has the fewest GPUs.
+            if allowed_points and request.objective == "devices":
+                state.pruned["node counts larger than needed"] += num_remaining
+                return
+            if allowed_points and now > deadline:
+                state.pruned["node counts not searched"] += num_remaining
+                state.is_complete = False
+                return
+            limit = SearchLimit(
+                now + (deadline - now) / num_remaining, inf if request.budget else MAX_WORK
+            )
+            with gc_disabled():
+                for assumed in _iter_offload_assumptions(request, limit.deadline):
+                    evaluator = LayoutEvaluator(request, predictions)
+                    LayoutOptimizer(assumed, num_nodes, evaluator, state).run(
+                        limit, report_progress
+                    )
+
+
+def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:
+    """Yield the request, then one whose estimates assume the automatic offload, if there is one.
+
+    A single pass cannot cover both, because estimates do not know which layouts will offload.
+    """
+    yield request
+    plan = request.plan
+    if "training.offload_activations" in plan.automatic_keys and time.monotonic() < deadline:
+        training = plan.training.model_copy(update={"offload_activations": True})
+        source = plan.model_copy(update={"training": training})
+        yield replace(request, resolved=replace(request.resolved, source=source))
+
+
+def _simulate_best(
+    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+) -> None:
+    """Simulate the top-ranked layout in full until the top one is no longer an estimate."""
+    evaluator = LayoutEvaluator(request, predictions)
+    while time.monotonic() < deadline:
+        allowed = _allowed_points(request, state.points.values())
+        usable = (point for point in allowed if is_launchable(point, request))
+        best = min(usable, key=lambda point: objective_sort_key(point, request), default=None)
+        if best is None or not is_estimate(best):
+            return
+        layout = next(key for key, point in state.points.items() if point is best)
+        state.points[layout] = point = evaluator.simulate(layout)
+        if not point.measures:
+            del state.points[layout]
+            state.pruned[f"cannot run: {point.reason}"] += 1
+
+
+def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:
+    return [
+        point
+        for point in points
+        if fits_with_error_margin(point, request) and is_within_limits(point, request.limits)
+    ]
+
+
+def _rank_layouts(
+    request: SearchRequest, state: SearchState, user_point: SweepPoint
+) -> tuple[list[SweepPoint], list[SweepPoint], list[SweepPoint]]:
+    """Return the best layouts, faster ones close to OOM, and those over the run's budget."""
+    usable = {
+        layout: point
+        for layout, point in state.points.items()
+        if fits_memory(point, request) and is_launchable(point, request)
+    }
+
+    def sort_key(point: SweepPoint) -> tuple[float, ...]:
+        assert point.measures
+        return *objective_sort_key(point, request), point.measures.memory_peak_bytes
+
+    ranked: list[SweepPoint] = []
+    near_oom_points: list[SweepPoint] = []
+    over_limits: list[SweepPoint] = []
+    num_ranked_by_family: Counter[tuple[int, ...]] = Counter()
+    for layout, point in sorted(usable.items(), key=lambda pair: sort_key(pair[1])):
+        if not is_within_limits(point, request.limits):
+            state.pruned["over the limits of the run"] += 1
+            over_limits.append(point)
+        elif not fits_with_error_margin(point, request):
+            # A layout close to OOM is worth showing only if it beats every safe one.
+            near_oom_points += [] if ranked else [point]
+        elif num_ranked_by_family[layout.family] < _MAX_RANKED_PER_FAMILY or point is user_point:
+            num_ranked_by_family[layout.family] += 1
+            ranked.append(point)
+    shown_points = [
+        point for i, point in enumerate(ranked) if i < _MAX_RANKED_LAYOUTS or point is user_point
+    ]
+    return shown_points, near_oom_points[:_MAX_NEAR_OOM_LAYOUTS], over_limits

@@ -1,0 +1,195 @@
+"""A parallel layout (TP, PP, DP, ZeRO, ...) and the plan overrides that apply it."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.planning.libraries import LIBRARIES
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, can_overlap_passes
+
+
+class Layout(NamedTuple):
+    """The parallelism settings that a search chooses; `LAYOUT_KEYS` has their plan keys.
+
+    The order of the first six fields matters, because callers slice the tuple.
+
+    Fields:
+        tensor, pipeline, context, data, expert: The TP, PP, CP, DP and EP sizes.
+        micro: Micro-batch size.
+        chunks: Virtual stages per pipeline rank.
+        sequence: Whether sequence parallelism is on.
+        shard: Size of the ZeRO shard group.
+        stages: Transformer blocks in each virtual stage.
+    """
+
+    nodes: int
+    tensor: int
+    pipeline: int
+    context: int
+    data: int
+    expert: int
+    micro: int
+    schedule: str = "1f1b"
+    chunks: int = 1
+    recompute: str = "none"
+    zero: int = 0
+    sequence: bool = False
+    balance: str = "layers"
+    order: str = RANK_ORDERS[0]
+    expert_tensor: int | None = None
+    shard: int | None = None
+    stages: tuple[int, ...] | None = None
+    context_method: str | None = None
+    overlap_passes: bool | None = None
+    recompute_modules: tuple[str, ...] | None = None
+
+    @classmethod
+    def from_point(cls, point: SweepPoint) -> Layout:
+        """Return the parallel layout stored in a sweep point's settings."""
+        return cls(*(point.settings[key] for key in LAYOUT_KEYS.values()))
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The layout's values by dotted plan key; None for a key that does not apply."""
+        return dict(zip(LAYOUT_KEYS.values(), self, strict=True))
+
+    @property
+    def num_stages(self) -> int:
+        """Total number of virtual stages in the pipeline."""
+        return self.pipeline * (SCHEDULES[self.schedule].num_chunks or self.chunks)
+
+    @property
+    def expert_ranks(self) -> int:
+        """Number of data- and context-parallel ranks that hold different experts."""
+        return self.expert // self.tensor if self.expert_tensor else self.expert
+
+    @property
+    def is_paired(self) -> bool:
+        """Whether one micro-batch's forward pass overlaps another's backward pass."""
+        return bool(self.overlap_passes) or SCHEDULES[self.schedule].overlaps_by_default
+
+    @property
+    def family(self) -> tuple[int, ...]:
+        """The parallel sizes and use of FSDP, which fix the communication pattern.
+
+        Layouts of one family share most of their prediction error.
+        """
+        return (*self[:6], self.zero == 3)
+
+
+LAYOUT_KEYS = {
+    "nodes": "cluster.nodes",
+    "tensor": "parallelism.tensor",
+    "pipeline": "parallelism.pipeline",
+    "context": "parallelism.context",
+    "data": "parallelism.data",
+    "expert": "parallelism.expert",
+    "micro": "batch.micro",
+    "schedule": "parallelism.schedule",
+    "chunks": "parallelism.virtual_stages",
+    "recompute": "parallelism.recompute",
+    "zero": "parallelism.zero",
+    "sequence": "parallelism.sequence",
+    "balance": "parallelism.balance",
+    "order": "parallelism.order",
+    "expert_tensor": "parallelism.expert_tensor",
+    "shard": "parallelism.shard",
+    "stages": "parallelism.stages",
+    "context_method": "parallelism.context_method",
+    "overlap_passes": "parallelism.overlap_passes",
+    "recompute_modules": "parallelism.recompute_modules",
+}
+"""The plan key of each field of a `Layout`."""
+
+# Keys that are an error without the feature that they configure.
+_EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
+_FULL_RECOMPUTE_OPTIONS = ("recompute_early", "recompute_divided", "recompute_all")
+
+
+def get_layout(plan: Plan) -> Layout:
+    """Return the parallelism settings of `plan` as a `Layout`."""
+    parallelism = plan.parallelism
+    has_explicit_cp_method = "context_method" in parallelism.model_fields_set
+    return Layout(
+        nodes=plan.cluster.nodes,
+        tensor=parallelism.tensor,
+        pipeline=parallelism.pipeline,
+        context=parallelism.context,
+        data=parallelism.data,
+        expert=parallelism.expert,
+        micro=plan.batch.micro,
+        schedule=parallelism.schedule,
+        chunks=parallelism.virtual_stages,
+        recompute=parallelism.recompute,
+        zero=parallelism.zero,
+        sequence=parallelism.sequence,
+        balance=parallelism.balance,
+        order=parallelism.order,
+        expert_tensor=1 if parallelism.has_unsharded_experts else None,
+        shard=parallelism.shard if parallelism.zero else None,
+        stages=parallelism.stages,
+        context_method=parallelism.context_method if has_explicit_cp_method else None,
+        overlap_passes=parallelism.overlap_passes,
+        recompute_modules=parallelism.recompute_modules,
+    )
+
+
+def get_resolved_point_plan(point: SweepPoint) -> ResolvedPlan:
+    """Return a predicted sweep point's plan as a `ResolvedPlan`, choosing no new defaults."""
+    assert point.plan
+    return freeze_plan(point.plan)
+
+
+def num_workers(plan: Plan, nodes: int) -> int:
+    """Return the number of independent workers on `nodes` nodes; 1 if synchronous.
+
+    The worker count is part of the training algorithm, so a layout does not change it. If the plan
+    does not set it, each worker keeps its number of GPUs.
+    """
+    if not plan.synchronization.spec.has_independent_workers:
+        return 1
+    scaled_dp_size = max(plan.parallelism.data * nodes // plan.cluster.nodes, 1)
+    return plan.synchronization.workers or scaled_dp_size
+
+
+def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
+    """Return the plan overrides that apply `layout`; None unsets an inapplicable key."""
+    parallelism = plan.parallelism
+    inapplicable_options: set[str] = set()
+    if not layout.sequence:
+        inapplicable_options.add("async_tensor")
+    elif not parallelism.scatter_sends:
+        inapplicable_options.add("scatter_sends")
+    if layout.sequence:
+        inapplicable_options.add("recompute_divided")
+    if layout.expert == 1:
+        inapplicable_options.update(_EXPERT_PARALLEL_OPTIONS)
+    if layout.recompute != "full":
+        inapplicable_options.update(_FULL_RECOMPUTE_OPTIONS)
+    if layout.recompute != "selective":
+        layout = layout._replace(recompute_modules=None)
+    if not can_overlap_passes(layout.schedule, layout.pipeline):
+        layout = layout._replace(overlap_passes=None)
+    overrides = overrides_for_zero_stage(parallelism, layout.zero) | layout.settings
+    overrides |= {
+        f"parallelism.{name}": None
+        for name in sorted(inapplicable_options & parallelism.model_fields_set)
+    }
+    if layout.shard == layout.data * layout.context and not _has_default_shard(plan):
+        overrides[LAYOUT_KEYS["shard"]] = None
+    worker_count = num_workers(plan, layout.nodes)
+    if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
+        overrides["synchronization.workers"] = worker_count
+    return overrides
+
+
+def _has_default_shard(plan: Plan) -> bool:
+    """Whether the plan's library chooses a shard group other than all replicas."""
+    library = plan.training.library
+    return bool(library and LAYOUT_KEYS["shard"] in LIBRARIES[library].defaults(dict(plan)))

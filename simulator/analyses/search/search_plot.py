@@ -1,0 +1,123 @@
+"""Plot the step time breakdown and peak memory of each layout of a search."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+from rehearsal.simulator.analyses.search.layout_formatting import (
+    format_gpu_count,
+    format_parallel_sizes,
+    format_schedule,
+    partial_shard_size,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.report import format_title
+from rehearsal.simulator.analyses.search.search_summary import format_incomplete_warning
+from rehearsal.simulator.output.plot.style import (
+    ALERT_COLOUR,
+    COMPONENT_STYLES,
+    MUTED_COLOUR,
+    TEXT_COLOUR,
+    extract_unit,
+    set_figure_title,
+)
+from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.topologies.units import Ratio, convert_to_unit, format_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.analyses.search.search_result import Search
+
+_MAX_BAR_RATIO: Ratio = 2.0  # bars are clipped at this multiple of the slowest ranked layout
+
+
+def draw_search(search: Search) -> Figure:
+    """Plot each parallel layout's step time breakdown and peak memory, best on top."""
+    predicted_points = [(point, point.measures) for point in search.points if point.measures]
+    figure = Figure(
+        figsize=(10.0, 1.6 + 0.46 * max(len(predicted_points), 1)), layout="constrained"
+    )
+    heading = "\n".join([*format_incomplete_warning(search), format_title(search)])
+    set_figure_title(figure, heading)
+    if not predicted_points:
+        figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)
+        return figure
+    time_axes, memory_axes = figure.subplots(1, 2, sharey=True, width_ratios=(4, 1))
+    _draw_step_time_bars(time_axes, search, [metrics for _, metrics in predicted_points])
+    _draw_memory_bars(memory_axes, [metrics for _, metrics in predicted_points])
+    time_axes.set_yticks(
+        range(len(predicted_points)),
+        [_format_layout_label(search, point) for point, _ in predicted_points],
+        fontsize=8,
+    )
+    time_axes.set_ylim(len(predicted_points) - 0.45, -0.55)
+    for axes in (time_axes, memory_axes):
+        axes.tick_params(axis="y", length=0)
+        axes.spines["left"].set_visible(False)
+    handles = [
+        Patch(color=colour, label=name)
+        for component, (name, colour) in COMPONENT_STYLES.items()
+        if any(
+            metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION
+            for _, metrics in predicted_points
+        )
+    ]
+    figure.legend(handles=handles, loc="outside lower left", ncols=5, handlelength=0.9)
+    return figure
+
+
+def _format_layout_label(search: Search, point: SweepPoint) -> str:
+    """Return a layout's axis label: its parallel sizes, then its other non-default options."""
+    layout = Layout.from_point(point)
+    first_line = "yours: " * (point is search.own) + format_parallel_sizes(layout)
+    if len(search.request.nodes) > 1 and point.devices:
+        first_line += f" ({format_gpu_count(point.devices)})"
+    shard_group_size = partial_shard_size(layout)
+    details = (
+        layout.pipeline > 1 and format_schedule(layout),
+        layout.sequence and "SP",
+        layout.zero
+        and f"ZeRO-{layout.zero}" + (f"/{shard_group_size}" if shard_group_size else ""),
+        f"MBS {layout.micro}",
+        layout.recompute != "none" and f"AC {layout.recompute}",
+    )
+    return f"{first_line}\n{', '.join(str(detail) for detail in details if detail)}"
+
+
+def _draw_step_time_bars(axes: Axes, search: Search, rows: list[PointMetrics]) -> None:
+    max_step_time = max(metrics.step_time_s for metrics in rows)
+    # The user's layout may be far slower, so it does not set the scale.
+    ranked_metrics = [point.measures for point in search.ranked if point is not search.own]
+    slowest = max(
+        (metrics.step_time_s for metrics in ranked_metrics if metrics), default=max_step_time
+    )
+    axis_limit = min(max_step_time, _MAX_BAR_RATIO * slowest)
+    unit = extract_unit(format_quantity(axis_limit, "s"))
+    for bar_index, metrics in enumerate(rows):
+        left = 0.0
+        clip_factor = min(axis_limit / metrics.step_time_s, 1.0)
+        for component, (_, colour) in COMPONENT_STYLES.items():
+            if metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION:
+                width = clip_factor * convert_to_unit(getattr(metrics.breakdown, component), unit)
+                axes.barh(bar_index, width, left=left, height=0.66, color=colour)
+                left += width
+        text = format_quantity(metrics.step_time_s, "s") + "\n (not to scale)" * (clip_factor < 1)
+        axes.text(left, bar_index, f" {text}", va="center", color=TEXT_COLOUR, fontsize=8.5)
+    axes.set_xlim(0, 1.2 * convert_to_unit(axis_limit, unit))
+    axes.set_xlabel(f"step time [{unit}]")
+
+
+def _draw_memory_bars(axes: Axes, rows: list[PointMetrics]) -> None:
+    capacity = convert_to_unit(max(metrics.memory_capacity_bytes for metrics in rows), "GiB")
+    for bar_index, metrics in enumerate(rows):
+        peak = convert_to_unit(metrics.memory_peak_bytes, "GiB")
+        colour = MUTED_COLOUR if metrics.fits else ALERT_COLOUR
+        axes.barh(bar_index, min(peak, capacity), height=0.66, color=colour, alpha=0.45)
+        axes.text(0, bar_index, f" {peak:,.1f}", va="center", color=TEXT_COLOUR, fontsize=8.5)
+    axes.axvline(capacity, color=ALERT_COLOUR, linewidth=0.8)
+    axes.set_xlim(0, 1.03 * capacity)
+    axes.set_xlabel("peak memory [GiB]")

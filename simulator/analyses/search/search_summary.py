@@ -1,0 +1,224 @@
+"""Summarize a layout search in words: layouts to try, table legend and pruning counts."""
+
+from __future__ import annotations
+
+from math import isclose
+from typing import TYPE_CHECKING
+
+from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS
+from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    fits_memory,
+    fits_with_error_margin,
+    is_estimate,
+    is_launchable,
+)
+from rehearsal.simulator.analyses.search.layout_formatting import (
+    describe_layout,
+    format_gpu_count,
+    format_step_time,
+    get_layers_per_stage,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.training_budget import compute_run_metrics
+from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
+from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
+from rehearsal.topologies.units import Ratio, format_memory, format_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.analyses.search.search_result import Search
+
+_TIE_TOLERANCE: Ratio = 5e-4  # below the precision of the table
+_SHORT_NAMES = {
+    "compute_s": "compute",
+    "exposed_communication_s": "comm.",
+    "bubble_s": "bubble",
+    "synchronization_s": "sync.",
+    "host_s": "host",
+    "cpu_optimizer_s": "CPU opt.",
+    "host_copies_s": "offload",
+    "other_s": "other",
+}
+
+
+def format_incomplete_warning(search: Search) -> list[str]:
+    """Return a warning line if the search stopped early."""
+    if search.is_interrupted:
+        reason = "interrupted"
+    elif search.is_complete:
+        return []
+    elif search.request.budget:
+        reason = "the time budget ran out"
+    else:
+        reason = "work limit reached (--budget lifts it)"
+    return [f"Incomplete search: {reason}. Better layouts may exist."]
+
+
+def format_advice(search: Search) -> list[str]:
+    """Return the text below the search table: layouts to try, comparison, legend and counts."""
+    paragraphs = [
+        _format_layouts_to_try(search) if search.ranked else _format_no_result(search),
+        _format_near_oom(search),
+        [*_format_best_layout(search), *_format_user_layout(search)],
+        [*_format_legend(search), *_format_pruning_counts(search)],
+    ]
+    lines = [line for paragraph in paragraphs if paragraph for line in ("", *paragraph)]
+    return lines[1:]
+
+
+def _format_list_item(search: Search, point: SweepPoint, bullet: str) -> list[str]:
+    layout, metrics = Layout.from_point(point), point.measures
+    assert metrics
+    gpu_count_text = (
+        f"{format_gpu_count(metrics.devices)}, " if len(search.request.nodes) > 1 else ""
+    )
+    memory = format_memory(metrics.memory_peak_bytes)
+    lines = [
+        (
+            f"  {bullet} {format_step_time(metrics)}, {memory}:"
+            f" {gpu_count_text}{describe_layout(layout)}"
+        )
+    ]
+    if layout.pipeline > 1:
+        stage_sizes = format_stage_sizes(get_layers_per_stage(point) or [])
+        lines.append(f"     layers per stage: {stage_sizes}")
+    return lines
+
+
+def _format_layouts_to_try(search: Search) -> list[str]:
+    points = search.to_try
+    heading = "Layouts to try (prediction error can change their order):"
+    lines = [heading if len(points) > 1 else "Best layout:"]
+    for number, point in enumerate(points, 1):
+        lines += _format_list_item(search, point, f"{number}.")
+    return lines
+
+
+def _format_near_oom(search: Search) -> list[str]:
+    if not search.risky:
+        return []
+    heading = "Faster, but close to OOM:" if search.ranked else "Close to OOM:"
+    items = (_format_list_item(search, point, " -") for point in search.risky)
+    return [heading, *(line for item in items for line in item)]
+
+
+def _format_best_layout(search: Search) -> list[str]:
+    if not search.ranked:
+        return []
+    best = search.ranked[0].measures
+    assert best
+    largest_components = sorted(TIME_COMPONENTS, key=best.time_fraction, reverse=True)[:2]
+    breakdown_text = ", ".join(
+        f"{COMPONENT_NAMES[component]} {best.time_fraction(component):.0%}"
+        for component in largest_components
+    )
+    summary = (
+        f"Best layout: {format_rate(best.samples_per_s)} samples/s on"
+        f" {format_gpu_count(best.devices)}, MFU {best.mfu:.1%}. Step time: {breakdown_text}."
+        f" Peak memory per GPU: {format_memory(best.memory_peak_bytes)} of"
+        f" {format_memory(best.memory_capacity_bytes)}."
+    )
+    lines = [summary]
+    if search.cost:
+        lines.append(f"The whole run {compute_run_metrics(search.ranked[0]).text()}.")
+    return lines
+
+
+def _format_user_layout(search: Search) -> list[str]:
+    """Compare the user's layout with the best one, and suggest a first change."""
+    user_point, request = search.own, search.request
+    if user_point.measures is None:
+        return [f"Your layout cannot run: {user_point.reason}"]
+    if user_point.plan and not is_launchable(user_point, request):
+        issue = check_library_support(user_point.plan)[0]
+        return [f"Your layout cannot be launched: {issue.problem}."]
+    if not search.ranked:
+        return []
+    if search.ranked[0] is user_point:
+        return ["Your layout is the best that was found."]
+    best = search.ranked[0].measures
+    assert best
+    relative_throughput = user_point.measures.samples_per_s / user_point.measures.devices
+    relative_throughput *= best.devices / best.samples_per_s
+    text = f"Your layout reaches {relative_throughput:.1%} of that throughput per GPU"
+    if not fits_with_error_margin(user_point, request):
+        text += f", and is {'close to OOM' if user_point.is_feasible else 'out of memory'}"
+    elif relative_throughput < 1 - _TIE_TOLERANCE:
+        component = _largest_slowdown_component(best, user_point.measures)
+        text += f"; it loses most to {COMPONENT_NAMES[component]}"
+    lines, change = [f"{text}."], search.first_change
+    if change and change.measures and not _is_tie(change.measures, user_point.measures):
+        time = format_quantity(change.measures.step_time_s, "s")
+        lines.append(f"First change to try: {format_settings(change.settings)} ({time} per step).")
+    return lines
+
+
+def _format_no_result(search: Search) -> list[str]:
+    if format_incomplete_warning(search):
+        return ["No layout has been found so far."]
+    if search.nearest:
+        return [f"No run is within the limits. The closest {search.nearest}."]
+    verdict = "No layout fits safely." if search.risky else "No layout fits."
+    if search.relaxations:
+        return [f"{verdict} What would help:", *(f"  {hint}" for hint in search.relaxations)]
+    return [f"{verdict} Dropping a kept key or using 32 times the nodes does not help."]
+
+
+def _format_legend(search: Search) -> list[str]:
+    lines = []
+    if len(search.front) > 1:
+        lines.append("* Pareto-optimal in step time, memory and GPU count.")
+    if any(map(is_unvalidated, search.points)):
+        lines.append("? Not validated: no published run has this kind of layout.")
+    if any(map(is_estimate, (*search.points, *search.risky))):
+        lines.append("~ Estimate without contention between collectives.")
+    return lines
+
+
+def _format_pruning_counts(search: Search) -> list[str]:
+    text = f"Predicted {pluralize(search.num_priced, 'layout')}."
+    reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])
+    pruned = "; ".join(f"{num_pruned:,} {reason}" for reason, num_pruned in reasons)
+    return [f"{text} Pruned: {pruned}." if pruned else text]
+
+
+def bottleneck_label(search: Search, point: SweepPoint) -> str:
+    """Name the time component where a layout loses most to the best, or why it is unranked."""
+    metrics, request = point.measures, search.request
+    if metrics is None:
+        return point.status
+    if not any(point is ranked_point for ranked_point in search.ranked):
+        if not fits_with_error_margin(point, request):
+            return "near OOM" if point.is_feasible else "OOM"
+        if not is_launchable(point, request):
+            return "library"
+        is_searched = (
+            fits_memory(point, request) and Layout.from_point(point).nodes in request.nodes
+        )
+        return "limits" if is_searched else "nodes"
+    best = search.ranked[0].measures
+    if point is search.ranked[0] or best is None:
+        return ""
+    return (
+        "equal"
+        if _is_tie(metrics, best)
+        else _SHORT_NAMES[_largest_slowdown_component(best, metrics)]
+    )
+
+
+def _largest_slowdown_component(best: PointMetrics, other: PointMetrics) -> str:
+    """Return the time component whose GPU time per sample grew most."""
+    return max(
+        TIME_COMPONENTS,
+        key=lambda component: (
+            other.device_seconds_per_sample(component) - best.device_seconds_per_sample(component)
+        ),
+    )
+
+
+def _is_tie(first: PointMetrics, second: PointMetrics) -> bool:
+    is_close = isclose(first.step_time_s, second.step_time_s, rel_tol=_TIE_TOLERANCE)
+    return is_close and first.devices == second.devices

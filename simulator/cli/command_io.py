@@ -1,0 +1,122 @@
+"""Load plans, print results and write output files for the `simulate` subcommands."""
+
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.version import SCHEMA_VERSION
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+
+def load_plan(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | SimilaritySearchPlan:
+    """Load a plan of any kind and apply the `--set` overrides."""
+    from rehearsal.simulator.planning.text.overrides import parse_override
+    from rehearsal.simulator.planning.text.parser import load_toml
+
+    overrides = [parse_override(change) for change in changes]
+    text, content = load_toml(path)
+    if "collective" in content:
+        from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+
+        return CollectivePlan.from_text(text, content, path, overrides)
+    if "similarity_search" in content:
+        from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+        return SimilaritySearchPlan.from_text(text, content, path, overrides)
+    from rehearsal.simulator.planning.plan import Plan
+
+    return Plan.from_text(text, content, path, overrides)
+
+
+def load_training_plan(path: str, changes: Sequence[str], command: str) -> Plan:
+    """Load a training plan; raise `PlanError` for other kinds of plan."""
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.planning.text.file_reader import read_text
+    from rehearsal.simulator.planning.text.parser import locate_issues
+
+    plan = load_plan(path, changes)
+    if not isinstance(plan, Plan):
+        section_name, _ = plan.kind.required_tables  # the second is `cluster`
+        problem = "this table does not belong to a training plan"
+        hint = f"`simulate {command}` only accepts training plans"
+        issue = PlanIssue(section_name, problem, hint)
+        raise PlanError(locate_issues([issue], read_text(path)), path)
+    return plan
+
+
+def print_json(content: dict[str, Any]) -> None:
+    """Print a result as JSON, with the schema version."""
+    import json
+
+    versioned = {"schema_version": SCHEMA_VERSION, **content}
+    print_result(json.dumps(versioned, indent=2, allow_nan=False))
+
+
+def print_stderr(text: str) -> None:
+    """Print a diagnostic message to stderr."""
+    if sys.stderr is not None:  # a shell may have closed it
+        sys.stderr.write(f"{text}\n")
+
+
+def print_notes(notes: Iterable[str]) -> None:
+    """Print each note to stderr."""
+    for note in notes:
+        print_stderr(f"note: {note}")
+
+
+def print_result(text: str) -> None:
+    """Print to stdout, ignoring a closed pipe so that files are still written."""
+    try:
+        if sys.stdout is not None:
+            sys.stdout.write(f"{text}\n")
+            sys.stdout.flush()
+    except BrokenPipeError:
+        # Later writes, and the flush at exit, must not raise again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def check_plot_path(path: Path | None) -> None:
+    """Reject an unsupported image format before any work starts."""
+    if path:
+        from rehearsal.simulator.output.plot import check_format
+
+        check_format(path)
+
+
+@contextmanager
+def output_file(path: Path, *, is_complete: bool = True) -> Iterator[Path]:
+    """Yield a temporary path that atomically replaces `path`.
+
+    Incomplete output, as from an interrupted command, never replaces an existing file. It is
+    written to a `.partial` file instead.
+    """
+    from rehearsal.simulator.process.atomic_write import AutosavedFile, atomic_write
+
+    destination = AutosavedFile(path).destination(is_complete=is_complete)
+    with report_write(destination), atomic_write(destination) as file:
+        yield file
+
+
+@contextmanager
+def report_write(path: Path) -> Iterator[None]:
+    """Log that `path` was written, or turn an `OSError` into a usage error."""
+    try:
+        yield
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise click.UsageError(f"cannot write {path}: {reason}") from error
+    print_stderr(f"wrote {path}")

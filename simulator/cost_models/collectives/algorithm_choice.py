@@ -1,0 +1,56 @@
+"""The algorithm and protocol that each collective of a plan uses."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.simulator.primitives.workload import SMALL_MESSAGE_AXES, Axis, Message, Pattern
+from rehearsal.topologies.units import Bytes, format_quantity
+
+
+class Collective(NamedTuple):
+    """One kind of collective in a training step, with its algorithm and protocol.
+
+    Fields:
+        axis: Mesh axis of the process group.
+        bytes: Message size in NCCL's convention [B].
+        ranks: Size of the process group.
+        algorithm: Name in the algorithm registry; empty if unspecified.
+    """
+
+    op: Pattern
+    axis: Axis
+    bytes: Bytes
+    ranks: int
+    algorithm: str = ""
+    protocol: str = ""
+
+    @property
+    def without_algorithm(self) -> Collective:
+        """A copy with the algorithm and protocol unspecified."""
+        return self._replace(algorithm="", protocol="")
+
+    @property
+    def description(self) -> str:
+        """A label such as `all-reduce of 25 MB over 16 ranks (data)`."""
+        size = format_quantity(self.bytes, "B")
+        return f"{self.op} of {size} over {self.ranks} ranks ({self.axis})"
+
+
+def fixed_algorithm(message: Message, dp_algorithm: str) -> str | None:
+    """Return the algorithm that a collective always uses, or None if it is not fixed.
+
+    None means that the library selects it. Gradient norms and FP8 scales are a few bytes and use a
+    tree. An all-to-all issues all its sends at once.
+
+    Args:
+        dp_algorithm: The plan's algorithm for data-parallel all-reduces.
+    """
+    if message.axis in SMALL_MESSAGE_AXES:
+        return "tree"
+    if message.pattern == "all-to-all":
+        return "direct"
+    if message.is_compressed and dp_algorithm == "ring":
+        return dp_algorithm  # an all-gather that replaces the all-reduce follows the plan too
+    is_dp_all_reduce = message.axis == "data" and message.pattern == "all-reduce"
+    return dp_algorithm if is_dp_all_reduce else None

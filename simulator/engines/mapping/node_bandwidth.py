@@ -1,0 +1,119 @@
+"""A node's link bandwidth in a network topology, relative to a non-blocking network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+
+import numpy as np
+
+from rehearsal.simulator.engines.network import Router
+from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
+from rehearsal.simulator.pricing.link_calibration import host_bandwidth_limit, nic_bandwidth
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+_RATE_TOLERANCE = 1 + 1e-9
+
+
+def has_switches(router: Router) -> bool:
+    """Return whether hosts are connected by switches, so that none forwards traffic."""
+    routed_network = _inter_node_network(router)
+    return routed_network.num_endpoints == 1 or routed_network.network.num_switches > 0
+
+
+def compute_host_limits(
+    router: Router, cluster: Cluster, profile: Profile, endpoints_per_node: int
+) -> HostLimits:
+    """Return the host's bandwidth limits that are tighter than those of a node's links."""
+    if _inter_node_network(router).num_endpoints == 1:
+        return NO_LIMITS
+    port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    link_bandwidth = port_bandwidth * _relative_link_bandwidths(router, cluster, profile)[1]
+    total_limit = host_bandwidth_limit(cluster, profile, is_collective=False)
+    collective_limit = host_bandwidth_limit(cluster, profile, is_collective=True)
+    return HostLimits(
+        endpoints_per_node,
+        total_limit if total_limit * _RATE_TOLERANCE < link_bandwidth else inf,
+        collective_limit if collective_limit < min(total_limit, link_bandwidth) else inf,
+    )
+
+
+def non_blocking_clusters(
+    router: Router, cluster_config: ClusterSection, cluster: Cluster, profile: Profile
+) -> tuple[Cluster, Cluster] | None:
+    """Return two clusters with non-blocking networks that bound the topology's times.
+
+    The ports of the first are as fast as a node's fastest link, and those of the second as fast as
+    all its links. The result is None if the plan defines its own intra-node PCIe links, which may
+    be faster than its fabric.
+    """
+    node_config = cluster_config.node
+    if node_config is not None and node_config.pcie is not None and cluster.fabric.kind != "nvlink":
+        return None
+    fastest_link_ratio, all_links_ratio = _relative_link_bandwidths(router, cluster, profile)
+    return _scale_network(cluster, fastest_link_ratio), _scale_network(cluster, all_links_ratio)
+
+
+def lower_bound_estimate(
+    algorithm: str, estimate_on_cluster: Callable[[int], CollectiveEstimate]
+) -> CollectiveEstimate:
+    """Return a lower bound on a collective's time on the network topology.
+
+    A ring uses the protocol that suits one link. Its messages may still split over several links,
+    unless NCCL's own estimate sets its time.
+
+    Args:
+        estimate_on_cluster: Estimates the collective on cluster 0 or 1 of `non_blocking_clusters`.
+    """
+    if algorithm != "ring":
+        return estimate_on_cluster(1)
+    estimate = estimate_on_cluster(0)
+    return (
+        estimate
+        if estimate.is_tuner_estimate
+        else estimate._replace(time=estimate_on_cluster(1).time)
+    )
+
+
+def _scale_network(cluster: Cluster, bandwidth_factor: Ratio) -> Cluster:
+    link = cluster.network
+    if bandwidth_factor <= _RATE_TOLERANCE:
+        return cluster
+    scaled_link = replace(
+        link,
+        bandwidth=bandwidth_factor * link.bandwidth,
+        rated_bandwidth=bandwidth_factor * link.rated_bandwidth,
+    )
+    return replace(cluster, network=scaled_link)
+
+
+def _relative_link_bandwidths(
+    router: Router, cluster: Cluster, profile: Profile
+) -> tuple[Ratio, Ratio]:
+    """Return a node's fastest link and total bandwidth, relative to that of its NICs."""
+    network = _inter_node_network(router).network
+    is_host_link = network.source < network.num_hosts
+    is_rail_network = network.name.startswith("rails,")  # hosts are GPUs, with NVLink
+    if is_rail_network or not is_host_link.any():
+        return 1.0, 1.0
+    port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    if isinstance(router, NvlinkDomainGraph):  # `cluster` has the NICs of a whole domain
+        port_bandwidth *= router.gpus_per_node / router.gpus_per_domain
+    relative_bandwidths = network.bandwidth[is_host_link] / port_bandwidth
+    host_totals = np.bincount(network.source[is_host_link], relative_bandwidths)
+    return float(relative_bandwidths.max()), float(host_totals.max())
+
+
+def _inter_node_network(router: Router) -> RoutedNetwork:
+    router = router.graph if isinstance(router, NvlinkDomainGraph) else router
+    routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
+    assert isinstance(routed_network, RoutedNetwork), "plans have no other networks"
+    return routed_network

@@ -1,0 +1,268 @@
+"""Choose the order of each device group: its rings, or its layout on a grid.
+
+A good node order keeps the load on each link low. Several rings that leave each node through
+different devices use all its NICs.
+
+On a mesh or torus, the rows and columns of a torus-2d all-reduce follow the network's dimensions,
+so that every message goes to a neighbour. A row or column may be a ring through several dimensions.
+Multi-ring uses snake orders. `shape` is the number of nodes per dimension, the last varying
+fastest, and is empty for other networks. The devices of a node count as one more dimension.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby, product
+from math import prod
+from typing import NamedTuple
+
+import numpy as np
+
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.node_bandwidth import has_switches
+from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
+from rehearsal.simulator.engines.network.ring_order import common_ring_order
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
+
+# How many rings of one shape get their own search, which takes milliseconds. Behind switches, a
+# ring's position hardly changes its best order.
+_MAX_SEARCHES, _MAX_SEARCHES_SWITCHED = 64, 4
+
+NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, or all nodes in ring order
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class RingPlanner:
+    """Finds and caches the ring order of device groups.
+
+    Fields:
+        orders: The rings used so far, keyed by their nodes in rank order.
+        shared_orders: Best orders by group, shared with other plans on the same machine.
+    """
+
+    router: Router
+    endpoint_costs: EndpointCosts
+    node_order: NodeOrder
+    first_device: int = 0
+    orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict)
+    shared_orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict, repr=False)
+    _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict)
+
+    def order_groups(self, groups: Sequence[DeviceGroup]) -> list[DeviceGroup]:
+        """Return the devices of each group in ring order.
+
+        Groups on the same nodes get the same node order.
+        """
+        # Fewer than three devices have only one ring order.
+        if self.node_order == "rank" or len(groups[0]) < 3:
+            return list(groups)
+        devices = np.array(groups)
+        nodes_by_group = list(map(tuple, (devices // self._devices_per_node).tolist()))
+        unordered: dict[DeviceGroup, DeviceGroup] = {}
+        for nodes, group in zip(nodes_by_group, groups, strict=True):
+            if nodes not in self.orders:
+                unordered.setdefault(nodes, group)
+        common_orders = self._common_orders(list(unordered.values()))
+        for nodes, group in unordered.items():
+            self.orders[nodes] = order = common_orders.get(group) or self._find_order(group)
+            position = {device: index for index, device in enumerate(group)}
+            self._permutations[nodes] = np.array([position[device] for device in order.hosts])
+        permutations = np.array([self._permutations[nodes] for nodes in nodes_by_group])
+        return list(map(tuple, np.take_along_axis(devices, permutations, 1).tolist()))
+
+    def _common_orders(self, groups: list[DeviceGroup]) -> dict[DeviceGroup, RingOrder]:
+        """Return ring orders for numerous groups of equal shape, from one shared search."""
+        max_searches = _MAX_SEARCHES_SWITCHED if has_switches(self.router) else _MAX_SEARCHES
+        if len(groups) <= max_searches or self.node_order != "auto":
+            return {}
+        devices = np.array(groups)
+        # A shape is a group's devices relative to the start of its first node.
+        shapes = devices - devices[:, :1] // self._devices_per_node * self._devices_per_node
+        groups_by_shape: dict[bytes, list[DeviceGroup]] = {}
+        for shape, group in zip(shapes, groups, strict=True):
+            groups_by_shape.setdefault(shape.tobytes(), []).append(group)
+        return {
+            group: order
+            for same_shape_groups in map(tuple, groups_by_shape.values())
+            if len(same_shape_groups) > max_searches
+            for group, order in zip(
+                same_shape_groups, common_ring_order(self.router, same_shape_groups), strict=True
+            )
+        }
+
+    def order_subgroup(self, group: DeviceGroup) -> DeviceGroup:
+        """Return the ring order of part of a group, without recording it."""
+        if self.node_order == "rank" or len(group) < 3:
+            return group
+        return self._find_order(group).hosts
+
+    def rings_per_nic(self, order: DeviceGroup) -> list[DeviceGroup]:
+        """Return rotated copies of a ring, one for each NIC through which it can leave a node.
+
+        A ring leaves a node through one device and thus one NIC. Each further ring rotates the
+        devices of every node, so that it leaves through another.
+        """
+        devices_per_node = self.endpoint_costs.devices_per_node
+        if len(order) > 1 and order[0] // devices_per_node != order[1] // devices_per_node:
+            return [order]
+        devices_by_node = [
+            list(node_run)
+            for _, node_run in groupby(order, lambda device: device // devices_per_node)
+        ]
+        min_local_ranks = min(map(len, devices_by_node))
+        if len(devices_by_node) == 1 or min_local_ranks == 1:
+            return [order]
+        num_rings = max(1, min(self.endpoint_costs.nics_per_node, min_local_ranks))
+        return [
+            tuple(
+                device
+                for node_devices in devices_by_node
+                for device in _rotate_devices(node_devices, ring, num_rings)
+            )
+            for ring in range(num_rings)
+        ]
+
+    @property
+    def _devices_per_node(self) -> int:
+        """Devices per physical node; `endpoint_costs` counts an NVLink domain as one."""
+        if isinstance(self.router, NvlinkDomainGraph):
+            return self.router.gpus_per_node
+        return self.endpoint_costs.devices_per_node
+
+    def _find_order(self, group: DeviceGroup) -> RingOrder:
+        if isinstance(self.node_order, str):
+            if group not in self.shared_orders:
+                self.shared_orders[group] = best_ring_order(self.router, group)
+            return self.shared_orders[group]
+        devices_per_node = self._devices_per_node
+        first_node = self.first_device // devices_per_node
+        position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}
+        devices = sorted(group, key=lambda device: position_by_node[device // devices_per_node])
+        return RingOrder(
+            hosts=tuple(devices),
+            load=ring_load(self.router, devices),
+            initial_load=ring_load(self.router, group),
+            is_optimal=False,
+        )
+
+
+def _rotate_devices(devices: list[int], ring_index: int, num_rings: int) -> list[int]:
+    shift = ring_index * len(devices) // num_rings
+    return devices[shift:] + devices[:shift]
+
+
+class GridLayout(NamedTuple):
+    """Device groups in row-major order, with `columns` devices per row."""
+
+    groups: tuple[DeviceGroup, ...]
+    columns: int
+
+
+def iter_grid_layouts(
+    groups: Sequence[DeviceGroup],
+    shape: Sequence[int],
+    devices_per_node: int,
+    order_ring: Callable[[DeviceGroup], DeviceGroup],
+) -> Iterator[GridLayout]:
+    """Yield each way to map a torus's dimensions to a 2D all-reduce's rows and columns.
+
+    Nothing is yielded unless each group fills a box of at least two dimensions.
+    """
+    boxes = _group_boxes(groups, shape, devices_per_node)
+    box_shape = boxes[0].shape if boxes else ()
+    for row_axes in _iter_row_axes(box_shape):
+        column_axes = [axis for axis in range(len(box_shape)) if axis not in row_axes]
+        num_columns = prod(box_shape[axis] for axis in row_axes)
+        device_grids = [
+            box.transpose(*column_axes, *row_axes).reshape(-1, num_columns) for box in boxes
+        ]
+        row_order = _ring_permutation(device_grids[0][0], order_ring)
+        column_order = _ring_permutation(device_grids[0][:, 0], order_ring)
+        reordered = (
+            grid[np.ix_(column_order, row_order)].ravel().tolist() for grid in device_grids
+        )
+        yield GridLayout(tuple(map(tuple, reordered)), num_columns)
+
+
+def iter_snake_orders(
+    groups: Sequence[DeviceGroup], shape: Sequence[int], devices_per_node: int
+) -> Iterator[tuple[DeviceGroup, ...]]:
+    """Yield the groups as snake-ordered rings, once per distinct order of dimensions."""
+    boxes = _group_boxes(groups, shape, devices_per_node)
+    box_shape = boxes[0].shape if boxes else ()
+    axes = tuple(range(len(box_shape)))
+    rotations = [axes[first_axis:] + axes[:first_axis] for first_axis in axes]
+    # Orders of dimensions that give the same shape count as one.
+    order_by_shape = {
+        tuple(box_shape[axis] for axis in axis_order): axis_order
+        for axis_order in (*rotations, *(axis_order[::-1] for axis_order in rotations))
+    }
+    for axis_order in order_by_shape.values():
+        yield tuple(tuple(_snake_order(box.transpose(axis_order)).tolist()) for box in boxes)
+
+
+def _snake_order(box: IntArray) -> IntArray:
+    """Flatten a grid of devices in snake order, so that consecutive ones are neighbours."""
+    if box.ndim < 2:
+        return box
+    ordered_slices = [_snake_order(row) for row in box]
+    return np.concatenate([row[:: -1 if i % 2 else 1] for i, row in enumerate(ordered_slices)])
+
+
+def grid_shape(router: Router) -> tuple[int, ...]:
+    """Return the nodes per dimension of a grid network; empty for other networks."""
+    routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
+    return routed_network.network.shape if isinstance(routed_network, RoutedNetwork) else ()
+
+
+def _group_boxes(
+    groups: Sequence[DeviceGroup], shape: Sequence[int], devices_per_node: int
+) -> list[IntArray]:
+    """Arrange each group's devices as a grid; empty unless all fill grids of one shape."""
+    if not shape:
+        return []
+    boxes = [np.squeeze(_group_box(group, (*shape, devices_per_node))) for group in groups]
+    are_equal_boxes = all(box.size and box.shape == boxes[0].shape for box in boxes)
+    return boxes if are_equal_boxes else []
+
+
+def _group_box(group: DeviceGroup, shape: Sequence[int]) -> IntArray:
+    """Arrange a group's devices by their torus coordinates; empty if they leave gaps."""
+    unraveled = np.unravel_index(np.array(group), shape)
+    coordinates = [np.unique(values, return_inverse=True) for values in unraveled]
+    sizes = [len(values) for values, _ in coordinates]
+    if prod(sizes) != len(group):
+        return np.empty(0, np.int64)
+    box = np.empty(sizes, np.int64)
+    box[tuple(indices for _, indices in coordinates)] = group
+    return box
+
+
+def _iter_row_axes(sizes: Sequence[int]) -> Iterator[list[int]]:
+    """Yield each subset of grid axes that can form the rows; equal sizes count as one.
+
+    >>> list(_iter_row_axes((2, 4, 4, 1)))
+    [[2], [1, 2], [0], [0, 2]]
+    """
+    axes_by_size = [
+        [axis for axis, axis_size in enumerate(sizes) if axis_size == size]
+        for size in sorted(set(sizes) - {1})
+    ]
+    num_axes = sum(map(len, axes_by_size))
+    for counts in product(*(range(len(axes) + 1) for axes in axes_by_size)):
+        if 0 < sum(counts) < num_axes:
+            pairs = zip(axes_by_size, counts, strict=True)
+            yield [axis for axes, count in pairs for axis in axes[len(axes) - count :]]
+
+
+def _ring_permutation(
+    devices: IntArray, order_ring: Callable[[DeviceGroup], DeviceGroup]
+) -> list[int]:
+    """Return the indices that put `devices` into ring order."""
+    device_list = devices.tolist()
+    return [device_list.index(device) for device in order_ring(tuple(device_list))]

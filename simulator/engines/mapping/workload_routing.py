@@ -1,0 +1,309 @@
+"""Route the messages of a workload over the links of a network topology.
+
+This module uses NumPy and is imported only for plans with an explicit topology.
+
+Limits: messages within a node whose fabric is a switch never contend and are timed as on a
+non-blocking network. Other jobs on the network have the same devices as this plan.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import NamedTuple
+
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.node_bandwidth import (
+    compute_host_limits,
+    has_switches,
+    lower_bound_estimate,
+    non_blocking_clusters,
+)
+from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder, RingPlanner
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
+from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
+from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_cluster_graph
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Workload,
+    iter_leaf_items,
+)
+from rehearsal.topologies.graphs import GraphError
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import Profile
+
+_LAYER_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
+_MAX_CACHED_TRAFFIC = 500  # per machine
+
+MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
+MAX_CALLS = 10_000  # collectives in the layers of a step: about as long
+
+
+def has_too_many_collectives(
+    workload: Workload, inline_axes: tuple[Axis, ...], microbatches: tuple[int, int]
+) -> bool:
+    """Return whether the layers call too many collectives to simulate one op each.
+
+    The identical layers of each pass are then merged, and their calls form one flow.
+
+    Args:
+        inline_axes: Axes whose messages do not become ops.
+        microbatches: See `coarsen_traffic`.
+    """
+    num_simulated, num_total = microbatches
+    num_calls = 0.0
+    for sequence, num_ops in _ops_per_sequence(workload).items():
+        # Ops beyond a multiple of the micro-batch count run once per step.
+        per_microbatch, per_step = divmod(num_ops, num_simulated)
+        for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+            message = item.message if isinstance(item, OverlappedMessage) else item
+            if count > 1 and isinstance(message, Message) and message.axis not in inline_axes:
+                num_calls += (per_microbatch * num_total + per_step) * count
+    return num_calls > MAX_CALLS
+
+
+def coarsen_traffic(
+    traffic: Mapping[KernelSequence, Traffic],
+    messages: Mapping[KernelSequence, SentMessage],
+    workload: Workload,
+    microbatches: tuple[int, int],
+) -> Mapping[KernelSequence, Traffic]:
+    """Reduce each op's network traffic to one flow if the step has too many events.
+
+    An MoE step has thousands of all-to-alls with thousands of messages each. Beyond `MAX_EVENTS`,
+    each collective is timed once on the idle network, which captures oversubscription, hash
+    collisions and degraded links. It then runs as one flow of that duration and contends by its
+    bytes on each link.
+
+    Args:
+        traffic: Traffic of one call, for each sequence whose message shares links.
+        microbatches: Counts of the simulated step and of the full step that is extrapolated from
+            it, so that both get the same level of detail.
+    """
+    is_merged = any(messages[sequence].num_calls > 1 for sequence in traffic)
+    if not is_merged and _count_events(traffic, workload, microbatches) <= MAX_EVENTS:
+        return traffic
+    calls = {sequence: (traffic[sequence], messages[sequence].num_calls) for sequence in traffic}
+    # Equal messages keep sharing one `Traffic` object.
+    repeat_traffic = {call: Traffic.repeated(*call) for call in dict.fromkeys(calls.values())}
+    return {sequence: repeat_traffic[call] for sequence, call in calls.items()}
+
+
+def _count_events(
+    traffic: Mapping[KernelSequence, Traffic], workload: Workload, microbatches: tuple[int, int]
+) -> int:
+    """Count the network events, messages and collective phases, of the full training step."""
+    num_simulated, num_total = microbatches
+    num_events = 0
+    for sequence, num_calls in _ops_per_sequence(workload).items():
+        if sequence not in traffic:
+            continue
+        call_traffic = traffic[sequence]
+        per_microbatch, per_step = divmod(num_calls, num_simulated)
+        if call_traffic.form == "rounds":
+            # Every distinct message of an uneven round is solved separately.
+            num_events += call_traffic.rounds.num_distinct_messages * per_microbatch * num_total
+        if call_traffic.num_events > 1:
+            num_events += call_traffic.num_events * (per_microbatch * num_total + per_step)
+    return num_events
+
+
+def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
+    counts = Counter(workload.op_table.sequence_indices)
+    return {workload.sequences[sequence_index]: count for sequence_index, count in counts.items()}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RoutedWorkload:
+    """A workload with the network traffic of its messages.
+
+    Fields:
+        workload: Has a separate kernel sequence for each message and set of senders.
+        traffic: Traffic of each sequence whose message shares links.
+        messages: Message and senders of each single-message sequence.
+        merged_passes: Passes whose identical layers were merged.
+    """
+
+    workload: Workload
+    traffic: Mapping[KernelSequence, Traffic]
+    messages: Mapping[KernelSequence, SentMessage]
+    builder: TrafficBuilder
+    merged_passes: Sequence[MergedSequence] = ()
+
+
+class NetworkPlacement(NamedTuple):
+    """A job's position on a network, and the host limits of its nodes."""
+
+    router: Router
+    first_device: int = 0
+    host_limits: HostLimits = NO_LIMITS
+
+
+def build_network_placement(
+    cluster_config: ClusterSection,
+    cluster: Cluster,
+    profile: Profile,
+    seed: int,
+    *,
+    has_other_senders: bool = False,
+) -> NetworkPlacement:
+    """Build a plan's network topology, with calibrated link bandwidths and host limits.
+
+    Args:
+        seed: Seed of ECMP hashing.
+        has_other_senders: Whether hosts outside the plan's workers also send.
+    """
+    link_bandwidths = LinkBandwidths(
+        nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
+    )
+    topology = build_cluster_graph(
+        cluster_config, link_bandwidths, seed=seed, include_unused_hosts=has_other_senders
+    )
+    assert topology is not None, "only plans with a graph come here"
+    host_limits = compute_host_limits(topology, cluster, profile, cluster.devices_per_node)
+    return NetworkPlacement(topology, host_limits=host_limits)
+
+
+def route_workload(  # noqa: PLR0913 - five inputs and one option
+    plan: ResolvedPlan,
+    cost_model: CostModel,
+    workload: Workload,
+    placement: NetworkPlacement,
+    num_microbatches: int,
+    *,
+    may_merge: bool = False,
+) -> RoutedWorkload:
+    """Route a workload's messages on the network.
+
+    Args:
+        num_microbatches: Micro-batches in `workload`, which may be a shortened step.
+        may_merge: Whether to merge identical layers that have too many collectives.
+
+    Raises:
+        Infeasible: Failed links disconnect a group, or its switches cannot reduce.
+    """
+    builder = replace(make_traffic_builder(plan, cost_model, placement), servers=cost_model.servers)
+    has_switched_nodes = plan.cluster.node is None
+    inline_axes = _intra_node_axes(cost_model) if has_switched_nodes else ()
+    microbatch_counts = num_microbatches, plan.num_microbatches
+    is_merged = may_merge and has_too_many_collectives(workload, inline_axes, microbatch_counts)
+    split_workload, messages, merged_passes = split_message_ops(
+        workload, inline_axes, merge_repeats=is_merged
+    )
+
+    # Each layer has its own messages, but they differ only in their names and are routed once.
+    unnamed_messages = {
+        sequence: SentMessage(replace(message, name=""), sim_ranks)
+        for sequence, (message, sim_ranks, _) in messages.items()
+    }
+
+    try:
+        traffic_by_message = {
+            message: builder.build_traffic(message)
+            for message in dict.fromkeys(unnamed_messages.values())
+            if builder.shares_links(message, has_switched_nodes=has_switched_nodes)
+        }
+        traffic = {
+            sequence: traffic_by_message[sent]
+            for sequence, sent in unnamed_messages.items()
+            if sent in traffic_by_message
+        }
+        coarsened_traffic = coarsen_traffic(traffic, messages, split_workload, microbatch_counts)
+    except GraphError as error:
+        raise Infeasible(str(error)) from None
+    return RoutedWorkload(split_workload, coarsened_traffic, messages, builder, merged_passes)
+
+
+def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
+    """Return the TP, CP and EP axes whose process groups each lie within one node."""
+    layouts = {axis: cost_model.dims.device_layout(axis) for axis in _LAYER_AXES}
+    devices_per_node = cost_model.cluster.devices_per_node
+    return tuple(
+        axis
+        for axis, (group_size, stride) in layouts.items()
+        # Blocks that divide the node size never straddle a node boundary.
+        if not devices_per_node % (group_size * stride)
+    )
+
+
+def make_traffic_builder(
+    plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
+) -> TrafficBuilder:
+    """Build the `TrafficBuilder` for a plan's messages."""
+    endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)
+    node_order = plan.synchronization.ring_order
+    # With shared CPU cores, the bytes on every link cost time.
+    bundled = not plan.cluster.shared_cores
+    topology_cache = _get_topology_cache(placement, endpoint_costs, node_order, bundled=bundled)
+    if len(topology_cache.traffic) > _MAX_CACHED_TRAFFIC:
+        topology_cache.traffic.clear()
+    ideal_clusters = non_blocking_clusters(
+        placement.router, plan.cluster, cost_model.cluster, cost_model.profile
+    )
+    ideal_cost_models = [
+        cost_model if cluster is cost_model.cluster else replace(cost_model, cluster=cluster)
+        for cluster in ideal_clusters or ()
+    ]
+
+    def ideal_estimate(message: Message, algorithm: str) -> CollectiveEstimate | None:
+        if not ideal_cost_models:
+            return None
+        return lower_bound_estimate(
+            algorithm,
+            lambda index: ideal_cost_models[index].estimate_with_algorithm(message, algorithm),
+        )
+
+    return TrafficBuilder(
+        router=placement.router,
+        mesh=PlacedMesh(cost_model.dims, placement.first_device),
+        endpoint_costs=endpoint_costs,
+        ring_planner=RingPlanner(
+            router=placement.router,
+            endpoint_costs=endpoint_costs,
+            node_order=node_order,
+            first_device=placement.first_device,
+            shared_orders=topology_cache.orders,
+        ),
+        dp_algorithm=plan.synchronization.algorithm,
+        library_algorithm=partial(
+            cost_model.algorithm_on_graph, has_switches=has_switches(placement.router)
+        ),
+        ideal_estimate=ideal_estimate,
+        host_limits=placement.host_limits,
+        bundled=bundled,
+        traffic_cache=topology_cache.traffic,
+    )
+
+
+class _TopologyCache(NamedTuple):
+    """Ring orders and traffic that plans on the same hardware share."""
+
+    orders: dict[DeviceGroup, RingOrder]
+    traffic: dict[tuple[object, ...], Traffic]
+
+
+@lru_cache(maxsize=2)
+def _get_topology_cache(
+    placement: NetworkPlacement,
+    endpoint_costs: EndpointCosts,
+    node_order: NodeOrder,
+    *,
+    bundled: bool,
+) -> _TopologyCache:
+    """Return the ring-order and traffic cache of this hardware; the arguments are its key."""
+    del placement, endpoint_costs, node_order, bundled
+    return _TopologyCache({}, {})

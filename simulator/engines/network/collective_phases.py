@@ -1,0 +1,287 @@
+"""Approximate a collective's round of messages and its repetitions by one fluid flow.
+
+Such a flow is a phase. `bandwidth` is per link and `max_flow_rate` limits a single message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import (
+    build_single_flow,
+    capped_fair_rates,
+    select_flows,
+)
+from rehearsal.simulator.engines.network.routed_rounds import RoutedRound
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+
+_TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
+_MANY_MESSAGES, _LOOSE_TOLERANCE = 2_000, 1e-3  # large rounds accept looser bounds
+
+
+@dataclass(frozen=True, eq=False)
+class FlowPhase:
+    """One phase of a collective, modelled as a single fluid flow over many links.
+
+    Fields:
+        fraction: Bytes on each link relative to the busiest link.
+        size, weight, max_rate: Bytes, messages and rate limit on the busiest link.
+        latency: Total over all repetitions.
+        transfer_time: Uncontended time without the latency.
+    """
+
+    link: IntArray
+    fraction: FloatArray
+    size: Bytes
+    weight: Count
+    latency: Seconds
+    max_rate: BytesPerSecond
+    transfer_time: Seconds
+
+    @cached_property
+    def flow(self) -> tuple[Flows, FloatArray]:
+        """The phase as a flow, with the bytes on its busiest link."""
+        return build_single_flow(self.link, self.size * self.fraction, self.weight)
+
+    def time(self) -> Seconds:
+        """Return the phase's latency plus transfer time on an idle network."""
+        return self.latency + self.transfer_time
+
+    def has_same_footprint(self, other: FlowPhase) -> bool:
+        """Return whether both phases load the links alike, regardless of duration."""
+        if (self.weight, self.max_rate) != (other.weight, other.max_rate):
+            return False
+        if not np.array_equal(self.link, other.link):
+            return False
+        return bool(np.all(np.abs(self.fraction - other.fraction) <= _TOLERANCE))
+
+
+def build_even_phase(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Turn a round into one flow if its messages start and end together; else None."""
+    has_one_latency = are_all_close(round_.latency)
+    if not (has_one_latency and messages_end_together(round_, bandwidth, max_flow_rate)):
+        return None
+    min_time = float(round_.size.max()) / max_flow_rate
+    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
+    return _build_phase(round_, float(round_.latency.max()), time, min_time)
+
+
+def messages_end_together(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> bool:
+    """Return whether a round's messages take equally long when sent at once.
+
+    Equal-sized messages do if each crosses a link as busy as the busiest, which needs no solving.
+    """
+    if not are_all_close(round_.size):
+        return are_all_close(_transfer_times(round_, bandwidth, max_flow_rate))
+    offsets, link = round_.flows[:2]
+    if not np.diff(offsets).all():
+        return not len(link)
+    max_time = _max_transfer_time(round_, bandwidth, max_flow_rate) * (1 - _TOLERANCE)
+    load = round_.load
+    is_bottleneck = np.zeros(load.link[-1] + 1, bool)
+    is_bottleneck[load.link] = load.size / bandwidth[load.link] >= max_time
+    is_rate_capped = round_.size[0] / max_flow_rate >= max_time
+    return bool(is_rate_capped or np.logical_or.reduceat(is_bottleneck[link], offsets[:-1]).all())
+
+
+def _max_transfer_time(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> Seconds:
+    """Return the transfer time of a round's slowest message when all run at once."""
+    if not are_all_close(round_.size):
+        return float(_transfer_times(round_, bandwidth, max_flow_rate).max())
+    if not len(round_.flows.link):
+        return 0.0
+    return max(_bottleneck_time(round_, bandwidth), float(round_.size[0]) / max_flow_rate)
+
+
+def _bottleneck_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
+    """Return the time that the busiest link needs for one repetition of a round."""
+    load = round_.load
+    return float((load.size / bandwidth[load.link]).max(initial=0.0))
+
+
+def build_uniform_phase(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Turn a round into one flow if its messages have one size and latency; else None.
+
+    The busiest link sets the time; see `build_lockstep_phase`.
+    """
+    if not (are_all_close(round_.size) and are_all_close(round_.latency)):
+        return None
+    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
+    return _build_phase(round_, float(round_.latency[0]), time, time)
+
+
+def staggered_time(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> Seconds | None:
+    """Return the time of equal messages with unequal latencies, if bounds determine it.
+
+    A link finishes no sooner than its lowest latency plus bytes / bandwidth. No message is slower
+    than its fair rate with all active, so all finish by some link's highest latency plus bytes /
+    bandwidth. The bounds agree if the messages on the decisive link have equal hop counts, and are
+    close for large messages.
+    """
+    offsets, link = round_.flows[:2]
+    if not are_all_close(round_.size) or not len(link) or max_flow_rate < np.inf:
+        return None
+    load = round_.load
+    latency = np.repeat(round_.latency, np.diff(offsets))
+    min_latency, max_latency = np.full(load.link[-1] + 1, np.inf), np.zeros(load.link[-1] + 1)
+    np.minimum.at(min_latency, link, latency)
+    np.maximum.at(max_latency, link, latency)
+    transfer_time = load.size / bandwidth[load.link]
+    lower_bound = (min_latency[load.link] + transfer_time).max()
+    upper_bound = (max_latency[load.link] + transfer_time).max()
+    tolerance = _LOOSE_TOLERANCE if len(round_.size) > _MANY_MESSAGES else _TOLERANCE
+    if upper_bound - lower_bound > upper_bound * tolerance:
+        return None
+    return float(max(upper_bound, round_.latency.max()))
+
+
+def build_lockstep_phase(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Turn a collective's single repeated round into one flow; None if that is inexact.
+
+    If no message slows another, each always takes the same time, and all wait through their
+    neighbours for the slowest. So n repetitions take n times as long as that message, however far
+    the others run ahead.
+
+    The same holds with contention if all messages have one size and latency. The lowest rate r is
+    that on some saturated link. Each pair has at most one message in flight, so no link is busier
+    than when all send at once, and no message is slower than r. When the slowest finish a
+    repetition, all are thus ready and start the next one together.
+    """
+    if uniform_flow := build_uniform_phase(round_, bandwidth, max_flow_rate):
+        return uniform_flow
+    transfer_times = _transfer_times(round_, bandwidth, max_flow_rate)
+    uncontended_times = np.zeros(len(transfer_times))
+    message_index = np.repeat(np.arange(len(transfer_times)), np.diff(round_.flows.offsets))
+    hop_times = round_.size[message_index] * round_.flows.fraction / bandwidth[round_.flows.link]
+    np.maximum.at(uncontended_times, message_index, hop_times)
+    capped_times = round_.size / max_flow_rate
+    np.maximum(uncontended_times, capped_times, out=uncontended_times, where=uncontended_times > 0)
+    if np.any(transfer_times - uncontended_times > transfer_times * _TOLERANCE):
+        return None
+    slowest_message = int((round_.latency + transfer_times).argmax())
+    time = float(transfer_times[slowest_message])
+    return _build_phase(round_, float(round_.latency[slowest_message]), time, time)
+
+
+def _transfer_times(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FloatArray:
+    """Return the transfer time of each message when all of a round run at once."""
+    times = np.zeros(len(round_.size))
+    routed = np.flatnonzero(np.diff(round_.flows.offsets))
+    if len(routed):
+        is_all = len(routed) == len(times)
+        flows = round_.flows if is_all else select_flows(round_.flows, routed)
+        max_rates = np.full(len(routed), max_flow_rate)
+        rates = capped_fair_rates(flows, max_rates, bandwidth)
+        times[routed] = round_.size[routed] / rates
+    return times
+
+
+def are_all_close(values: FloatArray) -> bool:
+    """Return whether values differ only by rounding errors."""
+    return bool(values.max() - values.min() <= values.max() * _TOLERANCE)
+
+
+def bottleneck_round_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
+    """Return a round's highest latency plus the time of its busiest link."""
+    return float(round_.latency.max(initial=0.0)) + _bottleneck_time(round_, bandwidth)
+
+
+def build_timed_phase(round_: RoutedRound, bandwidth: FloatArray, time: Seconds) -> FlowPhase:
+    """Turn a round into one flow, given the uncontended `time` of one repetition."""
+    # Messages with a lower latency already send before the last one starts.
+    busy_time = _bottleneck_time(round_, bandwidth)
+    latency = max(min(float(round_.latency.max()), time - busy_time), 0.0)
+    return _build_phase(round_, latency, time - latency, time - latency)
+
+
+def _build_phase(
+    round_: RoutedRound, latency: Seconds, transfer_time: Seconds, min_time: Seconds
+) -> FlowPhase:
+    """Turn a round into one flow, given the latency and transfer time of one repetition.
+
+    `min_time` bounds the transfer time from below, however fast the links are.
+    """
+    link, size, num_messages = round_.load
+    peak_bytes = float(size.max(initial=0.0))
+    return FlowPhase(
+        link=link,
+        fraction=size / peak_bytes if len(link) else size,
+        size=peak_bytes * round_.count,
+        weight=float(num_messages[size.argmax()]) if len(link) else 1.0,
+        latency=latency * round_.count,
+        max_rate=peak_bytes / min_time if min_time > 0 else np.inf,
+        transfer_time=transfer_time * round_.count,
+    )
+
+
+def sum_link_loads(loads: Sequence[tuple[IntArray, FloatArray]]) -> tuple[IntArray, FloatArray]:
+    """Sum `(links, bytes)` pairs; return the links in use and the total on each."""
+    no_links = np.zeros(0, np.int64)
+    link, link_index = factorize(np.concatenate([no_links, *(link for link, _ in loads)]))
+    sizes = np.concatenate([np.zeros(0), *(size for _, size in loads)])
+    return link, segment_sum(link_index, sizes, len(link))
+
+
+def collapse_phases(phases: Sequence[FlowPhase], bandwidth: FloatArray, time: Seconds) -> FlowPhase:
+    """Merge a collective's phases into one constant-rate flow that takes `time`."""
+    link, size = sum_link_loads([(phase.link, phase.size * phase.fraction) for phase in phases])
+    peak_bytes = float(size.max(initial=0.0))
+    if not peak_bytes:
+        return FlowPhase(link, size, 0.0, 1.0, time, np.inf, 0.0)
+    busy_time = float((size / bandwidth[link]).max())
+    latency = max(min(sum(phase.latency for phase in phases), time - busy_time), 0.0)
+    # Its weight is the mean number of messages in flight on its busiest link.
+    busiest_link = link[size.argmax()]
+    busiest_link_fractions = [
+        float(phase.fraction[phase.link == busiest_link].sum()) for phase in phases
+    ]
+    weight = sum(
+        phase.weight * fraction * phase.size * fraction / peak_bytes
+        for phase, fraction in zip(phases, busiest_link_fractions, strict=True)
+    )
+    return FlowPhase(
+        link=link,
+        fraction=size / peak_bytes,
+        size=peak_bytes,
+        weight=weight,
+        latency=latency,
+        max_rate=peak_bytes / (time - latency),
+        transfer_time=time - latency,
+    )
+
+
+def merge_similar_phases(phases: Sequence[FlowPhase]) -> tuple[FlowPhase, ...]:
+    """Merge consecutive phases that load the links alike."""
+    merged: list[FlowPhase] = []
+    for phase in phases:
+        if merged and phase.has_same_footprint(merged[-1]):
+            previous_phase = merged[-1]
+            merged[-1] = replace(
+                previous_phase,
+                size=previous_phase.size + phase.size,
+                latency=previous_phase.latency + phase.latency,
+                transfer_time=previous_phase.transfer_time + phase.transfer_time,
+            )
+        else:
+            merged.append(phase)
+    return tuple(merged)

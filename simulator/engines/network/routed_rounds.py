@@ -1,0 +1,334 @@
+"""Route a collective's rounds: participants become endpoints, and sends get links.
+
+All groups run the same rounds. Participant p of group g has the index g (n + 1) + p. Participant n
+of each group is its switch, which only in-network reduction uses.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from itertools import chain, pairwise
+from typing import NamedTuple, overload
+
+import numpy as np
+from typing_extensions import override
+
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import select_flows
+from rehearsal.simulator.engines.network.router import Router
+from rehearsal.topologies.graphs.network import GraphError
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
+from rehearsal.topologies.graphs.routing import Routes
+from rehearsal.topologies.units import Seconds
+
+MAX_CACHED_MESSAGES = 20_000  # without repetitions
+
+
+def reduction_tree_routes(
+    router: Router, endpoints: IntArray, sender: IntArray, receiver: IntArray
+) -> Routes:
+    """Return the routes of sends to and from a reducing switch, group by group.
+
+    A group's routes must form a tree. Its root is in the middle: a link leads up if fewer ranks are
+    behind it than ahead. Each link carries a message once, so only the first rank behind it has it
+    on its route. On a star, that is each host's own link.
+
+    Assumes: half of a route's latency lies on each side of the switch.
+
+    Raises:
+        GraphError: A group's routes form no tree, or a send is between two ranks.
+    """
+    switch = endpoints.shape[1]
+    if np.any((sender == switch) == (receiver == switch)):
+        raise GraphError("in-network reduction only sends to or from the switch")
+    links: list[list[int]] = []
+    latency: list[FloatArray] = []
+    rank = np.where(sender == switch, receiver, sender)
+    for group in endpoints:
+        uplinks, downlinks, root_latency = _tree_branches(router, group)
+        sends = zip(rank.tolist(), (sender == switch).tolist(), strict=True)
+        links += [downlinks[rank] if is_downward else uplinks[rank] for rank, is_downward in sends]
+        latency.append(root_latency[rank])
+    offsets = np.cumsum([0, *map(len, links)])
+    link = np.array([link for route in links for link in route], np.int64)
+    return Routes(offsets, link, np.ones(len(link)), np.concatenate(latency))
+
+
+def _tree_branches(
+    router: Router, group: IntArray
+) -> tuple[list[list[int]], list[list[int]], FloatArray]:
+    """Return each rank's uplinks and downlinks, and its latency to the root.
+
+    The routes to and from the first rank determine the tree.
+    """
+    num_ranks, first_endpoint = len(group), np.full(len(group), group[0])
+    from_first = np.stack([first_endpoint, group], 1)
+    to_first = np.stack([group, first_endpoint], 1)
+    to_next = np.stack([group, np.roll(group, -1)], 1)
+    routes = router.routes(np.concatenate([from_first, to_first, to_next]))
+    link_sets = [set(routes.for_pair(pair)[0].tolist()) for pair in range(3 * num_ranks)]
+    outbound, inbound, neighbour_routes = (
+        link_sets[section_index * num_ranks : (section_index + 1) * num_ranks]
+        for section_index in range(3)
+    )
+    for rank, link_set in enumerate(neighbour_routes):
+        next_rank = (rank + 1) % num_ranks
+        upward_links, downward_links = (
+            inbound[rank] - inbound[next_rank],
+            outbound[next_rank] - outbound[rank],
+        )
+        if link_set != upward_links | downward_links or np.any(routes.fraction != 1):
+            raise GraphError(
+                "in-network reduction needs switches in a tree: the routes of "
+                f"endpoints {group[rank]} and {group[next_rank]} do not go through one; "
+                "choose another algorithm, or single-path routing"
+            )
+    inbound_counts = Counter(chain(*inbound))  # ranks that reach the first one over a link
+    outbound_counts = Counter(chain(*outbound))
+    upward_links = {link for link, count in inbound_counts.items() if 2 * count <= num_ranks}
+    upward_links |= {link for link, count in outbound_counts.items() if 2 * count > num_ranks}
+    uplinks: list[list[int]] = [[] for _ in group]
+    downlinks: list[list[int]] = [[] for _ in group]
+    _assign_links(uplinks, upward_links, inbound_counts, inbound, is_on_route=True)
+    _assign_links(uplinks, upward_links, outbound_counts, outbound, is_on_route=False)
+    down_links = (set(inbound_counts) | set(outbound_counts)) - upward_links
+    _assign_links(downlinks, down_links, outbound_counts, outbound, is_on_route=True)
+    _assign_links(downlinks, down_links, inbound_counts, inbound, is_on_route=False)
+    # Half of the mean one-way latency; the first rank gets the mean of the others.
+    root_latency = (routes.latency[num_ranks : 2 * num_ranks] + routes.latency[:num_ranks]) / 4
+    root_latency[0] = root_latency[1:].mean() if num_ranks > 1 else 0.0
+    return uplinks, downlinks, root_latency
+
+
+def _assign_links(
+    branches: list[list[int]],
+    candidate_links: set[int],
+    use_counts: dict[int, int],
+    link_sets: list[set[int]],
+    *,
+    is_on_route: bool,
+) -> None:
+    """Assign each candidate link to the first rank on its far side from the root."""
+    for link in sorted(candidate_links & set(use_counts)):
+        owner_rank = next(
+            rank for rank, links in enumerate(link_sets) if (link in links) == is_on_route
+        )
+        branches[owner_rank].append(link)
+
+
+class LinkLoad(NamedTuple):
+    """The bytes and messages that one repetition of a round puts on each of its links.
+
+    Fields:
+        link: Link indices in ascending order.
+        size: Bytes on each link.
+        num_messages: Messages on each link; fractional if they split over paths.
+    """
+
+    link: IntArray
+    size: FloatArray
+    num_messages: FloatArray
+
+
+@dataclass(frozen=True, eq=False)
+class RoutedRound:
+    """One round of a collective's concurrent messages with routes, run `count` times.
+
+    Fields:
+        sender, receiver: Participant indices across all groups.
+        flows: Links of each message; none if it transfers nothing.
+        latency: Latency of each message, including that of its route [s].
+    """
+
+    sender: IntArray
+    receiver: IntArray
+    size: FloatArray
+    count: int
+    flows: Flows
+    latency: FloatArray
+
+    @cached_property
+    def load(self) -> LinkLoad:
+        """The bytes and messages of one repetition on the links in use."""
+        offsets, hop_links, fraction, _ = self.flows
+        link, link_index = factorize(hop_links)
+        size = segment_sum(link_index, np.repeat(self.size, np.diff(offsets)) * fraction, len(link))
+        num_messages = segment_sum(link_index, fraction, len(link))
+        order = np.argsort(link, kind="stable")
+        return LinkLoad(link[order], size[order], num_messages[order])
+
+
+class RoutedRounds(Sequence[RoutedRound]):
+    """A collective's rounds for all its groups, with the routes of their messages.
+
+    Small collectives are routed once and cached. Large ones route each round on access, because
+    multipath routes would fill the memory.
+
+    Fields:
+        num_messages: Total over all groups and repetitions.
+        num_distinct_messages: The same without repetitions.
+        is_chained: Whether each message has an endpoint that was in the previous round.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        groups: Sequence[Sequence[int]],
+        rounds: Sequence[Round],
+        latency: Seconds,
+        *,
+        bundled: bool = False,
+    ) -> None:
+        """Route the rounds, merging consecutive equal ones.
+
+        Args:
+            groups: Endpoints of each group, in participant order.
+            latency: Per-message latency, added to that of the route.
+            bundled: Whether to use only one link per bundle of equally loaded links.
+
+        Raises:
+            GraphError: Groups differ in size, an endpoint is not in the network, or in-network
+                reduction finds no tree of switches.
+        """
+        self._router, self._latency, self._bundled = router, latency, bundled
+        self._endpoints = _validate_endpoints(router, groups)
+        self._rounds = _merge_equal_rounds(rounds)
+        sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
+        repetitions = [round_.count for round_ in self._rounds]
+        self.num_messages = sum(
+            num_sends * count for num_sends, count in zip(sends_per_round, repetitions, strict=True)
+        )
+        self.num_distinct_messages = sum(sends_per_round)
+        self.is_chained = _is_chained(self._rounds)
+        self.is_cached = self.num_distinct_messages <= MAX_CACHED_MESSAGES
+        self._cached_rounds = self._route(self._rounds) if self.is_cached else None
+
+    def shifted(self, offset: int) -> RoutedRounds:
+        """Return the same rounds with all endpoints shifted by `offset`."""
+        groups = (self._endpoints + offset).tolist()
+        return RoutedRounds(
+            self._router, groups, self._rounds, self._latency, bundled=self._bundled
+        )
+
+    def expand_bundles(self, loads: FloatArray) -> FloatArray:
+        """Copy each simulated link's load to the equally loaded links that it represents."""
+        return loads[self._router.representative] if self._bundled else loads
+
+    @override
+    def __len__(self) -> int:
+        """Return the number of distinct rounds."""
+        return len(self._rounds)
+
+    @overload
+    def __getitem__(self, index: int) -> RoutedRound: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[RoutedRound]: ...
+
+    @override
+    def __getitem__(self, index: int | slice) -> RoutedRound | Sequence[RoutedRound]:
+        """Return one routed round, or a slice of them."""
+        if self._cached_rounds is not None:
+            return self._cached_rounds[index]
+        if isinstance(index, slice):
+            return self._route(self._rounds[index])
+        return self._route_one(index)
+
+    @lru_cache(maxsize=1)  # noqa: B019 - holds one round of one instance
+    def _route_one(self, index: int) -> RoutedRound:
+        return self._route([self._rounds[index]])[0]
+
+    def _route(self, rounds: Sequence[Round]) -> list[RoutedRound]:
+        """Route several rounds with one call of the router."""
+        if not rounds:
+            return []
+        endpoints = self._endpoints
+        sender = np.concatenate([round_.sender for round_ in rounds]).astype(np.int64)
+        receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
+        size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
+        routes = _route_sends(self._router, endpoints, sender, receiver, bundled=self._bundled)
+        group = np.arange(len(endpoints))[:, np.newaxis]
+        group_offset = group * (endpoints.shape[1] + 1)
+        round_offsets = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
+        routed_rounds = []
+        for round_, round_start, round_end in zip(
+            rounds, round_offsets, round_offsets[1:], strict=False
+        ):
+            route_indices = (group * len(sender) + np.arange(round_start, round_end)).ravel()
+            sizes = np.tile(size[round_start:round_end], len(endpoints))
+            routed_rounds.append(
+                RoutedRound(
+                    sender=(group_offset + sender[round_start:round_end]).ravel(),
+                    receiver=(group_offset + receiver[round_start:round_end]).ravel(),
+                    size=sizes,
+                    count=round_.count,
+                    flows=_routes_to_flows(routes, route_indices, sizes),
+                    latency=routes.latency[route_indices] + self._latency,
+                )
+            )
+        return routed_rounds
+
+
+def _validate_endpoints(router: Router, groups: Sequence[Sequence[int]]) -> IntArray:
+    group_sizes = {len(group) for group in groups}
+    if len(group_sizes) != 1:
+        raise GraphError(f"groups of {sorted(group_sizes)} ranks; all groups must be of one size")
+    endpoints = np.array(groups, np.int64)
+    last_endpoint = router.num_endpoints - 1
+    if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() <= last_endpoint:
+        raise GraphError(f"a group has endpoints beyond 0 … {last_endpoint}")
+    return endpoints
+
+
+def _merge_equal_rounds(rounds: Sequence[Round]) -> list[Round]:
+    """Merge consecutive equal rounds and drop empty ones."""
+    merged: list[Round] = []
+    for round_ in rounds:
+        if not len(round_.sender) or not round_.count:
+            continue
+        if merged and all(map(np.array_equal, merged[-1][:3], round_[:3])):
+            merged[-1] = merged[-1]._replace(count=merged[-1].count + round_.count)
+        else:
+            merged.append(round_)
+    return merged
+
+
+def _route_sends(
+    router: Router, endpoints: IntArray, sender: IntArray, receiver: IntArray, *, bundled: bool
+) -> Routes:
+    """Return the routes of all sends, group by group."""
+    switch = endpoints.shape[1]
+    if max(sender.max(), receiver.max()) == switch:
+        return reduction_tree_routes(router, endpoints, sender, receiver)
+    endpoint_pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
+    return router.routes(endpoint_pairs, bundled=bundled)
+
+
+def _routes_to_flows(routes: Routes, route_indices: IntArray, size: FloatArray) -> Flows:
+    """Convert the selected routes to flows; empty messages get no links."""
+    weight = np.ones(len(routes.latency))
+    flows = Flows(routes.offsets, routes.link, routes.fraction, weight)
+    if len(route_indices) < len(weight):
+        flows = select_flows(flows, route_indices)
+    if np.all(size > 0):
+        return flows
+    hops_per_flow = np.diff(flows.offsets)
+    keep = np.repeat(size > 0, hops_per_flow)
+    offsets = np.zeros(len(size) + 1, np.int64)
+    np.cumsum(np.where(size > 0, hops_per_flow, 0), out=offsets[1:])
+    return Flows(offsets, flows.link[keep], flows.fraction[keep], flows.weight)
+
+
+def _is_chained(rounds: Sequence[Round]) -> bool:
+    """Return whether each message has an endpoint that was in the previous round."""
+    for previous, current in pairwise(rounds):
+        max_indices = [participants.max() for participants in (*previous[:2], *current[:2])]
+        takes_part = np.zeros(max(max_indices) + 1, bool)
+        takes_part[previous.sender] = takes_part[previous.receiver] = True
+        if not np.all(takes_part[current.sender] | takes_part[current.receiver]):
+            return False
+    return True

@@ -1,0 +1,119 @@
+"""Assign gradients to the buckets that are reduced during the backward pass.
+
+In Megatron-LM, a bucket closes with the layer that fills it. In DDP, after its first backward pass,
+it closes with the parameter tensor that fills it. DDP counts bytes in the parameter dtype, whatever
+dtype it sends.
+
+If a node's GPUs reduce equal shards, as in BytePS, tensors are partitioned so that no bucket
+exceeds the plan's size. Servers then reply to one partition while the next is pushed.
+
+The last bucket takes the remainder. Under PyTorch that includes all expert-parallel gradients,
+which DDP ignores.
+
+Limits: a bucket's reduction starts when the backward pass of its last layer ends, even if a tensor
+in the middle of that layer filled it.
+
+Source: torch 2.13, c10/d/reducer.cpp, compute_bucket_assignment_by_size. A plan always sets the
+bucket size, so torch's smaller default first bucket does not occur.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.stage_partition import count_expert_params, count_layer_params
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.units import Bytes, Count
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+
+
+class GradBucket(NamedTuple):
+    """Gradients that are reduced together, in bytes as sent.
+
+    `expert_bytes` is the expert-parallel subset of `size`.
+    """
+
+    size: Bytes
+    expert_bytes: Bytes
+
+
+def assign_buckets(
+    plan: ResolvedPlan, layers: Sequence[Layer], *, has_tied_copy: bool
+) -> list[tuple[GradBucket, ...]]:
+    """Return the gradient buckets that each layer fills; `layers` are in backward order."""
+    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    is_torch = plan.training.framework == "torch"
+    param_precision = plan.training.parameter_precision or plan.training.precision
+    counted_dtype_bytes = get_dtype_bytes(param_precision) if is_torch else grad_dtype_bytes
+    buckets_by_layer: list[tuple[GradBucket, ...]] = []
+    num_params, num_expert_params = 0.0, 0.0
+    # Identical blocks are one `Layer`, so the groups are computed once for all of them.
+    groups_by_layer = {
+        layer: list(_iter_param_groups(plan, layer, has_tied_copy=has_tied_copy))
+        for layer in set(layers)
+    }
+    for layer in layers:
+        layer_buckets: list[GradBucket] = []
+        for group_params, group_expert_params in groups_by_layer[layer]:
+            num_params += group_params
+            num_expert_params += group_expert_params
+            if counted_dtype_bytes * num_params >= plan.synchronization.bucket:
+                bucket_bytes = grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params
+                layer_buckets += _partition_bucket(plan, GradBucket(*bucket_bytes))
+                num_params, num_expert_params = 0.0, 0.0
+        buckets_by_layer.append(tuple(layer_buckets))
+    if is_torch:
+        parallelism = plan.parallelism
+        num_expert_params = sum(
+            count_expert_params(
+                layer, parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
+            )
+            for layer in layers
+        )
+        num_params += num_expert_params
+    if num_params:
+        remainder = GradBucket(grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params)
+        buckets_by_layer[-1] += tuple(_partition_bucket(plan, remainder))
+    return buckets_by_layer
+
+
+def _partition_bucket(plan: ResolvedPlan, bucket: GradBucket) -> list[GradBucket]:
+    """Split a gradient bucket into equal partitions of at most the bucket size (BytePS)."""
+    synchronization = plan.synchronization
+    if synchronization.sum_on != "devices":
+        return [bucket]
+    num_partitions = math.ceil(bucket.size / synchronization.bucket)
+    partition = GradBucket(bucket.size / num_partitions, bucket.expert_bytes / num_partitions)
+    return [partition] * num_partitions
+
+
+def all_grads_as_bucket(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> GradBucket:
+    """Return all gradients of `stages` as one bucket."""
+    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    return GradBucket(
+        sum(lowered.grad_bytes for lowered in stages),
+        grad_dtype_bytes * sum(lowered.num_expert_params for lowered in stages),
+    )
+
+
+def _iter_param_groups(
+    plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
+) -> Iterator[tuple[Count, Count]]:
+    """Yield `(parameters, expert parameters)` of each unit that a bucket cannot split."""
+    parallelism = plan.parallelism
+    parallel_sizes = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
+    num_params = count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy)
+    num_expert_params = count_expert_params(layer, *parallel_sizes)
+    if plan.training.framework == "megatron":
+        yield num_params, num_expert_params
+        return
+    for size in layer_param_sizes(layer, *parallel_sizes, is_tied_copy=has_tied_copy):
+        yield size, 0.0

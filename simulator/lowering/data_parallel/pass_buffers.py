@@ -1,0 +1,85 @@
+"""The communication-buffer memory during each part of a forward or backward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
+from rehearsal.topologies.units import Bytes
+
+
+class LiveBuffers(NamedTuple):
+    """The buffer bytes in use during the backward pass of an FSDP unit.
+
+    Fields:
+        before_prefetch: Before the pre-backward hook prefetches the next units.
+        during_compute: Excludes the unit's own weight gradients.
+        during_reduce: While those gradients are reduced.
+    """
+
+    before_prefetch: Bytes
+    during_compute: Bytes
+    during_reduce: Bytes
+
+
+class PassSegment(NamedTuple):
+    """Consecutive layers of a forward or backward pass, and the buffer memory they hold.
+
+    Fields:
+        layer_range: First and last layer index in the stage; None for all layers.
+        has_separate_wgrads: Whether `buffer_bytes` excludes new weight gradients.
+        live_buffers: The buffers in use; None if all of them always are.
+    """
+
+    action: Action
+    layer_range: tuple[int, int] | None
+    buffer_bytes: Bytes
+    has_separate_wgrads: bool = True
+    live_buffers: LiveBuffers | None = None
+
+
+SegmentFields = tuple[tuple[int, int] | None, Bytes, bool, LiveBuffers | None]
+"""The fields of a `PassSegment` after its action."""
+
+
+class SegmentTable(NamedTuple):
+    """A rank's passes as layer ranges with buffer sizes, stored once for all micro-batches.
+
+    Fields:
+        actions: The pass of each segment.
+        distinct: One representative of the segments that differ only in micro-batch.
+        indices: The index of each segment in `distinct`.
+    """
+
+    actions: Sequence[Action]
+    distinct: Sequence[PassSegment]
+    indices: Sequence[int]
+
+    @classmethod
+    def build(
+        cls, actions: Sequence[Action], segment_fields: Iterable[SegmentFields]
+    ) -> SegmentTable:
+        """Build a deduplicated `SegmentTable` from parallel lists of actions and field values."""
+        distinct, indices = list[PassSegment](), []
+        index_by_key: dict[Hashable, int] = {}
+        for action, segment_values in zip(actions, segment_fields, strict=True):
+            # The key has the action's stage and kind, but not its micro-batch.
+            index = index_by_key.setdefault(
+                (action[0], action[1], segment_values), len(index_by_key)
+            )
+            if index == len(distinct):
+                distinct.append(PassSegment(action, *segment_values))
+            indices.append(index)
+        return cls(actions, distinct, indices)
+
+    def iter_segments(self) -> Iterator[PassSegment]:
+        """Yield each `PassSegment` in execution order, with its own micro-batch."""
+        for action, index in zip(self.actions, self.indices, strict=True):
+            yield PassSegment(action, *self.distinct[index][1:])
+
+
+def unsplit_segments(rank_schedule: RankSchedule, buffer_bytes: Bytes = 0.0) -> SegmentTable:
+    """Return a `SegmentTable` of whole passes that each hold `buffer_bytes` of buffers."""
+    segment_fields = (None, buffer_bytes, True, None)
+    return SegmentTable.build(rank_schedule, [segment_fields] * len(rank_schedule))

@@ -1,0 +1,135 @@
+"""The interface of the data-parallel synchronization schemes, and the choice among them.
+
+Only `select_scheme` chooses the scheme. Lowering, memory and reports call its methods and never
+test its name. The torch engine uses the same names.
+
+==================  ==================================================================
+all-reduce          replicated model states, all-reduced gradients
+compressed-sums     all-reduce or state-owners, with gradient compression
+parameter-server    gradients are pushed to servers, which return new parameters
+state-owners        all-reduce; each tensor's owner rank updates and broadcasts it
+divided-states      reduce-scatter of gradients, all-gather of parameters (ZeRO, FSDP)
+==================  ==================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from typing import Protocol
+
+from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import (
+    CompressedScheme,
+    uses_compression,
+)
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import (
+    ParameterServerScheme,
+    uses_parameter_servers,
+)
+from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.zero_redundancy import (
+    ZeroRedundancyScheme,
+    uses_zero_redundancy,
+)
+from rehearsal.simulator.lowering.data_parallel.zero_scheme import ZeroScheme
+from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline_passes import PassEmitter, StepContext
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.simulator.primitives.workload import SequenceItem
+from rehearsal.topologies.units import Count
+
+
+class DataParallelPassEmitter(PassEmitter, Protocol):
+    """A `PassEmitter` that also emits the overlapped data-parallel messages."""
+
+    @property
+    def final_reduction_keys(self) -> tuple[Hashable, ...]:
+        """The dependency keys of the ops that finish reducing the gradients."""
+
+
+class DataParallelScheme(Protocol):
+    """How the replicas of a plan synchronize their gradients and parameters."""
+
+    @property
+    def name(self) -> str:
+        """The name of the synchronization scheme, such as "all-reduce"."""
+
+    @property
+    def reduction_note(self) -> str:
+        """A description of the gradient reduction for reports; empty for a plain all-reduce."""
+
+    @property
+    def updates_on_devices(self) -> bool:
+        """Whether the optimizer runs on the GPUs instead of on parameter servers."""
+
+    @property
+    def has_sharded_grad_norm(self) -> bool:
+        """Whether replicas all-reduce the norms of their gradient shards."""
+
+    def build_pass_emitter(self, step: StepContext, rank: int) -> DataParallelPassEmitter:
+        """Build the emitter of a pipeline rank's passes."""
+
+    def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
+        """Return the messages that follow a rank's last backward pass."""
+
+    def emit_param_sync(
+        self, emitter: OpEmitter, stages: tuple[LoweredStage, ...], rank: int
+    ) -> None:
+        """Emit the collectives that distribute the updated parameters."""
+
+    def num_grad_shards(self, zero_stage: int) -> int:
+        """Return the number of gradient shards after the last backward pass."""
+
+    def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
+        """Return the number of parameters that one GPU's optimizer updates."""
+
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes that one GPU stores per parameter."""
+
+    def pass_segments(
+        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+    ) -> SegmentTable:
+        """Return the communication-buffer memory during each part of a rank's passes."""
+
+    def notes(self) -> list[str]:
+        """Return caveats to print with the prediction."""
+
+
+def select_scheme(plan: ResolvedPlan) -> DataParallelScheme:
+    """Return the data-parallel scheme of a plan."""
+    if uses_parameter_servers(plan):
+        return ParameterServerScheme(plan)
+    base_scheme = AllReduceScheme(plan)
+    if sharding := get_sharding_config(plan):
+        if not uses_zero_redundancy(plan):
+            return ZeroScheme(plan, sharding)
+        base_scheme = ZeroRedundancyScheme(plan, sharding)
+    if uses_compression(plan):
+        return CompressedScheme(plan, base_scheme)
+    return base_scheme
+
+
+def total_state_bytes(
+    scheme: DataParallelScheme, params_by_zero_stage: Mapping[int, ParamCounts]
+) -> ModelStateBytes:
+    """Return the model-state bytes of all parameters on one GPU."""
+    total_bytes = ModelStateBytes(0.0, 0.0, 0.0)
+    for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
+        dense_states = expert_states = scheme.state_bytes_per_param(zero_stage)
+        if num_expert_params:
+            expert_states = scheme.state_bytes_per_param(zero_stage, for_experts=True)
+        num_dense_params = num_params - num_expert_params
+        bytes_by_state = zip(total_bytes, dense_states, expert_states, strict=True)
+        total_bytes = ModelStateBytes(
+            *(
+                subtotal + dense_bytes * num_dense_params + expert_bytes * num_expert_params
+                for subtotal, dense_bytes, expert_bytes in bytes_by_state
+            )
+        )
+    return total_bytes

@@ -1,0 +1,363 @@
+"""Decide when a rank all-gathers, reshards and reduces each FSDP unit or ZeRO bucket.
+
+A span is a range of layers that use one unit, and a segment is the part of a pass that runs through
+one span. A unit is all-gathered before a segment that needs it, unless it is still gathered. It is
+resharded after its backward pass, and after its forward pass unless the backward pass follows
+immediately. torch's pipelines reshard after every forward pass and never after a backward pass. A
+pass without collectives is a single segment.
+
+Source: for torch's pipelines, `PipelineStage.backward_maybe_with_nosync` of torch 2.13
+(`set_reshard_after_backward(False)`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import lru_cache
+from itertools import accumulate, groupby, pairwise, zip_longest
+from operator import attrgetter
+from typing import NamedTuple
+
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit, UnitSpan
+from rehearsal.simulator.lowering.pass_dependencies import last_grad_pass_by_stage
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
+from rehearsal.topologies.units import Bytes, Count
+
+_PASSES_THAT_GATHER: dict[int, tuple[PassKind, ...]] = {
+    0: (),
+    1: ("F",),
+    2: ("F",),
+    3: ("F", "B", "I"),
+}
+
+
+class ShardedSegment(NamedTuple):
+    """The part of a forward or backward pass that uses one FSDP unit, or a whole pass.
+
+    Fields:
+        span: None for the whole stage.
+        is_gathered: Whether the span's unit is all-gathered before the segment.
+        is_reduced: Whether the unit's gradients are reduced after the segment.
+        gathered_params: Elements of all units that are gathered meanwhile.
+        unsharded_grads: ZeRO-2 or ZeRO-3 gradient elements that await their reduction.
+    """
+
+    action: Action
+    span: UnitSpan | None
+    is_gathered: bool
+    is_reduced: bool
+    gathered_params: Count = 0.0
+    unsharded_grads: Count = 0.0
+
+
+def build_sharded_segments(
+    sharding: ShardingConfig,
+    rank_schedule: RankSchedule,
+    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]],
+) -> tuple[ShardedSegment, ...]:
+    """Split a rank's passes by FSDP unit, and mark where each is gathered and reduced."""
+    reducing_actions = (
+        _last_backward_of_each_run(rank_schedule)
+        if sharding.reduces_after_each_run
+        else last_grad_pass_by_stage(rank_schedule).values()
+    )
+    reducing_passes = frozenset(reducing_actions)
+    zero_stages = {span.unit.zero_stage for spans in spans_by_stage.values() for span in spans}
+    only_reduces_at_end = not sharding.gathers_in_forward and zero_stages <= {0, 1}
+    has_zero3_units = 3 in zero_stages
+    in_flight: dict[int, set[int]] = {stage: set() for stage in spans_by_stage}
+    state = _ShardingState(frozenset(), frozenset())
+    pass_cache = _get_pass_cache(sharding, *spans_by_stage.items())
+    segments = []
+    for action, next_action in zip_longest(rank_schedule, rank_schedule[1:]):
+        stage, kind, microbatch = action
+        is_final_backward = action in reducing_passes
+        if only_reduces_at_end and not is_final_backward:
+            segments.append(ShardedSegment(action, None, False, False))
+            continue
+        if kind == "F":
+            in_flight[stage].add(microbatch)
+        else:
+            in_flight[stage].discard(microbatch)
+        backward_follows = next_action and next_action.stage == stage and next_action.kind != "F"
+        # Only ZeRO-3 reads these two flags. Otherwise they stay False, so more passes share a plan.
+        is_idle = has_zero3_units and kind != "F" and not in_flight[stage]
+        is_turnaround = has_zero3_units and kind == "F" and bool(backward_follows)
+        pass_flags = (is_final_backward, is_idle, is_turnaround)
+        cache_key = (stage, kind, pass_flags, state)
+        if cache_key not in pass_cache:
+            planner = _PassPlanner(sharding, action, *pass_flags, state)
+            pass_cache[cache_key] = planner.plan_pass(spans_by_stage[stage]), planner.state
+        pass_segments, state = pass_cache[cache_key]
+        # The planned segments may carry the action of another micro-batch.
+        segments += [
+            ShardedSegment(action, span, is_gathered, is_reduced, gathered_params, unsharded_grads)
+            for _, span, is_gathered, is_reduced, gathered_params, unsharded_grads in pass_segments
+        ]
+    return tuple(segments)
+
+
+@lru_cache(maxsize=64)
+def _get_pass_cache(*_: Hashable) -> dict[Hashable, tuple[list[ShardedSegment], _ShardingState]]:
+    """Return the cache of all-gather and reduction decisions for one sharding setup.
+
+    They do not depend on the micro-batch, so lowering, the memory model and steps of any length
+    share them. That saves about a tenth of a sharded prediction.
+    """
+    return {}
+
+
+def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegment]:
+    """Merge the per-unit parts of a pass into one if it all-gathers and reduces nothing."""
+    if any(segment.is_gathered or segment.is_reduced for segment in segments):
+        return segments
+    gathered_params = max(segment.gathered_params for segment in segments)
+    unsharded_grads = max(segment.unsharded_grads for segment in segments)
+    return [
+        ShardedSegment(segments[0].action, None, False, False, gathered_params, unsharded_grads)
+    ]
+
+
+def _last_backward_of_each_run(rank_schedule: RankSchedule) -> Iterator[Action]:
+    """Yield the last of each group of consecutive backward passes of the same stage."""
+    grad_passes = [action for action in rank_schedule if action.kind in {"B", "W"}]
+    for _, stage_passes in groupby(grad_passes, key=attrgetter("stage")):
+        yield list(stage_passes)[-1]
+
+
+class _UnitSet:
+    """A set of FSDP units that caches their total number of parameters."""
+
+    def __init__(
+        self, units: frozenset[ShardingUnit], get_size: Callable[[ShardingUnit], Count]
+    ) -> None:
+        self._units = set(units)
+        self._num_params: Count | None = None if units else 0.0
+        self._get_size = get_size
+
+    def __contains__(self, unit: ShardingUnit) -> bool:
+        return unit in self._units
+
+    def snapshot(self) -> frozenset[ShardingUnit]:
+        return frozenset(self._units)
+
+    def add(self, unit: ShardingUnit) -> None:
+        if unit not in self._units:
+            self._units.add(unit)
+            self._num_params = None
+
+    def discard(self, unit: ShardingUnit) -> None:
+        if unit in self._units:
+            self._units.remove(unit)
+            self._num_params = None
+
+    @property
+    def num_params(self) -> Count:
+        if self._num_params is None:
+            self._num_params = sum(map(self._get_size, self._units))
+        return self._num_params
+
+
+class _ShardingState(NamedTuple):
+    """Which FSDP units are gathered, and which hold unreduced gradients, between passes."""
+
+    gathered: frozenset[ShardingUnit]
+    accumulating: frozenset[ShardingUnit]
+
+
+class _PassPlanner:
+    """Plans the all-gathers, reshards and reductions of one pass.
+
+    Fields:
+        is_final_backward: Whether accumulated gradients are reduced in this pass.
+        is_idle: Whether the pass leaves no micro-batch in flight in its stage.
+        backward_follows: Whether it is a forward pass that a backward pass of the same stage
+            follows immediately.
+    """
+
+    def __init__(  # noqa: PLR0913, PLR0917 - one per attribute
+        self,
+        sharding: ShardingConfig,
+        action: Action,
+        is_final_backward: bool,
+        is_idle: bool,
+        backward_follows: bool,
+        state: _ShardingState,
+    ) -> None:
+        self.sharding, self.action = sharding, action
+        self.is_final_backward = is_final_backward
+        self.is_idle = is_idle
+        self.backward_follows = backward_follows
+        self.gathered = _UnitSet(state.gathered, attrgetter("num_gathered_params"))
+        self.accumulating = _UnitSet(state.accumulating, attrgetter("num_params"))
+
+    @property
+    def state(self) -> _ShardingState:
+        """The FSDP units that are currently gathered or hold unreduced gradients."""
+        return _ShardingState(self.gathered.snapshot(), self.accumulating.snapshot())
+
+    def plan_pass(self, spans: tuple[UnitSpan, ...]) -> list[ShardedSegment]:
+        """Decide the all-gather and reduction of each layer range; `spans` are in forward order."""
+        ordered_spans = spans if self.action.kind == "F" else spans[::-1]
+        turnaround_span = spans[-1] if self.backward_follows else None
+        return _merge_if_no_collectives(
+            [
+                self._plan_segment(span, backward_follows=span is turnaround_span)
+                for span in ordered_spans
+            ]
+        )
+
+    def _plan_segment(self, span: UnitSpan, *, backward_follows: bool) -> ShardedSegment:
+        """Decide whether one FSDP unit is gathered, resharded and reduced, and record it."""
+        action, unit = self.action, span.unit
+        gathers_in_passes = unit.zero_stage == 3 or self.sharding.gathers_in_forward
+        needs_params = gathers_in_passes and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]
+        needs_params = needs_params and (action.kind == "F" or unit.is_gathered_in_backward)
+        is_gathered = bool(needs_params and unit.num_gathered_params and unit not in self.gathered)
+        if is_gathered:
+            self.gathered.add(unit)
+        # Read before the reshard: the unit is still gathered while the segment runs.
+        gathered_params = self.gathered.num_params
+        if self._reshards(action, span, backward_follows=backward_follows):
+            self.gathered.discard(unit)
+        is_reduced = bool(
+            self._reduces_grads(action, unit) and span.completes_grads and unit.num_params
+        )
+        unsharded_grads = self._track_unsharded_grads(action, unit)
+        if is_reduced:
+            self.accumulating.discard(unit)
+        return ShardedSegment(
+            action, span, is_gathered, is_reduced, gathered_params, unsharded_grads
+        )
+
+    def _reduces_grads(self, action: Action, unit: ShardingUnit) -> bool:
+        """Return whether the pass reduces a unit's gradients."""
+        computes_grads = action.kind in {"B", "W"}
+        is_due = self.is_final_backward or not self.sharding.accumulates_unsharded(unit.zero_stage)
+        return computes_grads and is_due
+
+    def _track_unsharded_grads(self, action: Action, unit: ShardingUnit) -> Count:
+        """Record that a unit holds unsharded gradients, and return their total element count."""
+        is_unsharded = self.sharding.accumulates_unsharded(unit.zero_stage)
+        if unit.zero_stage > 1 and is_unsharded and action.kind in {"B", "W"}:
+            self.accumulating.add(unit)
+        return self.accumulating.num_params
+
+    def _reshards(self, action: Action, span: UnitSpan, *, backward_follows: bool) -> bool:
+        """Return whether an FSDP unit's gathered parameters are freed after its layers run."""
+        if span.unit.zero_stage < 3 or not span.completes_grads or action.kind == "W":
+            return False
+        if action.kind == "F":
+            stays_gathered = span.unit.is_root or (
+                backward_follows and not self.sharding.keeps_params_after_backward
+            )
+            return span.unit.reshard_after_forward and not stays_gathered
+        if self.sharding.keeps_params_after_backward:
+            return False
+        if span.unit.is_root:
+            return self.is_idle
+        return span.unit.reshard_after_forward or (
+            self.is_idle and not self.sharding.keeps_params_until_step_end
+        )
+
+
+class PrefetchOrder:
+    """The execution order of FSDP units, used to look up which ones are prefetched.
+
+    torch prefetches the next sharded module, so units with a lower ZeRO stage are skipped.
+
+    Fields:
+        num_before: For each segment, how many counted segments precede it.
+    """
+
+    def __init__(self, sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]) -> None:
+        counts_toward_prefetch = [
+            segment.span is None or segment.span.unit.zero_stage == sharding.zero_stage
+            for segment in segments
+        ]
+        self.indices = [
+            index for index, is_counted in enumerate(counts_toward_prefetch) if is_counted
+        ]
+        self.num_before = [0, *accumulate(counts_toward_prefetch)][:-1]
+
+    def next_indices(self, index: int, count: int) -> list[int]:
+        """Return the positions of the next `count` prefetchable FSDP units after `index`."""
+        start = bisect_right(self.indices, index)
+        return self.indices[start : start + count]
+
+    def earlier_index(self, index: int, count: int) -> int | None:
+        """Return the position of the prefetchable unit `count` places before `index`, or None."""
+        position = self.num_before[index] - count
+        return self.indices[position] if position >= 0 else None
+
+
+def segment_buffer_bytes(
+    sharding: ShardingConfig,
+    segments: tuple[ShardedSegment, ...],
+    sharding_savings: Bytes,
+    num_params: Count,
+) -> tuple[Bytes, ...]:
+    """Return the bytes of gathered parameters and in-flight gradients as each unit runs.
+
+    ZeRO-3 holds the gathered and the prefetched units. A segment that reduces gradients also holds
+    them as computed, plus one reduce-scatter input: its own or the previous one. ZeRO-2 holds two
+    buckets. Gradients that accumulate unsharded are reduced in place and need no buffer. They
+    replace their shards from the first to the last micro-batch, so ZeRO-2 never holds more
+    gradients than ZeRO-1.
+
+    `sharding_savings` is the result of `grad_sharding_savings` for `num_params`.
+    """
+    # `and` avoids the division if there are no sharded parameters.
+    unsharded_bytes = [
+        sharding_savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
+        for segment in segments
+    ]
+    if sharding.zero_stage < 3:
+        buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
+        max_bucket_pair = max(
+            (first_bucket + second_bucket for first_bucket, second_bucket in pairwise(buckets)),
+            default=0.0,
+        )
+        bucket_bytes = sharding.grad_dtype_bytes * max_bucket_pair
+        size_by_extra = {
+            extra_bytes: min(bucket_bytes + extra_bytes, sharding_savings)
+            for extra_bytes in set(unsharded_bytes)
+        }
+        return tuple(map(size_by_extra.__getitem__, unsharded_bytes))
+    prefetch_order = PrefetchOrder(sharding, segments)
+    gather_sizes = [
+        segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
+        for segment in segments
+    ]
+    buffer_sizes: list[Bytes] = []
+    previous_reduced_params = 0.0
+    for index, reduced_params in enumerate(_reduce_buffer_sizes(sharding, segments)):
+        segment = segments[index]
+        next_indices = prefetch_order.next_indices(index, sharding.prefetch)
+        prefetched_params = sum(map(gather_sizes.__getitem__, next_indices))
+        buffer_bytes = sharding.param_dtype_bytes * (segment.gathered_params + prefetched_params)
+        reduce_input_bytes = sharding.grad_dtype_bytes * max(
+            reduced_params, previous_reduced_params
+        )
+        buffer_bytes += reduce_input_bytes + unsharded_bytes[index]
+        if segment.span and segment.span.unit.zero_stage == sharding.zero_stage:
+            buffer_bytes += sharding.param_dtype_bytes * reduced_params
+        buffer_sizes.append(buffer_bytes)
+        previous_reduced_params = reduced_params
+    return tuple(buffer_sizes)
+
+
+def _reduce_buffer_sizes(
+    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]
+) -> list[Count]:
+    """Return the gradient elements copied to a reduction buffer after each part of a pass."""
+    return [
+        segment.span.unit.num_params
+        if segment.span
+        and segment.is_reduced
+        and sharding.has_reduce_buffers(segment.span.unit.zero_stage)
+        else 0.0
+        for segment in segments
+    ]

@@ -1,0 +1,389 @@
+"""Group a stage's layers into FSDP units or ZeRO buckets for all-gather and reduction.
+
+Under ZeRO-3 a unit is one layer, as torchtitan wraps them, plus the parameterless layers after it.
+A tied embedding and head form the root unit, which stays gathered from forward to backward. Under
+ZeRO-1 and ZeRO-2 a unit is a gradient bucket, filled in backward order.
+
+A captured model gets the usual FSDP2 wrapping: each block is a unit, and the root holds everything
+else. So does a transformer with `root_embeddings`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
+from rehearsal.simulator.lowering.stage_partition import (
+    count_expert_params,
+    count_layer_params,
+    count_operator_params,
+    frozen_weight_bytes,
+)
+from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.units import Count
+
+_PERSISTENCE_THRESHOLD: Count = 100_000
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ShardingUnit:
+    """An FSDP unit or ZeRO bucket: parameters that are all-gathered and reduced together.
+
+    All sizes count unsharded elements on one tensor-parallel rank.
+
+    Fields:
+        num_expert_params: The expert-parallel subset of `num_params`.
+        is_root: Whether it stays gathered while any micro-batch is in flight.
+        weight_sizes: Dense weights with an all-gather each; empty if there is one.
+        padding: Extra elements that make all shards equally large.
+        is_regathered: Whether each weight is gathered once for recomputation and again for its
+            gradient.
+        num_frozen: Frozen weights, as unquantized parameters of the same byte size.
+        num_frozen_expert, frozen_weight_sizes: As above, for the frozen weights.
+    """
+
+    name: str
+    num_params: Count
+    num_expert_params: Count = 0.0
+    is_root: bool = False
+    weight_sizes: tuple[Count, ...] = ()
+    padding: Count = 0.0
+    zero_stage: int = 3
+    reshard_after_forward: bool = True
+    is_regathered: bool = False
+    num_frozen: Count = 0.0
+    num_frozen_expert: Count = 0.0
+    frozen_weight_sizes: tuple[Count, ...] = ()
+    is_gathered_in_backward: bool = True
+
+    @property
+    def num_gathered_params(self) -> Count:
+        """The number of parameters that are all-gathered, both trainable and frozen."""
+        return self.num_params + self.num_frozen
+
+    def merge(self, other: ShardingUnit, name: str, *, is_root: bool = False) -> ShardingUnit:
+        """Merge two units, keeping the settings of the first that has parameters."""
+        return replace(
+            self if self.num_gathered_params else other,
+            name=name,
+            num_params=self.num_params + other.num_params,
+            num_expert_params=self.num_expert_params + other.num_expert_params,
+            is_root=is_root,
+            weight_sizes=self.weight_sizes + other.weight_sizes,
+            padding=self.padding + other.padding,
+            num_frozen=self.num_frozen + other.num_frozen,
+            num_frozen_expert=self.num_frozen_expert + other.num_frozen_expert,
+            frozen_weight_sizes=self.frozen_weight_sizes + other.frozen_weight_sizes,
+        )
+
+
+class UnitSpan(NamedTuple):
+    """A range of consecutive layers that use the same FSDP unit or ZeRO bucket.
+
+    Fields:
+        first_layer, last_layer: Inclusive indices within the stage.
+        completes_grads: Whether its backward pass completes the unit's gradients.
+    """
+
+    unit: ShardingUnit
+    first_layer: int
+    last_layer: int
+    completes_grads: bool = True
+
+
+def get_unit_spans(
+    plan: ResolvedPlan, sharding: ShardingConfig, stages: Iterable[LoweredStage]
+) -> Mapping[int, tuple[UnitSpan, ...]]:
+    """Map each stage index to its layer ranges and their FSDP units, in forward order."""
+    return _build_unit_spans(_SpansKey(tuple(stages), sharding, has_root_embeddings(plan), plan))
+
+
+def has_root_embeddings(plan: ResolvedPlan) -> bool:
+    """Return whether a transformer's embedding and head are in the FSDP root."""
+    parallelism = plan.parallelism
+    setting = parallelism.root_embeddings
+    is_root = parallelism.fsdp_version == 1 if setting is None else setting
+    is_fsdp = parallelism.zero == 3 and parallelism.num_stages == 1 and not parallelism.layers
+    return is_root and is_fsdp and plan.built_model.shape is not None
+
+
+@dataclass(frozen=True, slots=True)
+class _SpansKey:
+    """Cache key of `get_unit_spans`; the identity of `stages` implies the plan."""
+
+    stages: tuple[LoweredStage, ...]
+    sharding: ShardingConfig
+    has_root: bool
+    plan: ResolvedPlan = field(compare=False)
+
+
+@lru_cache(maxsize=256)
+def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
+    stages, sharding, plan = key.stages, key.sharding, key.plan
+    if plan.stage_times is not None:
+        return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
+    if sharding.zero_stage < 3:
+        bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
+        units = _units_by_layer(plan, stages)
+        bucket_params = bucket_bytes / sharding.grad_dtype_bytes
+        return {
+            lowered.stage.index: _bucket_spans(plan, lowered, units, bucket_params)
+            for lowered in stages
+        }
+    if len(stages) == plan.parallelism.num_stages == 1 and stages[0].stage.layers[0].measurements:
+        return {0: _captured_model_spans(plan, stages[0].stage.layers)}
+    if key.has_root:
+        return {0: _spans_with_root_embeddings(plan, stages[0])}
+    spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
+    return spans if has_tied_embedding_copy(plan) else _merge_tied_units(spans, stages)
+
+
+def _whole_stage_span(plan: ResolvedPlan, lowered: LoweredStage) -> UnitSpan:
+    """Treat a whole stage as one FSDP unit, because a profiled pass cannot be split."""
+    name = f"stage {lowered.stage.index}"
+    units = [_layer_unit(plan, layer) for layer in lowered.stage.layers]
+    unit = ShardingUnit(
+        name,
+        lowered.num_params,
+        lowered.num_expert_params,
+        zero_stage=plan.parallelism.zero,
+        reshard_after_forward=plan.parallelism.reshard,
+        num_frozen=sum(layer_unit.num_frozen for layer_unit in units),
+        num_frozen_expert=sum(layer_unit.num_frozen_expert for layer_unit in units),
+    )
+    return UnitSpan(unit, 0, len(lowered.stage.layers) - 1)
+
+
+def _layer_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+    """Give each layer with parameters its own FSDP unit, and return their layer ranges."""
+    spans: list[UnitSpan] = []
+    units = _units_by_layer(plan, (lowered,))
+    for index, layer in enumerate(lowered.stage.layers):
+        unit = replace(units[layer])  # units compare by identity
+        # A layer without parameters joins the previous span. A leading one joins the next.
+        starts_span = unit.num_gathered_params and (not spans or spans[-1].unit.num_gathered_params)
+        if spans and not starts_span and layer.tied_to is None:
+            previous_unit = spans[-1].unit
+            name = layer.name if unit.num_gathered_params else previous_unit.name
+            spans[-1] = UnitSpan(previous_unit.merge(unit, name), spans[-1].first_layer, index)
+        else:
+            spans.append(UnitSpan(unit, index, index))
+    return tuple(spans)
+
+
+def _spans_with_root_embeddings(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+    """Give each transformer block its own FSDP unit, and put other layers in the root unit."""
+    spans, layers = _layer_spans(plan, lowered), lowered.stage.layers
+    non_block_spans = [span for span in spans if layers[span.first_layer].role != "block"]
+    root = ShardingUnit("root", 0.0, is_root=True)
+    for span in non_block_spans:
+        root = root.merge(span.unit, "root", is_root=True)
+    return tuple(
+        span._replace(unit=root, completes_grads=span is non_block_spans[0])
+        if span in non_block_spans
+        else span
+        for span in spans
+    )
+
+
+def _as_frozen(unit: ShardingUnit) -> ShardingUnit:
+    return replace(
+        unit,
+        num_params=0.0,
+        num_expert_params=0.0,
+        num_frozen=unit.num_gathered_params,
+        num_frozen_expert=unit.num_expert_params + unit.num_frozen_expert,
+    )
+
+
+def _captured_model_spans(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> tuple[UnitSpan, ...]:
+    """Assign each layer of a captured PyTorch model to a block's FSDP unit or to the root.
+
+    A block that runs twice is gathered twice and reduced once. A block without a backward pass is
+    gathered again only if FSDP2 prefetches it, for the next block in forward order or, if it is the
+    last, for the root.
+    """
+    root = ShardingUnit("root", 0.0, zero_stage=plan.parallelism.zero, is_root=True)
+    block_units: dict[int, ShardingUnit] = {}
+    is_prefetched = True
+    for index, layer in reversed([*enumerate(layers)]):
+        measurements = layer.measurements
+        assert measurements
+        if measurements.is_block:
+            unit = _layer_unit(plan, layers[measurements.reused_layer or index])
+            if measurements.reused_layer:
+                unit = _as_frozen(unit)
+            is_needed = measurements.has_backward or is_prefetched
+            block_units[index] = replace(unit, is_gathered_in_backward=is_needed)
+            is_prefetched = measurements.has_backward
+        else:
+            root = root.merge(_layer_unit(plan, layer), "root", is_root=True)
+    return tuple(
+        # The root's gradients are complete only after the backward pass of layer 0.
+        UnitSpan(block_units.get(index, root), index, index, index in block_units or not index)
+        for index in range(len(layers))
+    )
+
+
+def _bucket_spans(
+    plan: ResolvedPlan,
+    lowered: LoweredStage,
+    units: Mapping[Layer, ShardingUnit],
+    bucket_params: Count,
+) -> tuple[UnitSpan, ...]:
+    """Split a stage into gradient buckets of `bucket_params` parameters.
+
+    A bucket closes with the layer that fills it, or before a change of ZeRO stage.
+    """
+    spans: list[UnitSpan] = []
+    last_index = len(lowered.stage.layers) - 1
+    bucket = empty_bucket = ShardingUnit("", 0.0)
+    for index in range(last_index, -1, -1):
+        unit = units[lowered.stage.layers[index]]
+        if bucket.num_params and unit.num_params and unit.zero_stage != bucket.zero_stage:
+            spans.append(UnitSpan(_pad_bucket(plan, bucket), index + 1, last_index))
+            bucket, last_index = empty_bucket, index
+        name = f"bucket {len(spans)} of stage {lowered.stage.index}"
+        bucket = bucket.merge(unit, name)
+        if bucket.num_params >= bucket_params or index == 0:
+            spans.append(UnitSpan(_pad_bucket(plan, bucket), index, last_index))
+            bucket, last_index = empty_bucket, index - 1
+    return tuple(reversed(spans))
+
+
+def _pad_bucket(plan: ResolvedPlan, unit: ShardingUnit) -> ShardingUnit:
+    """Pad a bucket to equal shards, as torch's collectives require."""
+    if plan.training.framework != "torch" or not unit.zero_stage:
+        return unit
+    # In Python, -n % s is what n lacks to a multiple of s. Experts are not padded.
+    num_padded = (unit.num_expert_params - unit.num_params) % plan.parallelism.shard
+    return replace(unit, padding=num_padded)
+
+
+def _merge_tied_units(
+    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]], stages: Iterable[LoweredStage]
+) -> Mapping[int, tuple[UnitSpan, ...]]:
+    """Merge the units of each pair of tied layers into a root unit."""
+    location_by_name = {
+        lowered.stage.layers[span.first_layer].name: (lowered.stage.index, span_index)
+        for lowered in stages
+        for span_index, span in enumerate(spans_by_stage[lowered.stage.index])
+    }
+    merged_spans = {stage: list(stage_spans) for stage, stage_spans in spans_by_stage.items()}
+    for lowered in stages:
+        for span_index, span in enumerate(spans_by_stage[lowered.stage.index]):
+            tied_name = lowered.stage.layers[span.last_layer].tied_to
+            if tied_name not in location_by_name:
+                continue
+            stage, owner_index = location_by_name[tied_name]
+            owner_span = spans_by_stage[stage][owner_index]
+            root = owner_span.unit.merge(span.unit, "root", is_root=True)
+            merged_spans[stage][owner_index] = owner_span._replace(unit=root)
+            tied_span = span._replace(unit=root, completes_grads=False)
+            merged_spans[lowered.stage.index][span_index] = tied_span
+    return {stage: tuple(stage_spans) for stage, stage_spans in merged_spans.items()}
+
+
+def _units_by_layer(
+    plan: ResolvedPlan, stages: Iterable[LoweredStage]
+) -> dict[Layer, ShardingUnit]:
+    """Map each distinct layer of `stages` to an FSDP unit that holds only that layer."""
+    layers = {layer for lowered in stages for layer in lowered.stage.layers}
+    return {layer: _layer_unit(plan, layer) for layer in layers}
+
+
+def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
+    parallelism = plan.parallelism
+    settings = resolve_layer_settings(parallelism, layer)
+    tp_size, ep_size = parallelism.tensor, settings.ep_size
+    has_tied_copy = has_tied_embedding_copy(plan)
+    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    # A frozen head all-gathers the tied embedding table separately.
+    frozen_sizes = frozen_weight_bytes(layer, tp_size, ep_size, dtype_bytes, include_tied=True)
+    num_frozen, num_frozen_expert = (
+        size / dtype_bytes * (settings.zero_stage == 3) for size in frozen_sizes
+    )
+    if layer.measurements:  # `padding` is also reduced, which frozen weights are not
+        frozen_layer = replace(layer, operators=layer.frozen_operators)
+        num_frozen += _fsdp_padding(plan, frozen_layer, settings)
+    return ShardingUnit(
+        layer.name,
+        count_layer_params(layer, tp_size, ep_size, is_tied_copy=has_tied_copy),
+        count_expert_params(layer, tp_size, ep_size),
+        weight_sizes=_gathered_weight_sizes(plan, layer, settings),
+        padding=_fsdp_padding(plan, layer, settings),
+        zero_stage=settings.zero_stage,
+        reshard_after_forward=settings.reshard,
+        is_regathered=parallelism.gather == "weight" and settings.recompute == "full",
+        num_frozen=num_frozen,
+        num_frozen_expert=num_frozen_expert,
+        frozen_weight_sizes=_frozen_weight_sizes(
+            plan, layer, settings, num_frozen - num_frozen_expert
+        ),
+        is_gathered_in_backward=not layer.measurements or layer.measurements.has_backward,
+    )
+
+
+def _frozen_weight_sizes(
+    plan: ResolvedPlan, layer: Layer, settings: LayerSettings, num_frozen: Count
+) -> tuple[Count, ...]:
+    """Split a layer's frozen parameters into per-weight all-gathers."""
+    if not num_frozen:
+        return ()
+    frozen_layer = replace(layer, operators=layer.frozen_operators)
+    sizes = _gathered_weight_sizes(plan, frozen_layer, settings) or (1.0,)
+    return tuple(num_frozen * size / sum(sizes) for size in sizes)
+
+
+def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:
+    """Return the elements that FSDP2 adds to a layer's tensors for equal shards.
+
+    Expert-parallel tensors are not padded. XLA shards a dimension that divides evenly.
+
+    Source: torch 2.13, `_fsdp_param.py`, `_init_sharded_param`: `torch.chunk` splits dimension 0,
+    and every shard is padded to the size of the first.
+    """
+    parallelism = plan.parallelism
+    is_fsdp = settings.zero_stage == 3 and plan.training.framework == "torch"
+    is_xla = plan.training.library == "maxtext" or plan.model.kernels == "xla"
+    if not is_fsdp or is_xla or parallelism.num_replicas == 1:
+        return 0.0
+    has_replicated_experts = settings.ep_size == 1
+    operator_padding = sum(
+        shard_padding(operator, parallelism.tensor, parallelism.shard)
+        for operator in layer.operators
+        if has_replicated_experts or not isinstance(operator, ExpertLinear)
+    )
+    if has_tied_embedding_copy(plan) and layer.tied_to is not None:
+        return operator_padding + tied_shard_padding(layer, parallelism.tensor, parallelism.shard)
+    return float(operator_padding)
+
+
+def _gathered_weight_sizes(
+    plan: ResolvedPlan, layer: Layer, settings: LayerSettings
+) -> tuple[Count, ...]:
+    """Return the size of each of a layer's per-weight all-gathers.
+
+    Small tensors, such as norm weights and biases, stay replicated.
+
+    Source: DeepSpeed, `stage3_param_persistence_threshold`, 100 000 by default.
+    """
+    parallelism = plan.parallelism
+    if parallelism.gather == "layer" or settings.zero_stage < 3:
+        return ()
+    # Expert-parallel weights have a separate message in another group.
+    param_counts = (
+        count_operator_params(operator, parallelism.tensor)
+        for operator in layer.operators
+        if settings.ep_size == 1 or not isinstance(operator, ExpertLinear)
+    )
+    return tuple(count for count in param_counts if count > _PERSISTENCE_THRESHOLD)

@@ -1,0 +1,95 @@
+"""Where DTensor's sequence parallelism differs from Megatron-LM's.
+
+=====================  =========================  =================================
+operator               Megatron-LM                DTensor
+=====================  =========================  =================================
+column, backward       all-gathers input again    saved the gathered input
+  gradient reduction   may overlap with a GEMM    blocks the next kernel
+replicated weights     one gradient all-reduce    one all-reduce per tensor in
+                       per step                   every backward pass
+row, bias              in that all-reduce         none: the output gradient was
+                                                  all-gathered
+replicated embedding   -                          all-gathers the output gradient
+fp8                    sends 16-bit values        all-gathers the cast values
+micro-batch size > 1   sequence-first layout:     batch-first layout: shards are
+                       shards are contiguous      copied before a reduce-scatter
+                                                  and after an all-gather
+=====================  =========================  =================================
+
+Under async TP, the producing kernel already writes contiguous chunks. Input gradients are not sent
+that way: they sum several GEMMs, and the compiler decomposes only a GEMM whose output is sent
+directly.
+
+Limits: the copies are separate kernels, although a compiler may fuse some of them.
+
+Source: the collectives that torch 2.13 issues; its `_functional_collectives.py` and
+`_inductor/fx_passes/micro_pipeline_tp.py` for copies and chunks; pytorch/ao,
+`float8_tensor_parallel.py` for fp8.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.operators import Embedding, Operator, Split
+from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_sizes
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
+from rehearsal.topologies.units import Bytes, Ratio
+
+_BackwardParts = tuple[list[SequenceItem], tuple[KernelWork, ...]]
+
+
+def quantized_size_ratio(shard: ShardSpec, options: PassOptions) -> Ratio:
+    """Return the factor by which casting before a collective shrinks its message.
+
+    This applies to DTensor, and to Transformer Engine's fused casts.
+    """
+    if options.uses_dtensor:
+        return (shard.quantized_dtype_bytes or shard.dtype_bytes) / shard.dtype_bytes
+    return shard.gemm_input_dtype_bytes / shard.dtype_bytes
+
+
+def all_gather_with_reorder(
+    message: Message, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    """Return a sequence-parallel all-gather, followed by DTensor's layout copy if needed."""
+    return [message, *_reorder_copy(message, shard, options)]
+
+
+def reduce_with_reorder(
+    message: Message, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    """Return a tensor-parallel reduction, preceded by any layout copy."""
+    return [*_reorder_copy(message, shard, options), message]
+
+
+def _reorder_copy(message: Message, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
+    """Return the layout copy that DTensor needs for more than one sample."""
+    if not options.uses_dtensor or shard.sp_size <= 1 or shard.samples * shard.cp_size <= 1:
+        return []
+    return [memory_kernel(f"{message.name} order", 2.0 * message.num_bytes)]
+
+
+def dtensor_backward(
+    operator: Operator, shard: ShardSpec, parts: _BackwardParts, options: PassOptions
+) -> _BackwardParts:
+    """Add DTensor's collectives to the backward pass of a replicated operator.
+
+    `parts` holds Megatron-LM's input-gradient work and weight-gradient kernels.
+    """
+    dgrad_items, wgrad_kernels = parts
+    if operator.split is not Split.NONE or not operator.parameters:
+        return parts
+    if isinstance(operator, Embedding):
+        size = shard.dtype_bytes * shard.samples * operator.rows_per_sample * operator.embedding_dim
+        message = _grad_message(operator, "all-gather", size)
+        return [*all_gather_with_reorder(message, shard, options), *dgrad_items], wgrad_kernels
+    all_reduces = [
+        _grad_message(operator, "all-reduce", shard.dtype_bytes * size)
+        for size in operator_param_sizes(operator, shard.tp_size)
+    ]
+    return [*dgrad_items, *all_reduces], wgrad_kernels
+
+
+def _grad_message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:
+    return Message(f"{operator.name} gradient {pattern}", pattern, "tensor", size)

@@ -1,0 +1,58 @@
+"""Per-layer overrides of expert and context parallelism, and the collectives they add.
+
+A layer without context parallelism in a context-parallel model computes all tokens on every rank.
+Its forward pass all-gathers the input and passes on the local slice. Its backward pass
+reduce-scatters the input gradient, because each rank's loss covers only its own tokens. Slicing is
+free, and weight gradients are partial sums as usual.
+
+Limits: consecutive such layers each all-gather. HFU excludes the replicated FLOP, as it does for
+layers replicated across TP ranks.
+
+Source: the conjugates of Megatron's operator g, Korthikanti et al., arXiv:2205.05198, section
+4.2.2, applied along the sequence.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+def apply_layer_overrides(
+    parallelism: ParallelismSection, layer: Layer, shard: ShardSpec
+) -> ShardSpec:
+    """Return `shard` adjusted to the expert- and context-parallel sizes of one layer."""
+    if not parallelism.layers:
+        return shard
+    settings = resolve_layer_settings(parallelism, layer)
+    if settings.ep_size < parallelism.ep_replicas:
+        shard = replace(shard, experts=replace(shard.experts, ep_size=1, load_imbalance=1.0))
+    if settings.cp_size < parallelism.context:
+        cp_size = shard.cp_size
+        gathered_samples = cp_size * shard.samples
+        shard = replace(shard, samples=gathered_samples, cp_size=1, cp_gather_size=cp_size)
+    return shard
+
+
+def block_input_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the bytes of a block's input on one GPU, after any CP all-gather.
+
+    A block's input has the size of its output.
+    """
+    return shard.dtype_bytes * shard.samples * layer.output_elements / shard.sp_size
+
+
+def cp_input_collective(
+    pattern: Pattern, layer: Layer, shard: ShardSpec
+) -> tuple[SequenceItem, ...]:
+    """Return the collective on a layer's input if the layer opts out of context parallelism."""
+    if shard.cp_gather_size == 1:
+        return ()
+    size = block_input_bytes(layer, shard)
+    return (Message(f"tokens {pattern}", pattern, "context", size),)

@@ -1,0 +1,269 @@
+"""Emit a pipeline rank's passes and point-to-point sends in schedule order."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Hashable, Iterator, Sequence
+from typing import NamedTuple, Protocol
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
+    dense_chunk_deps,
+    emit_dense_chunks,
+)
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.overlapped_passes import (
+    OverlappedPass,
+    PassChunkCache,
+    emit_overlapped_pair,
+)
+from rehearsal.simulator.lowering.pass_dependencies import (
+    ComputeOnlyPasses,
+    PassGraph,
+    get_pass_graph,
+    get_send_stream,
+)
+from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
+from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
+from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+class StepContext(NamedTuple):
+    """The plan, stages, schedule and caches needed to emit the ops of one training step.
+
+    Fields:
+        allows_compute_only: True if there are neither overlapped pairs nor model-parallel dense
+            layers.
+        send_cache: Send messages by rank pair, direction and boundary layer.
+    """
+
+    plan: ResolvedPlan
+    stages: tuple[LoweredStage, ...]
+    schedule: Schedule
+    pass_graph: PassGraph
+    overlapped_pairs: OverlapPairs
+    allows_compute_only: bool
+    send_cache: dict[Hashable, tuple[SequenceItem, ...]]
+    boundary_bytes_by_layer: dict[Layer, Bytes]
+
+
+def build_step_context(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
+) -> StepContext:
+    """Build the context for emitting a step under `schedule`."""
+    overlapped_pairs = find_overlapped_pairs(plan, schedule)
+    has_dense_chunks = any(lowered.dense_chunks for lowered in stages)
+    allows_compute_only = not overlapped_pairs and not has_dense_chunks
+    pass_graph = get_pass_graph(schedule)
+    return StepContext(
+        plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only, {}, {}
+    )
+
+
+class PassEmitter(Protocol):
+    """Emits the passes of one rank in schedule order."""
+
+    def skip_compute_only(self, start: int) -> int:
+        """Return the index of the first pass from `start` that needs data-parallel work.
+
+        The caller emits the passes before it, which only compute and send.
+        """
+
+    def emit(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit the ops of one forward or backward pass, with `action` as its dependency key.
+
+        With `host_waits`, the host does not launch it until `deps` have finished.
+        """
+
+    def try_skip_pair(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
+        """Hand two passes to the caller to overlap, and return their extra dependencies.
+
+        Return None if either pass has data-parallel work between its layers.
+        """
+
+
+def emit_passes(
+    emitter: OpEmitter, step: StepContext, rank: int, pass_emitter: PassEmitter
+) -> None:
+    """Emit a rank's forward and backward passes and the sends that follow them.
+
+    Blocking sends follow Megatron-LM before 2022: the next pass waits for the last send, and the
+    host waits for both ends of each transfer. Overlapped sends queue on their own stream while the
+    host runs ahead. Without a pipeline, the host synchronizes once per micro-batch to read the
+    loss.
+    """
+    parallelism, chunk_cache = step.plan.parallelism, PassChunkCache(step.plan, step.stages)
+    has_blocking_sends = parallelism.pipeline > 1 and not parallelism.overlaps_sends
+    is_only_rank = parallelism.pipeline == 1
+    rank_emitter = _RankEmitter(
+        emitter, step, rank, pass_emitter, chunk_cache, has_blocking_sends, is_only_rank
+    )
+    rank_schedule, position = step.schedule[rank], 0
+    prior_deps: tuple[Hashable, ...] = ()  # dependencies of the next pass
+    while position < len(rank_schedule):
+        stop = pass_emitter.skip_compute_only(position) if step.allows_compute_only else position
+        if stop > position:
+            prior_deps, position = rank_emitter.emit_compute_only(position, stop, prior_deps), stop
+            continue
+        action = rank_schedule[position]
+        position += 1
+        backward = step.overlapped_pairs.get(action)
+        finished_passes = backward and rank_emitter.try_emit_pair(action, backward, prior_deps)
+        if finished_passes:
+            position += 1  # the backward of the pair
+            deps_by_pass = [
+                rank_emitter.emit_send(finished_action) for finished_action in finished_passes
+            ]
+            prior_deps = tuple(itertools.chain(*deps_by_pass))
+        else:
+            rank_emitter.emit_single_pass(action, prior_deps)
+            prior_deps = rank_emitter.emit_send(action)
+
+
+class _RankEmitter(NamedTuple):
+    """Emits the passes and sends of one pipeline rank."""
+
+    emitter: OpEmitter
+    step: StepContext
+    rank: int
+    pass_emitter: PassEmitter
+    chunk_cache: PassChunkCache
+    has_blocking_sends: bool
+    is_only_rank: bool
+
+    def emit_compute_only(
+        self, start: int, stop: int, prior_deps: tuple[Hashable, ...]
+    ) -> tuple[Hashable, ...]:
+        """Emit passes that only compute and send, and return the next pass's dependencies."""
+        step, pass_graph = self.step, self.step.pass_graph
+        sequences = []
+        for action, receiver in pass_graph.distinct_passes(self.rank, start, stop).items():
+            sequences.append(step.stages[action.stage].sequences[action.kind])
+            if receiver is not None:
+                sequences.append(self._get_send_sequence(action, receiver))
+        passes = ComputeOnlyPasses(
+            pass_graph,
+            self.rank,
+            start,
+            stop,
+            prior_deps,
+            self.has_blocking_sends,
+            self.is_only_rank,
+        )
+        self.emitter.emit_compute_only(passes, sequences)
+        return passes.next_deps
+
+    def emit_single_pass(self, action: Action, prior_deps: tuple[Hashable, ...]) -> None:
+        """Emit a pass that is not part of an overlapped pair."""
+        step, is_forward = self.step, action.kind == "F"
+        deps = (*step.pass_graph.input_deps(action, self.rank), *prior_deps)
+        host_waits = self.has_blocking_sends or (self.is_only_rank and is_forward)
+        dense_chunks = step.stages[action.stage].dense_chunks
+        if dense_chunks is not None and action.kind in {"B", "I"}:
+            deps = (*deps, *dense_chunk_deps(dense_chunks, action))
+        self.pass_emitter.emit(self.emitter, action, deps, host_waits=host_waits)
+        if dense_chunks is not None and is_forward:
+            emit_dense_chunks(self.emitter, dense_chunks, action, self.rank)
+
+    def try_emit_pair(
+        self, forward: Action, backward: Action, prior_deps: tuple[Hashable, ...]
+    ) -> Iterator[Action] | None:
+        """Emit a forward and a backward pass overlapped, yielding each when it finishes.
+
+        Return None if the two passes cannot overlap.
+        """
+        if not self.chunk_cache.has_messages(forward, backward):
+            return None
+        extra_deps = self.pass_emitter.try_skip_pair(forward, backward)
+        if extra_deps is None:
+            return None
+        forward_pass, backward_pass = (
+            OverlappedPass(
+                action,
+                (*self.step.pass_graph.input_deps(action, self.rank), *prior_deps, *extra_deps),
+                self.chunk_cache.get_chunks(action),
+            )
+            for action in (forward, backward)
+        )
+        return emit_overlapped_pair(
+            self.emitter, self.rank, forward_pass, backward_pass, host_waits=self.has_blocking_sends
+        )
+
+    def emit_send(self, action: Action) -> tuple[Hashable, ...]:
+        """Emit a pass's send and return the dependencies of the rank's next pass."""
+        bucket_deps = _ddp_bucket_deps(self.emitter, self.step.plan, action)
+        receiver = self.step.pass_graph.receiver_rank(action)
+        if receiver is None:
+            return bucket_deps
+        key, sequence = ("send", action), self._get_send_sequence(action, receiver)
+        name, deps = f"send {action}", (action, *bucket_deps)
+        op = PendingOp(name, (self.rank,), get_send_stream(action), sequence, deps)
+        self.emitter.emit(key, op)
+        return (*bucket_deps, key) if self.has_blocking_sends else bucket_deps
+
+    def _get_send_sequence(self, action: Action, receiver: int) -> KernelSequence:
+        """Return the kernel sequence shared by all sends of a stage in one direction."""
+        step, is_forward = self.step, action.kind == "F"
+        cache_key = ("send", is_forward, action.stage, self.rank)
+        if sequence := self.emitter.sequences.get(cache_key):
+            return sequence
+        name = "send F" if is_forward else "send B"
+        boundary = action.stage if is_forward else action.stage - 1
+        lowered, rank_pair = step.stages[boundary], (self.rank, receiver)
+        # The virtual stages of a rank send the same message, so it is timed once.
+        layer = lowered.stage.layers[-1]
+        items = step.send_cache.get((rank_pair, name, layer))
+        if items is None:
+            if layer not in step.boundary_bytes_by_layer:
+                step.boundary_bytes_by_layer[layer] = boundary_activation_bytes(step.plan, lowered)
+            stage_times = step.plan.stage_times
+            transfer_time = None if stage_times is None else stage_times.transfer
+            send_bytes = step.boundary_bytes_by_layer[layer]
+            items = (Message(name, "send", "pipeline", send_bytes, rank_pair, transfer_time),)
+            step.send_cache[rank_pair, name, layer] = items
+        name = f"{name} between stages {boundary} and {boundary + 1}"
+        sequence = self.emitter.sequences[cache_key] = KernelSequence(name, "message", items)
+        return sequence
+
+
+def _ddp_bucket_deps(
+    emitter: OpEmitter, plan: ResolvedPlan, action: Action
+) -> tuple[Hashable, ...]:
+    """Return the bucket all-reduces that a backward pass must wait for.
+
+    Under DDP, `backward` returns only once its buckets are reduced, so a pipeline sends its
+    gradients after that. Split backward passes do not use DDP.
+
+    Source: torch 2.13, distributed/pipelining/stage.py, backward_maybe_with_nosync,
+        and, from memory, c10/d/reducer.cpp, finalize_backward.
+    """
+    if action.kind != "B" or plan.training.framework != "torch":
+        return ()
+    parallelism = plan.parallelism
+    if parallelism.pipeline == 1 or SCHEDULES[parallelism.schedule].splits_backward:
+        return ()
+    keys = (("bucket", action, bucket_index) for bucket_index in itertools.count())
+    return tuple(itertools.takewhile(emitter.pending_ops.__contains__, keys))
+
+
+def boundary_activation_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Bytes:
+    """Return the activation bytes that a TP rank sends to the next stage."""
+    num_samples = (
+        plan.batch.micro / plan.parallelism.context * computed_work_fractions(plan).token_fraction
+    )
+    num_elements = lowered.stage.layers[-1].output_elements * num_samples
+    activation_bytes = get_dtype_bytes(plan.training.precision) * num_elements
+    return (
+        activation_bytes / plan.parallelism.tensor
+        if sends_activation_shards(plan)
+        else activation_bytes
+    )

@@ -1,0 +1,180 @@
+"""Assemble the HTML report."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from html import escape
+from pathlib import Path
+from typing import NamedTuple
+
+from rehearsal.simulator.output.page import report_sections
+from rehearsal.simulator.output.page.html_elements import render_section
+from rehearsal.simulator.output.page.sensitivity import (
+    Sensitivity,
+    build_sensitivity_requests,
+    key_label,
+    rank_sensitivities,
+)
+from rehearsal.simulator.output.page.what_if_sliders import (
+    SliderGrid,
+    build_slider_grid,
+    build_slider_requests,
+    choose_sliders,
+)
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import (
+    FastEstimate,
+    PredictionMethod,
+    extract_metrics,
+)
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
+from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.units import Ratio
+
+_ASSETS_DIR = Path(__file__).parent
+# The page loads no external resource, whatever text a plan contains.
+_CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+)
+
+_MAX_SENSITIVITY_KEYS = 8
+_MAX_GRID_CELLS, _MIN_GRID_CELLS = 64, 8
+_MAX_TOTAL_SPANS = 250_000  # timeline spans of all predictions of a grid
+_ESTIMATE_TOLERANCE: Ratio = 0.05  # variants are estimated if the plan's estimate is this close
+_ESTIMATE_CAVEAT = (
+    "The chart and the sliders show estimates, which time each collective alone on the"
+    " network. They assume that contention between collectives costs every variant the"
+    " same share of its step as it costs this plan."
+)
+
+
+class PlanVariants(NamedTuple):
+    """Predictions of changed plans, for the report's sensitivity chart and what-if sliders."""
+
+    sensitivities: list[Sensitivity]
+    grid: SliderGrid
+    caveat: str
+
+
+def predict_variants(result: Prediction) -> PlanVariants:
+    """Predict the plan with settings changed singly and in combination, for the HTML report."""
+    plan, prediction_method = get_resolved_plan(result), choose_variant_method(result)
+    num_spans = max(len(result.timeline.spans), 1)
+    max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
+    sliders = choose_sliders(plan, max_variants)
+    single_changes = build_sensitivity_requests(plan, prediction_method, max_variants)
+    requests = [*single_changes, *build_slider_requests(plan, sliders, prediction_method)]
+    points = _predict_points(result, requests)
+    return PlanVariants(
+        rank_sensitivities(result, points[: len(single_changes)], _MAX_SENSITIVITY_KEYS),
+        build_slider_grid(plan, sliders, points[len(single_changes) :]),
+        _ESTIMATE_CAVEAT if isinstance(prediction_method, FastEstimate) else "",
+    )
+
+
+def choose_variant_method(result: Prediction) -> PredictionMethod:
+    """Return the fastest method for plan variants that reproduces the step time of `result`."""
+    if not result.routed:
+        return "analytical"  # both engines agree where no link is shared
+    if estimate := FastEstimate().try_estimate(get_resolved_plan(result)):
+        correction = result.step_time_s / estimate.step_time_s
+        if abs(correction - 1) <= _ESTIMATE_TOLERANCE:
+            return FastEstimate(correction)
+    return result.engine
+
+
+def _predict_points(result: Prediction, requests: list[PointRequest]) -> list[SweepPoint]:
+    """Predict each requested plan variant, simulating identical variants only once."""
+    change_keys = [frozenset(request.changes.items()) for request in requests]
+    unique_requests = dict(zip(change_keys, requests, strict=True))
+    points: dict[frozenset[tuple[str, object]], SweepPoint] = {}
+    if unchanged := unique_requests.pop(frozenset(), None):
+        points[frozenset()] = SweepPoint(
+            settings=unchanged.settings,
+            devices=unchanged.devices,
+            plan=result.plan,
+            status=result.status,
+            reason="",
+            measures=extract_metrics(result),
+        )
+    pending_keys, num_cached = list(unique_requests), len(points)
+    with (
+        Progress("simulating variants", len(pending_keys)) as progress,
+        SweepExecutor() as worker_pool,
+    ):
+        for index, point in PointEvaluator(result.plan, worker_pool).evaluate(
+            [*unique_requests.values()]
+        ):
+            points[pending_keys[index]] = point
+            progress.update(len(points) - num_cached, format_settings(point.settings))
+    return [
+        replace(points[change_key], settings=request.settings)
+        for change_key, request in zip(change_keys, requests, strict=True)
+    ]
+
+
+def render_page(result: Prediction) -> str:
+    """Render a prediction as a self-contained HTML page.
+
+    This also predicts variants of the plan, with keys changed singly and in combination.
+    """
+    sensitivities, slider_grid, caveat = predict_variants(result)
+    title = escape(result.plan.title or result.job.model.name)
+    style, script = (
+        (_ASSETS_DIR / f"page.{extension}").read_text("utf-8") for extension in ("css", "js")
+    )
+    body = (
+        report_sections.render_headline(result),
+        report_sections.render_run_cost(result),
+        report_sections.render_breakdown(result),
+        report_sections.render_sensitivity(sensitivities, caveat),
+        _render_what_if(slider_grid),
+        report_sections.render_timeline(result),
+        report_sections.render_memory(result),
+        report_sections.render_provenance(result),
+    )
+    return (
+        '<!doctype html>\n<html lang="en">\n<meta charset="utf-8">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">\n'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
+        '<meta name="color-scheme" content="light dark">\n'
+        f"<title>{title}</title>\n<style>\n{style}</style>\n"
+        f"<main>\n{chr(10).join(filter(None, body))}\n</main>\n"
+        f"<script>\n{script}</script>\n</html>\n"
+    )
+
+
+def _render_what_if(slider_grid: SliderGrid) -> str:
+    """Render the what-if sliders and the table of metrics that they update."""
+    if not slider_grid.sliders:
+        return ""
+    rows_html = "".join(
+        f'<tr><th scope="row">{escape(name)}</th><td></td><td></td></tr>'
+        for name in slider_grid.metric_names
+    )
+    sliders_html = "".join(
+        f'<label><span>{escape(key_label(slider.key))}</span><input type="range" min="0" '
+        f'max="{len(slider.values) - 1}" value="{start}"><output></output></label>'
+        for slider, start in zip(slider_grid.sliders, slider_grid.initial_positions, strict=True)
+    )
+    grid_data = {
+        "values": [
+            [f"{value:,}" if isinstance(value, int) else value for value in slider.values]
+            for slider in slider_grid.sliders
+        ],
+        "cells": slider_grid.cells,
+    }
+    # Escape `<` so that the JSON cannot close its `<script>` element.
+    grid_json = json.dumps(grid_data, ensure_ascii=False).replace("<", "\\u003c")
+    return render_section(
+        "What if",
+        "<noscript><p>The sliders need JavaScript.</p></noscript>",
+        f'<form id="what-if" hidden>{sliders_html}<table><thead><tr><td></td>'
+        '<th scope="col">plan</th><th scope="col">with changes</th></tr></thead>'
+        f'<tbody>{rows_html}</tbody></table><p role="status"></p>'
+        '<button type="reset">Reset</button></form>',
+        f'<script type="application/json" id="grid">{grid_json}</script>',
+    )

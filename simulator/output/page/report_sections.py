@@ -1,0 +1,263 @@
+"""Render the sections of the HTML report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from html import escape
+from math import log
+
+from rehearsal.simulator.output.page.html_elements import (
+    BarRow,
+    render_bar_table,
+    render_collapsible,
+    render_definition_list,
+    render_paragraph,
+    render_section,
+)
+from rehearsal.simulator.output.page.sensitivity import Sensitivity, key_label
+from rehearsal.simulator.output.reporting.citations import format_sources
+from rehearsal.simulator.output.reporting.labels import (
+    COMPONENT_LABELS,
+    MEMORY_LABELS,
+    MIN_VISIBLE_FRACTION,
+    cluster_noun,
+    device_noun,
+)
+from rehearsal.simulator.output.reporting.plan_notes import plan_notes
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
+from rehearsal.simulator.output.reporting.summary import (
+    collect_assumptions,
+    collect_warnings,
+    format_accuracy,
+    format_bottleneck,
+    format_calibration,
+    format_causal_mfu,
+    format_heading,
+    format_interval_label,
+    format_memory_fit,
+    format_oom_hint,
+    memory_verdict,
+)
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_memory_plan,
+    get_resolved_plan,
+)
+from rehearsal.topologies.units import (
+    format_dollars,
+    format_duration,
+    format_memory,
+    format_quantity,
+)
+
+
+def render_headline(result: Prediction) -> str:
+    """Render the title, the predicted step or training time, and its prediction interval."""
+    title, hardware_line, _, *layout_lines = (
+        line.strip() for line in format_heading(result).splitlines()
+    )
+    lead_in, headline = "One step takes", _spell_out_unit(format_quantity(result.step_time_s, "s"))
+    interval_texts = [format_quantity(bound, "s") for bound in result.interval_s]
+    if cost := result.cost:
+        lead_in, headline = "The full run takes", _spell_out_unit(format_duration(cost.time_s))
+        if cost.money is not None:
+            headline += f" and {_format_rounded_cost(cost.money)}"
+        interval_ratios = [bound / result.step_time_s for bound in result.interval_s]
+        interval_texts = [format_duration(ratio * cost.time_s) for ratio in interval_ratios]
+    if result.status == "out_of_memory":
+        lead_in = lead_in.replace("takes", "would take, if it fit in memory,")
+    interval_label = format_interval_label(is_measured=result.is_interval_measured)
+    return "".join(
+        [
+            f"<header><h1>{escape(title)}</h1>{render_paragraph(hardware_line)}</header>",
+            *_iter_warnings(result),
+            render_paragraph(lead_in, "what"),
+            render_paragraph(headline, "answer"),
+            render_paragraph(
+                f"{interval_label}: {interval_texts[0]} to {interval_texts[1]}", "between"
+            ),
+            render_definition_list(_iter_key_metrics(result), "figures"),
+            render_definition_list(_iter_context_rows(result, "; ".join(layout_lines)), "rows"),
+        ]
+    )
+
+
+def _spell_out_unit(time: str) -> str:
+    """Replace the unit symbol of a formatted time with a word.
+
+    >>> _spell_out_unit("63.2 d"), _spell_out_unit("5.31 ms")
+    ('63.2 days', '5.31 ms')
+    """
+    number, unit = time.split(" ")
+    unit_names = {"d": "days", "h": "hours", "min": "minutes", "s": "seconds"}
+    return f"{number} {unit_names.get(unit, unit)}"
+
+
+def _format_rounded_cost(cost: float) -> str:
+    """Format a cost in dollars to three significant digits.
+
+    >>> _format_rounded_cost(1_158_029.0), _format_rounded_cost(2.5)
+    ('$1,160,000', '$2.50')
+    """
+    return format_dollars(float(f"{cost:.3g}"))
+
+
+def _iter_warnings(result: Prediction) -> Iterator[str]:
+    if result.fits != "yes":
+        yield render_paragraph(format_memory_fit(result), "warning")
+    if result.status == "out_of_memory":
+        yield render_paragraph(format_oom_hint(get_memory_plan(result)), "warning")
+    for warning in collect_warnings(result):
+        yield render_paragraph(f"Warning: {warning}", "warning")
+
+
+def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
+    device_name = cluster_noun(result.plan.cluster)
+    peak_text = format_memory(result.memory_peak_bytes)
+    capacity_text = format_memory(result.memory_device.memory)
+    yield (
+        f"peak memory per {device_name}",
+        f"{peak_text} of {capacity_text}",
+        memory_verdict(result),
+    )
+    if result.cost:
+        yield "step time", format_quantity(result.step_time_s, "s")
+    throughput, unit = result.samples_per_s, "samples/s"
+    if result.job.model.tokens_per_sample > 1:
+        throughput, unit = result.tokens_per_s, "tokens/s"
+    yield (
+        f"{unit} per {device_name}",
+        format_rate(throughput / result.world_size),
+        f"{format_rate(throughput)} total",
+    )
+    yield "MFU", f"{result.mfu:.1%}", format_causal_mfu(result)
+
+
+def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, str]]:
+    yield "bottleneck", format_bottleneck(result)
+    yield "layout", layout
+    if assumed_defaults := collect_assumptions(get_resolved_plan(result)):
+        yield "assumed", "; ".join(assumed_defaults)
+    yield "accuracy", format_accuracy(result)
+
+
+def render_run_cost(result: Prediction) -> str:
+    """Render the time and cost of the full training run, if the plan has a `[run]` section."""
+    cost, run_section = result.cost, result.plan.run
+    if cost is None or run_section is None:
+        return ""
+    steps_text = f"{cost.steps:,}"
+    time_row = "time", format_duration(cost.time_s), f"{steps_text} steps"
+    detail_rows = format_cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
+    return render_section("Full run", render_definition_list([time_row, *detail_rows], "rows"))
+
+
+def render_breakdown(result: Prediction) -> str:
+    """Render the components of the step time as a waterfall of bars."""
+    bar_rows, start = [], 0.0
+    for component, seconds in asdict(result.breakdown).items():
+        step_fraction = seconds / result.step_time_s
+        if step_fraction >= MIN_VISIBLE_FRACTION:
+            cells = format_quantity(seconds, "s"), f"{step_fraction:.1%}"
+            bar_rows.append(
+                BarRow(COMPONENT_LABELS[component], cells, start, start + step_fraction)
+            )
+            start += step_fraction
+    table_html = render_bar_table(["part of the step", "time", "share"], bar_rows)
+    if not (host_bytes := result.host_memory.total):
+        return render_section("Step time breakdown", table_html)
+    caption = render_paragraph(
+        f"Offloading takes {format_memory(host_bytes)} of host RAM per node."
+    )
+    return render_section("Step time breakdown", table_html, caption)
+
+
+def render_timeline(result: Prediction) -> str:
+    """Render the timeline as a scrollable inline SVG."""
+    from rehearsal.simulator.output.plot import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
+    from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - matplotlib is heavy
+
+    figure = plot_timeline(result)
+    figure.suptitle("")  # the page has its own
+    subject = "one worker's local step" if result.run else "one step"
+    caption = (
+        f"Timeline of {subject}, one row per pipeline stage. Numbers are micro-batches. "
+        "Blocking collectives are drawn as part of their pass."
+    )
+    aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
+    figure_html = f"<figure {aria_attributes}>{figure_to_svg(figure)}</figure>"
+    return render_section("Timeline", render_paragraph(caption), figure_html)
+
+
+def render_memory(result: Prediction) -> str:
+    """Render peak memory by category, as bars up to the device's capacity."""
+    capacity = result.memory_device.memory
+    axis_limit = max(capacity, result.memory_peak_bytes)
+    bar_rows, start = [], 0.0
+    for category, num_bytes in result.memory.parts().items():
+        if num_bytes / capacity >= MIN_VISIBLE_FRACTION:
+            cells = format_memory(num_bytes), f"{num_bytes / capacity:.1%}"
+            end = start + num_bytes / axis_limit
+            bar_rows.append(BarRow(MEMORY_LABELS[category], cells, start, end))
+            start = end
+    peak_text, capacity_text = format_memory(result.memory_peak_bytes), format_memory(capacity)
+    device_name = device_noun(result.memory_device)
+    text = f"{peak_text} of {capacity_text}, reached in the {result.memory_when}."
+    table_html = render_bar_table(["category", "size", "of capacity"], bar_rows)
+    return render_section(f"Peak memory per {device_name}", render_paragraph(text), table_html)
+
+
+def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str:
+    """Render a bar chart of the settings that change the training time most."""
+    max_log_change = max(
+        (abs(log(1 + sensitivity.time_change)) for sensitivity in sensitivities), default=1.0
+    )
+    bar_rows = []
+    for sensitivity in sensitivities:
+        # On a log scale, halving and doubling the time give bars of equal length.
+        end = 0.5 + 0.5 * log(1 + sensitivity.time_change) / max_log_change
+        change_text = f"{sensitivity.time_change:+.0%}".replace("-", "−")
+        values_text = f"{sensitivity.before} → {sensitivity.after}"
+        if not sensitivity.fits:
+            values_text += " (OOM)"
+        start, end = sorted((0.5, end))
+        is_slower = sensitivity.time_change > 0
+        bar_rows.append(
+            BarRow(key_label(sensitivity.key), (change_text,), start, end, is_slower, values_text)
+        )
+    if not bar_rows:
+        return ""
+    caption = (
+        "Change in training time per sample when one setting changes. "
+        "Solid bars to the left save time; hollow bars to the right add time."
+    )
+    table_html = render_bar_table(["", "time"], bar_rows, "both-ways")
+    return render_section(
+        "Sensitivity", render_paragraph(f"{caption} {caveat}".strip()), table_html
+    )
+
+
+def render_provenance(result: Prediction) -> str:
+    """Render the calibration profile, versions, citations and plan behind the result."""
+    provenance = result.provenance
+    versions = f"Rehearsal {provenance['rehearsal']}, Python {provenance['python']}"
+    provenance_rows = [
+        ("calibration", format_calibration(result)),
+        ("versions", versions, f"{result.engine} engine, seed {provenance['seed']}"),
+        ("plan hash", str(provenance["plan_sha256"])[:12]),
+    ]
+    note_texts = plan_notes(
+        get_resolved_plan(result), result.engine, int(result.provenance["seed"])
+    )
+    notes_html = "".join(render_paragraph(f"Note: {note}.") for note in note_texts)
+    return render_section(
+        "Provenance",
+        render_definition_list(provenance_rows, "rows"),
+        notes_html,
+        render_collapsible("Sources", format_sources(result)),
+        render_collapsible("Text report", text_report(result)),
+        render_collapsible("Plan file", result.plan.dump()),
+    )

@@ -1,0 +1,142 @@
+"""The what-if sliders: one prediction for each combination of their values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import product
+from math import prod
+from typing import Any
+
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.page.sensitivity import (
+    CLOUD_GPUS,
+    RESET_DEVICE_KEYS,
+    RESET_DP_SIZE,
+    candidate_links,
+    get_plan_value,
+)
+from rehearsal.simulator.output.reporting.labels import cluster_noun
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import (
+    format_dollars,
+    format_duration,
+    format_memory,
+    format_quantity,
+)
+
+_MIN_SLIDER_VALUES = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Slider:
+    """A dotted plan key and its selectable values, which include the plan's value."""
+
+    key: str
+    values: tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SliderGrid:
+    """The what-if sliders and the predicted metrics for every combination of their values.
+
+    Fields:
+        initial_positions: The position of each slider for the unchanged plan.
+        cells: For each combination, the formatted metrics and a remark.
+    """
+
+    sliders: tuple[Slider, ...]
+    initial_positions: tuple[int, ...]
+    metric_names: tuple[str, ...]
+    cells: tuple[tuple[str, ...], ...]
+
+
+def choose_sliders(plan: ResolvedPlan, max_combinations: int) -> tuple[Slider, ...]:
+    """Choose the plan keys that get a slider, with at most `max_combinations` in total."""
+    sliders: list[Slider] = []
+    for key, values in _iter_slider_values(plan):
+        num_combinations = len(values) * prod(len(slider.values) for slider in sliders)
+        if len(values) >= _MIN_SLIDER_VALUES and num_combinations <= max_combinations:
+            sliders.append(Slider(key, values))
+    return tuple(sliders)
+
+
+def _iter_slider_values(plan: ResolvedPlan) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    cluster, parallelism = plan.cluster, plan.parallelism
+    yield "cluster.nodes", _nearby_values(cluster.nodes)
+    if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
+        yield "cluster.device", CLOUD_GPUS
+    yield "cluster.network.link", candidate_links(plan)
+    if plan.world_size > 1 and plan.built_model.supports_tensor_parallel:
+        yield "parallelism.tensor", _nearby_values(parallelism.tensor)
+    if plan.batch.global_ > 1:
+        yield "batch.micro", _nearby_values(plan.batch.micro)
+
+
+def _nearby_values(value: int) -> tuple[int, ...]:
+    """Return half of `value` if that is an integer, then 1, 2 and 4 times `value`."""
+    return (*([value // 2] if value % 2 == 0 else []), value, 2 * value, 4 * value)
+
+
+def build_slider_requests(
+    plan: ResolvedPlan, sliders: Sequence[Slider], method: PredictionMethod
+) -> list[PointRequest]:
+    """Return a prediction request per combination of slider values, last slider fastest."""
+    slider_keys = [slider.key for slider in sliders]
+    requests = []
+    for values in product(*(slider.values for slider in sliders)):
+        settings = dict(zip(slider_keys, values, strict=True))
+        changes = {
+            key: value for key, value in settings.items() if value != get_plan_value(plan, key)
+        }
+        if changes:
+            changes |= RESET_DP_SIZE
+        if "cluster.device" in changes:
+            changes |= RESET_DEVICE_KEYS
+        requests.append(PointRequest(plan.source, settings, changes, method, None))
+    return requests
+
+
+def build_slider_grid(
+    plan: ResolvedPlan, sliders: tuple[Slider, ...], points: Sequence[SweepPoint]
+) -> SliderGrid:
+    """Build the `SliderGrid` from the predictions for `build_slider_requests`, in order."""
+    metric_names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
+    if plan.run:
+        metric_names += ["full run", "cost"]
+    return SliderGrid(
+        sliders=sliders,
+        initial_positions=tuple(
+            slider.values.index(get_plan_value(plan, slider.key)) for slider in sliders
+        ),
+        metric_names=tuple(metric_names),
+        cells=tuple(_format_variant_metrics(point, len(metric_names)) for point in points),
+    )
+
+
+def _format_variant_metrics(point: SweepPoint, num_metrics: int) -> tuple[str, ...]:
+    """Format a plan variant's step time, throughput, memory and cost, then a remark."""
+    metrics, plan = point.measures, point.plan
+    if metrics is None or plan is None:
+        return (*["–"] * num_metrics, f"cannot run: {point.reason}")
+    remark = "" if point.is_feasible else "out of memory (OOM)"
+    metric_texts = [
+        format_quantity(metrics.step_time_s, "s"),
+        f"{format_rate(metrics.samples_per_s)} samples/s",
+        format_memory(metrics.memory_peak_bytes),
+    ]
+    if plan.run:
+        try:
+            # A point's plan has its choices.
+            cost = estimate_run_cost(freeze_plan(plan), metrics.step_time_s)
+        except Infeasible as error:
+            return (*metric_texts, "–", "–", str(error))
+        money = "unknown" if cost.money is None else format_dollars(cost.money)
+        metric_texts += [format_duration(cost.time_s), money]
+    return (*metric_texts, remark)

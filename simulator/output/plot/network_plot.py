@@ -1,0 +1,372 @@
+"""Plot a plan's inter-node network, or the topology of its only node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from math import ceil
+from pathlib import Path
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
+from matplotlib.figure import Figure
+from matplotlib.text import Text
+from matplotlib.transforms import Bbox
+from numpy.typing import ArrayLike
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.process.atomic_write import atomic_write
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.network import Network, PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+
+_UTILIZATION_LABEL = "link utilization over the {span}"
+_NODE_RING_LABEL = "link load of a ring over all nodes (1 = one flow)"
+_DEVICE_RING_LABEL = "link load of a ring over all devices (1 = one flow)"
+_COST_PER_LINK = 60e-6, 1e3  # minimum CPU time [s] and memory [B] for drawing
+
+FORMATS = (".svg", ".png")
+_MAX_SMALL_NODES = 64  # limit for large markers, and for the labels of a tier
+_LABEL_GAP = 1.5  # pixels
+_LABEL_OFFSET = (24, 11)  # points
+# A fixed salt makes the IDs in an SVG reproducible.
+_STYLE: dict[Any, Any] = {"svg.fonttype": "none", "svg.hashsalt": "rehearsal"}
+_TEXT_COLOUR, _HOST_COLOUR, _SWITCH_COLOUR = "#22262e", "#3b6ea5", "#e08a3c"
+_LINK_COLOUR, _FAILED_COLOUR = "#c3c9d4", "#b3261e"
+_RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
+_WRAPAROUND_BEND, _POINTS_PER_LINK = 0.1, 13
+
+
+def draw_network(
+    network: Network,
+    loads: ArrayLike | None = None,
+    path: str | Path | None = None,
+    *,
+    label: str = "load",
+    failed: Iterable[int] = (),
+) -> Figure:
+    """Draw a network topology, coloured by link load, and save it to `path` if given.
+
+    Args:
+        network: The graph to draw.
+        loads: One value per link, in any unit. The colour scale starts at 0.
+        path: An SVG or PNG file.
+        label: Label of the colour bar.
+        failed: Indices of failed links, which are drawn dotted.
+
+    Raises:
+        ValueError: the suffix is unsupported, or `loads` has the wrong length.
+    """
+    output_path = None if path is None else Path(path)
+    if output_path and output_path.suffix not in FORMATS:
+        raise ValueError(f"{output_path}: a plot must be a {' or '.join(FORMATS)} file")
+    link_loads = None if loads is None else np.asarray(loads, np.float64)
+    if link_loads is not None and link_loads.shape != (network.num_links,):
+        raise ValueError(f"expected one load for each of {network.num_links} links")
+    with mpl.rc_context(_STYLE):
+        figure = Figure(
+            figsize=(10.0, 5.5) if _get_node_tiers(network) else (8.0, 7.0), layout="constrained"
+        )
+        axes = figure.add_subplot()
+        axes.set_axis_off()
+        axes.set_aspect("auto" if _get_node_tiers(network) else "equal")
+        axes.set_title(network.name, loc="left", fontsize=10, color=_TEXT_COLOUR)
+        coordinates = node_positions(network)
+        _draw_links_and_nodes(axes, network, coordinates, link_loads, label)
+        _draw_failed_links(axes, network, coordinates, sorted(failed))
+        figure.legend(loc="outside lower left", ncols=4, frameon=False, fontsize=9)
+        _label_nodes(figure, axes, network, coordinates)
+        if output_path:
+            metadata: dict[str, Any] = {"Date": None} if output_path.suffix == ".svg" else {}
+            with atomic_write(output_path) as temp_path:
+                figure.savefig(temp_path, metadata=metadata, dpi=160)
+    return figure
+
+
+def _draw_failed_links(
+    axes: Axes, network: Network, coordinates: FloatArray, failed: list[int]
+) -> None:
+    polylines = list(_link_polylines(network, coordinates)[failed])
+    axes.add_collection(LineCollection(polylines, colors="white", linewidths=6.0))
+    axes.add_collection(
+        LineCollection(
+            polylines,
+            colors=_FAILED_COLOUR,
+            linestyles="dotted",
+            linewidths=2.6,
+            label="failed link" if failed else None,
+        )
+    )
+
+
+def node_positions(network: Network) -> FloatArray:
+    """Return the `(x, y)` position of every host and switch in the topology plot."""
+    if tiers := _get_node_tiers(network):
+        return _row_positions(np.array(tiers))
+    if len(network.shape) in {2, 3}:
+        hosts = np.arange(network.num_hosts)
+        coordinates = np.stack(np.unravel_index(hosts, network.shape), 1).astype(np.float64)
+        depth = coordinates[:, 2] if len(network.shape) == 3 else np.zeros(len(hosts))
+        # The third dimension is offset at an angle that hides no node.
+        return np.stack([coordinates[:, 1] + 0.31 * depth, 0.37 * depth - coordinates[:, 0]], 1)
+    num_hubs = 1 if _has_hub(network) else 0
+    host_positions = _circle_positions(network.num_hosts - num_hubs, 1.0)
+    switch_positions = _circle_positions(network.num_switches, 0.6)
+    return np.concatenate([np.zeros((num_hubs, 2)), host_positions, switch_positions])
+
+
+def _get_node_tiers(network: Network) -> tuple[int, ...]:
+    """Return each node's switch tier, 0 for hosts; empty if the network is not tiered."""
+    if network.levels:
+        return network.levels
+    # A rail-optimized network has no `levels`: traffic also crosses its servers.
+    roles = [label.partition(" ")[0] for label in network.labels]
+    is_rail_optimized = "server" in roles and _RAIL_TIERS.keys() >= set(roles)
+    return tuple(_RAIL_TIERS[role] for role in roles) if is_rail_optimized else ()
+
+
+def _has_hub(network: Network) -> bool:
+    """Whether the network is a star: host 0, and no other, is linked to all nodes."""
+    degree = np.bincount(network.source, minlength=network.num_nodes)
+    is_fully_connected = degree[0] == network.num_nodes - 1
+    return bool(network.num_switches == 0 and is_fully_connected and degree[1:].max() < degree[0])
+
+
+def _row_positions(levels: Any) -> FloatArray:
+    coordinates = np.zeros((len(levels), 2))
+    for level in np.unique(levels):
+        nodes = np.flatnonzero(levels == level)
+        coordinates[nodes, 0] = (np.arange(len(nodes)) + 0.5) / len(nodes)
+        coordinates[nodes, 1] = level
+    return coordinates
+
+
+def _circle_positions(count: int, radius: float) -> FloatArray:
+    angle = np.pi / 2 - 2 * np.pi * np.arange(count) / max(count, 1)
+    return radius * np.stack([np.cos(angle), np.sin(angle)], 1)
+
+
+def _link_polylines(network: Network, coordinates: FloatArray) -> FloatArray:
+    """Return the points of every link, with opposite directions side by side.
+
+    The wraparound links of a torus are bent so that they do not hide the others.
+    """
+    start, end = coordinates[network.source], coordinates[network.target]
+    length = np.linalg.norm(end - start, axis=1, keepdims=True)
+    direction = (end - start) / length
+    normal = np.stack([direction[:, 1], -direction[:, 0]], 1)
+    # The axes of a tiered network have different scales.
+    extent = (
+        np.ptp(coordinates, axis=0)
+        if _get_node_tiers(network)
+        else np.ptp(coordinates, axis=0).max()
+    )
+    offset = min(0.003, 0.15 / network.num_nodes) * extent * normal
+    # Both directions of a cable bend the same way.
+    forward = np.where(network.source < network.target, 1.0, -1.0)[:, None]
+    bend = _WRAPAROUND_BEND * length * forward * normal * _wraparound_mask(network)[:, None]
+    points = np.linspace(0.0, 1.0, _POINTS_PER_LINK)[None, :, None]
+    straight = start[:, None] + points * (end - start)[:, None]
+    curve: FloatArray = straight + offset[:, None] - 4 * points * (1 - points) * bend[:, None]
+    return curve
+
+
+def _wraparound_mask(network: Network) -> BoolArray:
+    """Return which links wrap around a 2D or 3D torus."""
+    if not network.wraps or len(network.shape) not in {2, 3}:
+        return np.zeros(network.num_links, bool)
+    ends = [
+        np.stack(np.unravel_index(end, network.shape)) for end in (network.source, network.target)
+    ]
+    return np.asarray(np.abs(ends[0] - ends[1]).max(axis=0) > 1)
+
+
+def _draw_links_and_nodes(
+    axes: Axes, network: Network, coordinates: FloatArray, loads: FloatArray | None, label: str
+) -> None:
+    polylines = _link_polylines(network, coordinates)
+    line_width = 0.8 + 1.2 * (network.num_nodes <= _MAX_SMALL_NODES)
+    if loads is None:
+        lines = LineCollection(list(polylines), colors=_LINK_COLOUR, linewidths=line_width)
+        axes.add_collection(lines)
+    else:
+        order = np.argsort(loads, kind="stable")  # the busiest on top
+        colours = colormaps["viridis_r"].with_extremes(bad=_LINK_COLOUR)
+        masked_loads = np.ma.masked_equal(loads[order], 0.0)  # idle links are grey
+        lines = LineCollection(list(polylines[order]), array=masked_loads, cmap=colours)
+        lines.set_linewidth(line_width)
+        lines.set_clim(0.0, float(loads.max(initial=0.0)) or 1.0)
+        axes.add_collection(lines)
+        if not loads.all():
+            axes.plot([], [], color=_LINK_COLOUR, label="idle link")
+        axes.figure.colorbar(lines, ax=axes, label=label, shrink=0.8)
+    is_host = np.arange(network.num_nodes) < network.num_hosts
+    marker_size = 60 if network.num_nodes <= _MAX_SMALL_NODES else 12
+    node_kinds = (
+        (is_host, _HOST_COLOUR, "o", pluralize(network.num_hosts, "endpoint")),
+        (~is_host, _SWITCH_COLOUR, "s", pluralize(network.num_switches, "switch", "switches")),
+    )
+    for mask, colour, marker, name in node_kinds:
+        if mask.any():
+            x, y = coordinates[mask].T
+            axes.scatter(x, y, s=marker_size, c=colour, marker=marker, zorder=3, label=name)
+    axes.autoscale_view()
+    axes.margins(0.08)
+
+
+def _label_nodes(figure: Figure, axes: Axes, network: Network, coordinates: FloatArray) -> None:
+    """Label every n-th node of each tier, with the smallest n at which no labels overlap."""
+    figure.draw_without_rendering()  # text extents need the final layout
+    figure.set_layout_engine("none")
+    tiers = np.array(_get_node_tiers(network) or np.arange(network.num_nodes) >= network.num_hosts)
+    placed_boxes: list[Bbox] = []
+    for tier in np.unique(tiers):
+        nodes = np.flatnonzero(tiers == tier)
+        stride = ceil(len(nodes) / _MAX_SMALL_NODES)
+        while True:
+            texts = [_annotate_node(axes, network, coordinates, node) for node in nodes[::stride]]
+            boxes = [text.get_window_extent().padded(_LABEL_GAP) for text in texts]
+            if len(texts) == 1 or not any(
+                box.count_overlaps([*placed_boxes, *boxes[:index]])
+                for index, box in enumerate(boxes)
+            ):
+                break
+            for text in texts:
+                text.remove()
+            stride *= 2
+        placed_boxes += boxes
+
+
+def _annotate_node(axes: Axes, network: Network, coordinates: FloatArray, node: int) -> Text:
+    """Write a node's name on the side of its marker that has the fewest links."""
+    is_host, tiers = node < network.num_hosts, _get_node_tiers(network)
+    x, y = 0.0, -1.0 if tiers and tiers[node] <= 0 else 1.0
+    if is_host and not tiers and len(network.shape) not in {2, 3}:
+        x, y = coordinates[node] if coordinates[node].any() else (x, y)  # outside the circle
+    return axes.annotate(
+        network.labels[node],
+        tuple(coordinates[node]),
+        xytext=(_LABEL_OFFSET[0] * x, _LABEL_OFFSET[1] * y),
+        textcoords="offset points",
+        fontsize=8,
+        ha="center",
+        va="center",
+        color=_TEXT_COLOUR,
+        bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.85, "pad": 0.8},
+    )
+
+
+class NoNetwork(RehearsalError):  # noqa: N818 - public name
+    """The plan has no explicit network topology to plot."""
+
+    exit_code = 2
+
+
+def plot_network(
+    plan: Plan | CollectivePlan,
+    path: str | os.PathLike[str] | None = None,
+    *,
+    utilization: ArrayLike | None = None,
+    seed: int = 0,
+) -> Figure:
+    """Plot a plan's network, and save it to `path` if given.
+
+    Links are coloured by `utilization`. Without it, the colour is the load of a ring over all nodes
+    in the plan's ring order. For a single node, the plot shows the intra-node topology and a ring
+    over its devices.
+
+    Args:
+        plan: a training or collective plan with a topology graph.
+        path: an SVG or PNG file.
+        utilization: per link, inter-node links first, then intra-node links.
+        seed: seed of the ECMP hash.
+
+    Raises:
+        NoNetwork: the plan has no topology graph.
+    """
+    check_network(plan)
+    file = None if path is None else os.fspath(path)
+    loads: FloatArray | None
+    if plan.cluster.nodes == 1:
+        machine = build_cluster_graph(plan.cluster, seed=seed)
+        assert isinstance(machine, ClusterGraph), "checked above"
+        network, failed = machine.node.network, machine.node.failed
+        loads, label = _device_ring_loads(machine), _DEVICE_RING_LABEL
+    else:
+        routed_network = build_routed_network(plan.cluster, seed=seed)
+        network, failed = routed_network.network, routed_network.failed
+        loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
+    if utilization is not None:
+        loads = np.asarray(utilization, np.float64)[: network.num_links]
+        label = _UTILIZATION_LABEL.format(
+            span="collective" if isinstance(plan, CollectivePlan) else "step"
+        )
+    return draw_network(network, loads, file, label=label, failed=failed)
+
+
+def check_network(plan: Plan | CollectivePlan) -> None:
+    """Check that a plan has an explicit network topology that is small enough to plot.
+
+    Raises:
+        NoNetwork: the plan has no topology graph.
+        TooExpensive: the graph has too many links to draw.
+    """
+    network = plan.cluster.network
+    if plan.cluster.nodes == 1:
+        if plan.cluster.node is None:
+            raise NoNetwork(
+                "a plan with one node has no inter-node network to plot; "
+                "try --set cluster.node.topology=switch"
+            )
+        return
+    if network is None or network.topology == "switch":
+        raise NoNetwork(
+            'topology = "switch" models no individual links to plot; '
+            "try --set cluster.network.topology=star"
+        )
+    num_links = build_routed_network(plan.cluster, seed=0).network.num_links
+    cause = f"the plot would draw {num_links:,} links"
+    time, memory = (num_links * cost for cost in _COST_PER_LINK)
+    check_limits([SimulationCost(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
+
+
+def _get_ring_order(plan: Plan | CollectivePlan) -> str | tuple[int, ...]:
+    if isinstance(plan, CollectivePlan):
+        return plan.collective.ring_order
+    return plan.synchronization.ring_order
+
+
+def _device_ring_loads(machine: ClusterGraph) -> FloatArray:
+    """Return the load on each link from a ring over the devices of a node."""
+    devices = np.arange(machine.num_endpoints)
+    endpoint_pairs = np.stack([devices, np.roll(devices, -1)], 1)
+    return machine.routes(endpoint_pairs[: len(devices) * (len(devices) > 1)]).link_loads(
+        1.0, len(machine.bandwidth)
+    )
+
+
+def _node_ring_loads(
+    plan: Plan | CollectivePlan, routed_network: RoutedNetwork
+) -> FloatArray | None:
+    """Return the link loads of a ring over the nodes; None if they are disconnected."""
+    order, nodes = _get_ring_order(plan), plan.cluster.nodes
+    hosts = np.arange(nodes) if isinstance(order, str) else np.array(order)
+    if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":
+        hosts *= plan.cluster.devices_per_node
+    endpoint_pairs = np.stack([hosts, np.roll(hosts, -1)], 1)
+    try:
+        return routed_network.routes(endpoint_pairs).link_loads(
+            1.0, routed_network.network.num_links
+        )
+    except PartitionError:
+        return None

@@ -1,0 +1,66 @@
+"""Cite the formulas, data sheets and calibration data behind a prediction."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.output.reporting.critical_path import compute_contributions
+from rehearsal.simulator.prediction.intervals.kinds import WORDS
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.topologies.layers import layer_parameters
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import format_quantity
+
+
+def format_sources(result: Prediction) -> str:
+    """List a citation for every formula and hardware constant behind a prediction."""
+    cluster, profile = result.job.cluster, result.job.profile
+    formula_citations = sorted(
+        {contribution.source for contribution in compute_contributions(result)}
+    )
+    cost = result.cost
+    rate_sources = [cost.price_source, cost.carbon_source] if cost else []
+    links = {"intra-node": cluster.fabric, "inter-node": cluster.network}
+    lines = [
+        f"device {cluster.device.name}: {cluster.device.source}",
+        *(
+            f"{scope} link {link.name}: {link.source}"
+            for scope, link in links.items()
+            if link.name != "none"
+        ),
+        *(f"profile {name}: {basis}" for name, basis in get_profile_origins(profile)),
+        *_format_profile_parameters(result),
+        f"interval: {_interval_source(result)}",
+        *(f"formula: {source}" for source in formula_citations),
+        *(f"price or carbon intensity: {source}" for source in rate_sources if source),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def get_profile_origins(profile: Profile) -> list[tuple[str, str]]:
+    """Return the name and data origin of a calibration profile and of each of its parents."""
+    remaining_text, bases = profile.basis, []
+    for name in (profile.name, *reversed(profile.bases)):
+        # A derived profile appends its name and basis to its parent's.
+        remaining_text, _, basis = remaining_text.rpartition(f"; {name}: ")
+        bases.append((name, basis))
+    return bases
+
+
+def _format_profile_parameters(result: Prediction) -> list[str]:
+    """List the calibration profile's parameters for the software stack and the site."""
+    profile = result.job.profile
+    return [
+        f"{name} = {format_quantity(profile.parameters[name], parameter.unit)}: {parameter.meaning}"
+        for name, parameter in layer_parameters().items()
+        if profile.is_layered
+    ]
+
+
+def _interval_source(result: Prediction) -> str:
+    """Name the measurements from which the step time's prediction interval is derived."""
+    if result.interval_kind == "profile":
+        return "the [error] table of the profile"
+    if result.interval_kind == "calibrated":
+        return "errors on published runs, narrowed by the runs in the profile"
+    if result.interval_kind == "assumed":
+        return "errors on all published steps, because few resemble this job"
+    return f"errors on published {WORDS[result.interval_kind]}"

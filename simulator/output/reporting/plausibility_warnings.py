@@ -1,0 +1,127 @@
+"""Warnings about implausible results and approximations in captured models."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
+from rehearsal.models.operators import Split
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.planning.captured_models import KERNEL_KEYS
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
+    from rehearsal.simulator.prediction.results.prediction import Prediction
+
+
+MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")
+_NETWORK_CAUSES = "link bandwidth, link latency and message sizes"
+_CAUSES_BY_COMPONENT = {
+    "compute_s": "batch.global, the model dimensions and the device's peak FLOP/s",
+    "exposed_communication_s": _NETWORK_CAUSES,
+    "bubble_s": "the pipeline stages and their times",
+    "synchronization_s": "cluster.stragglers, cluster.jitter and cluster.pauses",
+    "host_s": "the profile's kernel launch times",
+    "cpu_optimizer_s": "training.offload and the host's memory bandwidth",
+    "host_copies_s": "offloading and the bandwidth of the host link",
+    "other_s": "cluster.read_rate",
+}
+
+_EAGER_KERNELS = ("eager", "huggingface", "huggingface-autocast", "fused-norm")
+_MIN_SHARDED_FRACTION = 0.9
+
+
+def capture_notes(result: Prediction) -> list[str]:
+    """Return notes on what is approximated for a model captured from PyTorch code."""
+    if not result.job.model.is_captured:
+        return []
+    return [
+        *_unmodelled_op_notes(result),
+        *_ignored_kernel_notes(result),
+        *_replicated_layer_notes(result),
+    ]
+
+
+def _unmodelled_op_notes(result: Prediction) -> list[str]:
+    """List operators without a cost model, with their fraction of the step time."""
+    job = result.job
+    passes_per_rank = job.plan.num_microbatches / job.plan.parallelism.pipeline
+    times = {
+        name: passes_per_rank
+        * sum(count * job.cost_model.kernel_time(kernel) for kernel, count in kernels)
+        for name, kernels in find_unmodelled_kernels(
+            job.model, build_shard_spec(job.resolved)
+        ).items()
+    }
+    op_list = ", ".join(
+        f"{name} ({times[name] / result.step_time_s:.2%} of the step)"
+        for name in sorted(times, key=times.__getitem__, reverse=True)
+    )
+    note = f"operators without a cost model are priced by their bytes: {op_list}"
+    return [note] if times else []
+
+
+def _ignored_kernel_notes(result: Prediction) -> list[str]:
+    model_section = result.job.plan.model
+    ignored_keys = [
+        f"model.{name}"
+        for name in KERNEL_KEYS
+        if name in model_section.model_fields_set and getattr(model_section, name)
+    ]
+    if not ignored_keys and model_section.kernels in {None, *_EAGER_KERNELS}:
+        return []
+    ignored_text = ", ".join(ignored_keys) or f'the library\'s kernels = "{model_section.kernels}"'
+    return [f"a capture is priced with the kernels that it recorded, not with {ignored_text}"]
+
+
+def _replicated_layer_notes(result: Prediction) -> list[str]:
+    layers = result.job.model.layers
+    operators = [op for layer in layers for op in (*layer.operators, *layer.frozen_operators)]
+    num_sharded_params = sum(op.parameters for op in operators if op.split is not Split.NONE)
+    sharded_fraction = num_sharded_params / sum(op.parameters for op in operators)
+    if result.job.plan.parallelism.tensor == 1 or sharded_fraction >= _MIN_SHARDED_FRACTION:
+        return []
+    note = (
+        f"tensor parallelism shards {sharded_fraction:.0%} of the parameters; the other layers"
+        " match no attention, MLP or expert pattern, and are replicated"
+    )
+    return [note]
+
+
+def plausibility_warnings(result: Prediction) -> list[str]:
+    """Return warnings about an implausible or approximate prediction, with causes."""
+    warnings = []
+    if result.mfu > 1:
+        warnings.append(f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}")
+    if result.step_time_s > MAX_PLAUSIBLE_TIME:
+        components = asdict(result.breakdown)
+        causes = _CAUSES_BY_COMPONENT[max(components, key=components.__getitem__)]
+        time = format_quantity(result.step_time_s, "s")
+        warnings.append(f"a step time of {time} is implausible: check {causes}")
+    return [*warnings, *capture_notes(result)]
+
+
+def _explain_excess_mfu(result: Prediction) -> str:
+    plan = result.job.plan
+    for name in ("device_step", "stage_times"):
+        if getattr(plan, name) is not None:
+            return f"[{name}] is shorter than the model's FLOPs take at peak FLOP/s"
+    if is_toml_path(plan.cluster.device) or plan.cluster.profile:
+        return "the device file or profile lets kernels exceed the peak FLOP/s"
+    if result.job.model.attention != "none":
+        return "MFU counts masked attention FLOPs, which the kernels skip"
+    return "MFU counts convolutions as GEMMs, but Winograd and FFT need fewer FLOPs"
+
+
+def collective_warnings(result: CollectiveResult) -> list[str]:
+    """Warn if a benchmarked collective has only one rank or takes implausibly long."""
+    if result.plan.num_ranks == 1:
+        return ["a collective on one rank sends nothing: add devices or nodes"]
+    if result.time_s > MAX_PLAUSIBLE_TIME:
+        time = format_quantity(result.time_s, "s")
+        return [f"a collective of {time} is implausible: check {_NETWORK_CAUSES}"]
+    return []

@@ -1,0 +1,181 @@
+"""Check a plan's parallel layout against the features that a training library supports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.section_registry import (
+    BatchSection,
+    ClusterSection,
+    LayerSection,
+    ModelSection,
+    ParallelismSection,
+    SynchronizationSection,
+    TrainingSection,
+)
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+
+class PlanSections(Protocol):
+    """The sections of a `Plan` that decide whether a training library can launch it."""
+
+    model: ModelSection
+    batch: BatchSection
+    parallelism: ParallelismSection
+    training: TrainingSection
+    synchronization: SynchronizationSection
+    cluster: ClusterSection
+
+
+class LayoutFeature(NamedTuple):
+    """An optional feature of a parallel layout, which a library may lack."""
+
+    name: str
+    is_used: Callable[[ParallelismSection], bool]
+
+
+def _has_uneven_stages(parallelism: ParallelismSection) -> bool:
+    return len(set(parallelism.stages or ())) > 1
+
+
+def is_hybrid_sharded(parallelism: ParallelismSection) -> bool:
+    """Return whether states are sharded within subgroups of the DP ranks (HSDP)."""
+    return parallelism.zero > 0 and parallelism.shard < parallelism.num_replicas
+
+
+LAYOUT_FEATURES: Mapping[str, LayoutFeature] = {
+    "tensor": LayoutFeature("tensor parallelism", lambda layout: layout.tensor > 1),
+    "pipeline": LayoutFeature("pipeline parallelism", lambda layout: layout.pipeline > 1),
+    "context": LayoutFeature("context parallelism", lambda layout: layout.context > 1),
+    "expert": LayoutFeature("expert parallelism", lambda layout: layout.expert > 1),
+    "sequence": LayoutFeature("sequence parallelism", lambda layout: layout.sequence),
+    "async_tensor": LayoutFeature(
+        "asynchronous tensor parallelism", lambda layout: layout.async_tensor
+    ),
+    "expert_tensor": LayoutFeature(
+        "unsharded experts with tensor parallelism", lambda layout: layout.has_unsharded_experts
+    ),
+    "expert_neighbours": LayoutFeature(
+        "hierarchical token dispatch (DeepEP)", lambda layout: layout.expert_neighbours > 1
+    ),
+    "context_balanced": LayoutFeature(
+        "context parallelism without load balancing",
+        lambda layout: layout.context > 1 and not layout.context_balanced,
+    ),
+    "shard": LayoutFeature("hybrid sharding (HSDP)", is_hybrid_sharded),
+    "reshard": LayoutFeature("keeping parameters gathered", lambda layout: not layout.reshard),
+    "overlap_gather": LayoutFeature(
+        "overlapping the parameter all-gather", lambda layout: layout.overlap_gather
+    ),
+    "stages": LayoutFeature("uneven pipeline stages", _has_uneven_stages),
+    "balance": LayoutFeature(
+        "uneven pipeline stages", lambda layout: layout.pipeline > 1 and layout.balance == "time"
+    ),
+    "order": LayoutFeature(
+        "placing pipeline ranks before data-parallel ranks",
+        lambda layout: (
+            layout.order == "tensor-pipeline-data" and min(layout.pipeline, layout.data) > 1
+        ),
+    ),
+    "overlap_passes": LayoutFeature(
+        "overlapping forward and backward passes", lambda layout: bool(layout.overlap_passes)
+    ),
+    "recompute_divided": LayoutFeature(
+        "sharding checkpointed activations", lambda layout: layout.recompute_divided
+    ),
+    "recompute_modules": LayoutFeature(
+        "recomputing named modules",
+        lambda layout: layout.recompute == "selective" and layout.recompute_modules is not None,
+    ),
+    "recompute_early": LayoutFeature("early recomputation", lambda layout: layout.recompute_early),
+    "recompute_all": LayoutFeature(
+        "exempting a micro-batch from recomputation", lambda layout: not layout.recompute_all
+    ),
+}
+"""Features by their key in `[parallelism]`."""
+
+
+class LayoutConflict(NamedTuple):
+    """A combination of features that a library rejects although it supports each.
+
+    Fields:
+        key: The key in `[parallelism]` to change.
+        name: Completes the message "does not support ...".
+        applies: Takes a plan and its `[parallelism]` table; returns whether it has the combination.
+    """
+
+    key: str
+    name: str
+    hint: str
+    applies: Callable[[PlanSections, ParallelismSection], bool]
+
+
+def _no_overrides(_: ParallelismSection) -> bool:
+    return False
+
+
+def only_recomputes(rule: LayerSection) -> bool:
+    """Return whether a per-layer override only turns full recomputation on or off."""
+    overrides = rule.model_dump(exclude_none=True, exclude={"match", "blocks", "stage_blocks"})
+    return overrides.keys() == {"recompute"} and rule.recompute in {"none", "full"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LibrarySupport:
+    """The parallel layouts that a training library can launch.
+
+    Fields:
+        version: The release or commit that the rules were checked against.
+        source: The library's source files that were read.
+        features: Keys of `LAYOUT_FEATURES`.
+        allows_overrides: Returns whether it can launch `[[parallelism.layers]]` rules.
+        conflicts: Combinations of supported features that it rejects.
+    """
+
+    version: str
+    source: str
+    zero_stages: tuple[int, ...]
+    features: tuple[str, ...] = ()
+    schedules: tuple[str, ...] = ()
+    context_methods: tuple[str, ...] = ("ring", "all-gather")
+    recompute_modes: tuple[str, ...] = ("none", "full")
+    allows_overrides: Callable[[ParallelismSection], bool] = _no_overrides
+    conflicts: tuple[LayoutConflict, ...] = ()
+
+    def check(self, plan: PlanSections, library: str) -> Iterator[PlanIssue]:
+        """Yield an issue for each setting of `plan` that `library` cannot launch."""
+        for key, name, hint in self._iter_unsupported(plan):
+            problem = f"{library} does not support {name}"
+            yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=("training.library",))
+
+    def _iter_unsupported(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
+        parallelism = plan.parallelism
+        for key, feature in LAYOUT_FEATURES.items():
+            if key not in self.features and feature.is_used(parallelism):
+                yield key, feature.name, "remove the key, or use another library"
+        if parallelism.num_replicas > 1 and parallelism.zero not in self.zero_stages:
+            yield "zero", f"ZeRO stage {parallelism.zero}", _format_choices(self.zero_stages)
+        schedule = parallelism.schedule
+        # A library without schedules has no pipelines at all, which was reported above.
+        if parallelism.pipeline > 1 and self.schedules and schedule not in self.schedules:
+            yield "schedule", f"the {schedule} schedule", _format_choices(self.schedules)
+        method, methods = parallelism.context_method, self.context_methods
+        if parallelism.context > 1 and "context" in self.features and method not in methods:
+            hint = f"for context_method, {_format_choices(methods)}"
+            yield "context", f"{method} context parallelism", hint
+        if parallelism.recompute not in self.recompute_modes:
+            hint = _format_choices(self.recompute_modes)
+            yield "recompute", f'recompute = "{parallelism.recompute}"', hint
+        if parallelism.layers and not self.allows_overrides(parallelism):
+            yield "layers", "these per-layer overrides", "remove [[parallelism.layers]]"
+        for conflict in self.conflicts:
+            if conflict.applies(plan, parallelism):
+                yield conflict.key, conflict.name, conflict.hint
+
+
+def _format_choices(values: tuple[object, ...]) -> str:
+    *leading, last = map(toml_value, values)
+    return f"use {', '.join(leading)} or {last}" if leading else f"use {last}"

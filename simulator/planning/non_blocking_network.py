@@ -1,0 +1,21 @@
+"""Replace a plan's network topology with an ideal non-blocking switch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+
+_NIC_KEYS = {"link", "adapters_per_node", "bandwidth", "latency"}
+
+
+def with_ideal_switch(plan: Plan) -> Plan:
+    """Return the plan on an idle non-blocking network, or unchanged if that is invalid."""
+    changes: dict[str, Any] = {"cluster.node": None, "cluster.background": None}
+    if network := plan.cluster.network:
+        changes["cluster.network"] = network.model_dump(include=_NIC_KEYS, exclude_none=True)
+    try:
+        return plan.replace(changes)
+    except RehearsalError:
+        return plan

@@ -1,0 +1,129 @@
+"""Aliases of plan keys: the names used by Megatron-LM, DeepSpeed and Hugging Face.
+
+An alias belongs to the same section as its key and has exactly the same meaning. Aliases are
+resolved when a plan is read, so dumps and hashes contain only canonical keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+ALIASES: Mapping[str, tuple[str, ...]] = {
+    "model.layers": ("num_layers", "num_hidden_layers"),
+    "model.hidden": ("hidden_size",),
+    "model.heads": ("num_attention_heads",),
+    "model.kv_heads": ("num_key_value_heads", "num_query_groups"),
+    "model.head_width": ("head_dim", "kv_channels"),
+    "model.feed_forward": ("intermediate_size", "ffn_hidden_size"),
+    "model.sequence_length": ("seq_len", "seq_length"),
+    "model.vocabulary": ("vocab_size",),
+    "model.experts": ("num_experts", "num_local_experts", "n_routed_experts"),
+    "model.top_k": ("num_experts_per_tok", "moe_router_topk"),
+    "model.expert_feed_forward": ("moe_intermediate_size", "moe_ffn_hidden_size"),
+    "model.shared_experts": ("n_shared_experts",),
+    "model.dense_layers": ("first_k_dense_replace",),
+    "model.capacity_factor": ("moe_expert_capacity_factor",),
+    "model.query_rank": ("q_lora_rank",),
+    "model.kv_rank": ("kv_lora_rank",),
+    "model.plain_width": ("qk_nope_head_dim",),
+    "model.rotary_width": ("qk_rope_head_dim",),
+    "model.value_width": ("v_head_dim",),
+    "model.adapter_rank": ("lora_rank",),
+    "model.adapter_matrices": ("lora_targets", "target_modules"),
+    "model.double_quantization": ("bnb_4bit_use_double_quant",),
+    "model.tied_embeddings": ("tie_word_embeddings",),
+    "model.image": ("image_size",),
+    "batch.global": ("global_batch_size", "train_batch_size", "gbs"),
+    "batch.micro": ("micro_batch_size", "per_device_train_batch_size", "mbs"),
+    "parallelism.tensor": ("tensor_parallel_size", "tensor_model_parallel_size", "tp"),
+    "parallelism.pipeline": ("pipeline_parallel_size", "pipeline_model_parallel_size", "pp"),
+    "parallelism.context": ("context_parallel_size", "cp"),
+    "parallelism.data": ("data_parallel_size", "dp"),
+    "parallelism.expert": ("expert_parallel_size", "expert_model_parallel_size", "ep"),
+    "parallelism.expert_tensor": ("expert_tensor_parallel_size", "etp"),
+    "parallelism.zero": ("zero_stage",),
+    "parallelism.shard": ("shard_group_size",),
+    "parallelism.reshard": ("reshard_after_forward",),
+    "parallelism.overlap_gather": ("overlap_param_gather",),
+    "parallelism.sequence": ("sequence_parallel",),
+    "parallelism.async_tensor": ("tp_comm_overlap", "async_tensor_parallel"),
+    "parallelism.schedule": ("pipeline_schedule",),
+    "parallelism.virtual_stages": ("virtual_pipeline_model_parallel_size", "vpp"),
+    "parallelism.overlap_sends": ("overlap_p2p_comm",),
+    "parallelism.overlap_passes": ("overlap_moe_expert_parallel_comm",),
+    "parallelism.recompute": ("activation_checkpointing", "gradient_checkpointing"),
+    "parallelism.recompute_divided": ("distribute_saved_activations", "partition_activations"),
+    "training.precision": ("dtype",),
+    "training.gradient_precision": ("reduce_dtype",),
+    "training.scale_group": ("amax_reduction_group",),
+    "training.offload": ("offload_optimizer",),
+    "training.offload_parameters": ("offload_param",),
+    "training.offload_activations": ("activation_offloading",),
+    "training.fused_accumulation": ("gradient_accumulation_fusion",),
+    "synchronization.overlap": ("overlap_grad_reduce", "overlap_comm"),
+    "synchronization.bucket": ("bucket_size",),
+    "cluster.device": ("gpu",),
+    "cluster.nodes": ("num_nodes", "nnodes"),
+    "cluster.devices_per_node": ("gpus_per_node", "nproc_per_node"),
+    "cluster.switch_sums": ("nvls",),
+    "cluster.peer_to_peer": ("p2p",),
+    "cluster.node.adapters_on": ("nics_on",),
+    "cluster.network.adapters_per_node": ("nics_per_node",),
+    "run.tokens": ("train_tokens",),
+    "run.samples": ("train_samples",),
+    "run.steps": ("max_steps", "train_iters"),
+    "run.epochs": ("num_train_epochs",),
+}
+"""Aliases by canonical dotted key."""
+
+BOOLEAN_ALIASES: Mapping[str, Mapping[bool, str]] = {
+    "parallelism.recompute": {True: "full", False: "none"}
+}
+"""Keys that also accept `true` and `false`, and the values that these stand for."""
+
+_KEY_BY_ALIAS = {
+    f"{key.rpartition('.')[0]}.{alias}": key
+    for key, aliases in ALIASES.items()
+    for alias in aliases
+}
+_SECTIONS_WITH_ALIASES = frozenset(key.rpartition(".")[0] for key in ALIASES)
+
+
+def canonical_key(key: str) -> str:
+    """Return the dotted key that an alias stands for; other keys are unchanged.
+
+    >>> canonical_key("cluster.gpus_per_node"), canonical_key("cluster.nodes")
+    ('cluster.devices_per_node', 'cluster.nodes')
+    """
+    return _KEY_BY_ALIAS.get(key, key)
+
+
+def key_and_aliases(key: str) -> list[str]:
+    """Return a canonical dotted key, followed by its dotted aliases."""
+    section_name = key.rpartition(".")[0]
+    return [key, *(f"{section_name}.{alias}" for alias in ALIASES.get(key, ()))]
+
+
+def resolve_aliases(content: Mapping[str, Any], table: str = "") -> dict[str, Any]:
+    """Return a copy of nested plan sections with aliases replaced by canonical keys.
+
+    An alias of a key that is already set stays, so that validation reports it.
+
+    >>> resolve_aliases({"parallelism": {"activation_checkpointing": True}})
+    {'parallelism': {'recompute': 'full'}}
+    """
+    renamed: dict[str, Any] = {}
+    for raw_name, value in content.items():
+        path = f"{table}.{raw_name}" if table else str(raw_name)
+        key = canonical_key(path) if table else path
+        name = raw_name if key == path else key.rpartition(".")[2]
+        if name != raw_name and (name in content or name in renamed):
+            renamed[raw_name] = value
+        elif key in _SECTIONS_WITH_ALIASES and isinstance(value, Mapping):
+            renamed[name] = resolve_aliases(value, key)
+        elif key in BOOLEAN_ALIASES and isinstance(value, bool):
+            renamed[name] = BOOLEAN_ALIASES[key][value]
+        else:
+            renamed[name] = value
+    return renamed

@@ -1,0 +1,244 @@
+"""The registry of all plan sections and keys, plus the batch and benchmark sections.
+
+The sections validate single keys; rules across keys are in `planning/rules`. Attribute names are
+TOML keys, except `BatchSection.global_`, whose key is `global`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from rehearsal.simulator.planning.tables.cluster import (
+    BackgroundSection,
+    ClusterSection,
+    DegradedSection,
+    NetworkSection,
+    NodeSection,
+    PauseSection,
+    StragglerSection,
+)
+from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
+from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.run import RunSection
+from rehearsal.simulator.planning.tables.section import (
+    DERIVED,
+    Dimension,
+    PositiveCount,
+    Section,
+    remove_schema_default,
+)
+from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.simulator.planning.tables.value_types import (
+    MAX_DIMENSION,
+    MAX_LAYERS,
+    Quantity,
+    Threshold,
+    ThresholdParser,
+)
+
+__all__ = [
+    "ARRAY_TABLES",
+    "DERIVED",
+    "SECTIONS",
+    "TEXT_KEYS",
+    "BackgroundSection",
+    "BatchSection",
+    "ClusterSection",
+    "DeviceStepSection",
+    "ExpectSection",
+    "LayerSection",
+    "ModelSection",
+    "NetworkSection",
+    "NodeSection",
+    "ParallelismSection",
+    "PauseSection",
+    "RunSection",
+    "Section",
+    "SimilaritySearchSection",
+    "StageTimesSection",
+    "StragglerSection",
+    "SynchronizationSection",
+    "TrainingSection",
+    "plan_keys",
+    "section_keys",
+    "strip_array_indices",
+    "table_keys",
+]
+
+# MFU can exceed 1, because fast convolution algorithms skip FLOP that are counted.
+_MAX_MFU = 10.0
+
+
+class BatchSection(Section):
+    """Global batch size and micro-batch size, in samples (sequences)."""
+
+    global_: Dimension = Field(
+        alias="global",
+        description="Global batch size: samples per optimizer step, across all"
+        " data-parallel ranks.",
+        examples=[1536],
+    )
+    micro: Dimension = Field(
+        default=DERIVED,
+        description="Micro-batch size: samples per forward pass on each data-parallel rank."
+        " Default: the fastest size that fits in memory, without OOM risk if possible, and leaves"
+        " at least four micro-batches per pipeline rank (the largest such size if it needs less"
+        " than 16 GiB).",
+        examples=[2],
+        json_schema_extra=remove_schema_default,
+    )
+    mean_length: Annotated[float, Field(ge=1, le=MAX_DIMENSION)] | None = Field(
+        default=None,
+        description="Mean length of the samples in tokens, if they vary. They are"
+        " truncated at `model.sequence_length`, which still sets the peak memory.",
+        examples=[400],
+    )
+    length_deviation: Annotated[float, Field(ge=0, le=MAX_DIMENSION)] | None = Field(
+        default=None,
+        description="Standard deviation of the sample lengths in tokens. Default: half"
+        " of `mean_length`.",
+        examples=[250],
+    )
+    padding: Literal["longest", "max-length", "none", "packed"] | None = Field(
+        default=None,
+        description="How samples of varying length are batched: padded to the `longest` of the"
+        " micro-batch or to the `max-length`, concatenated without padding (`none`), or `packed`"
+        " into full sequences, which `global` and `micro` then count. Default: longest.",
+    )
+
+
+class ExpectSection(Section):
+    """Assertions on the prediction. The exit code is 4 if one fails."""
+
+    step_time: Annotated[Threshold | None, ThresholdParser("s")] = Field(
+        default=None, description="Bound on the time per optimizer step."
+    )
+    memory_peak: Annotated[Threshold | None, ThresholdParser("B")] = Field(
+        default=None, description="Bound on the peak memory per GPU."
+    )
+    mfu: Annotated[Threshold | None, ThresholdParser("1", max_value=_MAX_MFU)] = Field(
+        default=None, description="Bound on the model FLOPs utilization (MFU), from 0 to 1."
+    )
+    samples_per_s: Annotated[Threshold | None, ThresholdParser("1")] = Field(
+        default=None, description="Bound on the total throughput in samples per second."
+    )
+    tokens_per_s: Annotated[Threshold | None, ThresholdParser("1")] = Field(
+        default=None, description="Bound on the total throughput in tokens per second."
+    )
+
+
+class CollectiveSection(Section):
+    """A benchmark of a single collective, as in nccl-tests."""
+
+    pattern: str = Field(
+        description="Collective operation, such as all-reduce. Join consecutive"
+        " operations with ' + '.",
+        examples=["all-reduce", "reduce + broadcast"],
+    )
+    size: Annotated[float, Quantity("B", max_value="1 EiB")] = Field(
+        description="Message size in NCCL's convention: the buffer of one rank. For"
+        " all-gather it is the full output, and for reduce-scatter the full input."
+    )
+    algorithm: str = Field(
+        default="auto",
+        description="Algorithm of each operation, joined with ' + '. `auto` selects the fastest.",
+        examples=["ring", "chain + chain"],
+    )
+    protocol: str | None = Field(
+        default=None,
+        description="Restricts the collective to one protocol of the calibration"
+        " profile, like NCCL_PROTO. Default: the fastest protocol.",
+    )
+    ranks: PositiveCount | None = Field(
+        default=None, description="Number of participating ranks. Default: all GPUs."
+    )
+    servers: PositiveCount | None = Field(
+        default=None,
+        description="Number of parameter servers in a sharded push or pull. Default: one per rank.",
+    )
+    calls: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
+        default=1, description="Number of consecutive calls into which the message is split evenly."
+    )
+    ring_order: Annotated[RingOrder, RingOrderParser()] = Field(
+        default="auto",
+        description="Order of the nodes in the ring on an explicit topology: `auto`"
+        " (chosen by link load), `rank`, or a list of all node indices.",
+    )
+
+
+SECTIONS: dict[str, type[Section]] = {
+    "model": ModelSection,
+    "batch": BatchSection,
+    "parallelism": ParallelismSection,
+    "parallelism.layers": LayerSection,
+    "training": TrainingSection,
+    "synchronization": SynchronizationSection,
+    "stage_times": StageTimesSection,
+    "device_step": DeviceStepSection,
+    "cluster": ClusterSection,
+    "cluster.node": NodeSection,
+    "cluster.network": NetworkSection,
+    "cluster.network.degraded": DegradedSection,
+    "cluster.background": BackgroundSection,
+    "cluster.stragglers": StragglerSection,
+    "cluster.pauses": PauseSection,
+    "run": RunSection,
+    "expect": ExpectSection,
+    "collective": CollectiveSection,
+    "similarity_search": SimilaritySearchSection,
+}
+TEXT_KEYS = ("title", "description")
+ARRAY_TABLES = (
+    "cluster.network.degraded",
+    "cluster.background",
+    "cluster.stragglers",
+    "parallelism.layers",
+)
+"""Arrays of tables, which may appear several times, such as `[[cluster.background]]`."""
+
+
+def section_keys(section_class: type[Section]) -> list[str]:
+    """Return the TOML keys of a section class, in order."""
+    fields = section_class.model_fields.items()
+    return [field.alias or name for name, field in fields]
+
+
+def strip_array_indices(key: str) -> str:
+    """Return `key` without its array indices.
+
+    >>> strip_array_indices("cluster.background[1].rate")
+    'cluster.background.rate'
+    """
+    return re.sub(r"\[\d+\]", "", key)
+
+
+def table_keys(table: str) -> list[str]:
+    """Return the keys that a plan section allows; '' names the top level of the file."""
+    if table:
+        return section_keys(SECTIONS[strip_array_indices(table)])
+    return [*TEXT_KEYS, *(name for name in SECTIONS if "." not in name)]
+
+
+def _list_plan_keys() -> tuple[str, ...]:
+    section_names = [section_name for section_name in SECTIONS if section_name not in ARRAY_TABLES]
+    keys = [
+        f"{section_name}.{key}"
+        for section_name in section_names
+        for key in table_keys(section_name)
+    ]
+    return (*TEXT_KEYS, *(key for key in keys if key not in SECTIONS or key in ARRAY_TABLES))
+
+
+_PLAN_KEYS = _list_plan_keys()
+
+
+def plan_keys() -> tuple[str, ...]:
+    """Return every dotted key of a plan that holds a value."""
+    return _PLAN_KEYS

@@ -1,0 +1,100 @@
+"""Narrow a prediction interval using the user's calibration runs.
+
+The prediction error has three components: the site parameters, which the runs constrain; a model
+error that similar jobs share; and noise. The interval shrinks with the standard deviation of their
+sum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import exp, log2, sqrt
+from operator import mul
+
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+# Tuned for the coverage that `calibration` measures on published runs.
+_NOISE_STD: Ratio = 0.04
+_MODEL_ERROR_STD: Ratio = 0.08
+_CORRELATION_LENGTH = 2.0  # of the model error, in doublings of a job size
+_SETTING_DISTANCE = 2.0  # doublings that one differing setting counts as
+_MISFIT_VARIANCE_FACTOR = 3.0  # out-of-sample ÷ in-sample variance of the fit
+
+
+def get_calibration_runs(profile: Profile, device: Device) -> CalibratedRuns | None:
+    """Return the runs a calibration profile was fitted to, or None unless run on `device`."""
+    runs = profile.calibration
+    return runs if runs and runs.device == device.name else None
+
+
+def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
+    """Return a job's sizes, such as GPU and parameter counts, for measuring job similarity."""
+    model, parallelism = plan.built_model, plan.parallelism
+    sizes = {
+        "gpus": plan.world_size,
+        "parameters": model.parameters,
+        "sequence_length": model.tokens_per_sample,
+        "micro_batch": plan.batch.micro,
+        "micro_batches": plan.num_microbatches,
+        "tensor": parallelism.tensor,
+        "pipeline": parallelism.pipeline,
+        "context": parallelism.context,
+        "expert": parallelism.expert,
+    }
+    return {name: float(max(size, 1)) for name, size in sizes.items()}
+
+
+def job_settings(plan: ResolvedPlan) -> dict[str, str]:
+    """Return a job's settings, such as ZeRO stage and precision, for measuring similarity."""
+    settings = {
+        "zero": plan.parallelism.zero,
+        "recompute": plan.parallelism.recompute,
+        "precision": plan.training.precision,
+        "library": plan.training.library,
+        "kernels": plan.model.kernels,
+        "attention": plan.model.attention,
+    }
+    return {name: str(value) for name, value in settings.items()}
+
+
+def narrowing_factor(
+    plan: ResolvedPlan, sensitivities: Mapping[str, Ratio], runs: CalibratedRuns
+) -> Ratio:
+    """Return the factor by which calibration shrinks the prediction error's std. deviation.
+
+    `sensitivities` is the result of `compute_sensitivities` for the plan.
+    """
+    site_variance = sum(site_variances(sensitivities, runs).values())
+    # Only the most similar calibration run limits the model error.
+    distance = min(_job_distance(plan, run) for run in runs.runs)
+    model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
+    misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2
+    posterior_variance = max(site_variance, 0.0) + model_variance + misfit_variance + _NOISE_STD**2
+    prior_site_variance = sum(sensitivity**2 for sensitivity in sensitivities.values())
+    prior_variance = prior_site_variance + _MODEL_ERROR_STD**2 + _NOISE_STD**2
+    return sqrt(posterior_variance / prior_variance)
+
+
+def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> dict[str, float]:
+    """Return each site parameter's share of the posterior variance of log step time."""
+    fitted_sensitivities = [sensitivities.get(name, 0.0) for name in runs.names]
+    fitted_parameters = zip(runs.names, fitted_sensitivities, runs.covariance, strict=True)
+    fitted_variances = {
+        name: sensitivity * sum(map(mul, covariance_row, fitted_sensitivities))
+        for name, sensitivity, covariance_row in fitted_parameters
+    }
+    return {
+        name: fitted_variances.get(name, sensitivity**2)
+        for name, sensitivity in sensitivities.items()
+    }
+
+
+def _job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
+    sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
+    doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
+    num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)
+    return doublings + _SETTING_DISTANCE * num_different_settings

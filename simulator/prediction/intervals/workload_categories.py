@@ -1,0 +1,77 @@
+"""A transformer job's workload category (dense, MoE, ...), which sets its error interval."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
+from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.simulator.pricing.profile_layers import has_measured_gemms
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+Regime = Literal[
+    "dense", "moe", "long-context", "fine-tuning", "launch-bound", "very-large", "unmeasured-device"
+]
+
+REGIMES: Mapping[Regime, str] = {
+    "dense": "dense transformers",
+    "moe": "mixtures of experts",
+    "long-context": "long-context training",
+    "fine-tuning": "fine-tuning runs",
+    "launch-bound": "launch-bound runs",
+    "very-large": "runs on 1,024 GPUs or more",
+    "unmeasured-device": "devices or links without microbenchmarks",
+}
+"""Description of each regime."""
+
+_LONG_CONTEXT_TOKENS = 32_768
+_LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
+
+
+def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
+    """Return whether a plan is like the validation runs: synchronous, on an ideal network."""
+    return profile.is_layered and not plan.is_run and not plan.cluster.has_graph
+
+
+def classify_workload(job: ScheduledPlan) -> Regime:
+    """Return a job's workload category, such as `moe` or `long-context`; `dense` by default."""
+    plan = job.plan
+    is_hugging_face = (plan.training.library or "").startswith("hf-")
+    # The order matters: a job often meets several conditions.
+    conditions: Mapping[Regime, bool] = {
+        "unmeasured-device": not _has_measured_hardware(job),
+        "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
+        "moe": num_experts(job.model) > 0,
+        "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
+        "fine-tuning": plan.model.adapter_rank is not None or is_hugging_face,
+        "very-large": plan.world_size >= 1024,
+    }
+    return next((category for category, applies in conditions.items() if applies), "dense")
+
+
+def _has_measured_hardware(job: ScheduledPlan) -> bool:
+    cluster, links = job.cluster, job.profile.links
+    fabric, network = cluster.fabric, cluster.network
+    return (
+        has_measured_gemms(cluster.device)
+        and (cluster.devices_per_node == 1 or fabric.kind == "nvlink" or fabric.name in links)
+        and (cluster.num_nodes == 1 or network.kind in RDMA_KINDS or network.name in links)
+    )
+
+
+def _host_to_device_ratio(job: ScheduledPlan) -> Ratio:
+    """Return host launch time ÷ device time for the layers of the middle stage."""
+    if job.profile.is_blocking:
+        return 0.0
+    host_time = device_time = 0.0
+    for passes, count in job.stages[len(job.stages) // 2].layer_passes:
+        forward = job.cost_model.items_timing(passes.forward, "forward")
+        backward = job.cost_model.items_timing(passes.backward, "backward")
+        forward_backward = forward.followed_by(backward)
+        host_time += count * forward_backward.host_time
+        device_time += count * forward_backward.device_time
+    return host_time / device_time if device_time else 0.0

@@ -1,0 +1,101 @@
+"""The extra memory of the loss during its backward pass.
+
+torch's `cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
+fp32 tensors: the gradients of the log-softmax and of the logits. Megatron-LM's
+vocabulary-parallel loss overwrites a single copy.
+
+torch's loss needs the whole vocabulary. Without DTensor's `loss_parallel`, every TP rank
+all-gathers the logits and computes the same loss.
+
+Limits: that all-gather and the repeated loss are not in the step time.
+
+Source: torch 2.13 and transformers 5.27 on fake tensors; Megatron-LM's `_gather_along_last_dim` for
+the two all-gather buffers, from memory.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.models.elementwise_functions import Loss
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.models.operators import Elementwise, Linear
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.units import Bytes
+
+_FP32_BYTES = 4.0
+_TORCH_KERNELS = {"eager", "fused-norm", "huggingface", "huggingface-autocast"}
+
+
+class LossSetup(NamedTuple):
+    """How a plan runs torch's `cross_entropy`. Fused losses ignore it.
+
+    Fields:
+        is_gathered: Whether every TP rank has the logits of the whole vocabulary.
+        is_upcast: Whether the logits are cast to fp32 first.
+    """
+
+    is_gathered: bool = False
+    is_upcast: bool = True
+
+
+class LogitsMemory(NamedTuple):
+    """The bytes that the loss adds to, or saves from, the memory of the output head.
+
+    Fields:
+        extra_saved: Saved in addition to what the loss operator reports.
+        temporaries: Live during the backward pass of the loss.
+        gather_buffers: Freed, but too small for the allocator to reuse.
+        chunking_savings: Logit gradients that a chunked loss does not hold at once.
+    """
+
+    extra_saved: Bytes = 0.0
+    temporaries: Bytes = 0.0
+    gather_buffers: Bytes = 0.0
+    chunking_savings: Bytes = 0.0
+
+
+def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
+    """Return whether the plan's loss all-gathers the logits and upcasts them to fp32."""
+    training, kernels = plan.training, plan.model.kernels
+    is_torch = training.framework == "torch"
+    is_parallel = training.loss_parallel
+    if is_parallel is None:
+        is_parallel = bool(is_torch or training.library or kernels not in _TORCH_KERNELS)
+    # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
+    shape = plan.built_model.shape
+    hf_code = shape.hf_implementation if shape else None
+    is_pure_16bit = is_torch and not training.master_weights
+    is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
+    return LossSetup(not is_parallel, is_upcast or training.autocast)
+
+
+def logits_memory(
+    layer: Layer, shard: ShardSpec, min_fp32_copies: float, setup: LossSetup
+) -> LogitsMemory:
+    """Return the memory that a layer's loss adds on one GPU, if it has a loss."""
+    loss = layer.operators[-1]
+    if not isinstance(loss, Elementwise) or not isinstance(loss.function, Loss):
+        return LogitsMemory()
+    linears = (op for op in reversed(layer.operators) if isinstance(op, Linear))
+    linear = next(linears, None)
+    if linear is None:  # an image loss, as in U-Net, has no logits
+        return LogitsMemory()
+    num_logits = shard.samples * linear.rows_per_sample * linear.out_features / shard.tp_size
+    logits_per_chunk = num_logits / loss.function.num_chunks
+    size_factor, gather_buffers = 1.0, 0.0
+    # A fused loss has no temporaries and ignores `setup`.
+    if loss.temporary_bytes:
+        size_factor = 1.0 if setup.is_upcast else shard.dtype_bytes / _FP32_BYTES
+        if setup.is_gathered:
+            size_factor *= shard.tp_size
+            if shard.tp_size > 1:
+                gather_buffers = 2 * shard.dtype_bytes * logits_per_chunk * shard.tp_size
+    declared_bytes = _FP32_BYTES * (min_fp32_copies - 1) * num_logits
+    return LogitsMemory(
+        extra_saved=(size_factor - 1) * loss.saved_bytes(shard),
+        temporaries=max(size_factor * loss.transient_bytes(shard), declared_bytes),
+        gather_buffers=gather_buffers,
+        chunking_savings=shard.dtype_bytes * (num_logits - logits_per_chunk),
+    )

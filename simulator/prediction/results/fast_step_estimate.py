@@ -1,0 +1,76 @@
+"""A fast step-time estimate on a large network topology, for parameter sweeps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
+from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
+from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_prediction import build_prediction
+from rehearsal.simulator.prediction.results.timed_step import time_step
+from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.topologies.units import Ratio
+
+
+@gc_disabled()
+def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
+    """Predict a step without link contention, timing collectives on the plan's topology.
+
+    Args:
+        max_overlap: Maximum fraction of the step in which messages may be concurrent.
+
+    Returns:
+        None if the estimate could miss significant contention: messages overlap for longer, or the
+            graph carries traffic other than the plan's collectives.
+    """
+    # Replace only the cluster, to keep the automatic defaults already chosen.
+    ideal_network_plan = plan.source.model_copy(
+        update={"cluster": with_ideal_switch(plan.source).cluster}
+    )
+    if not _has_only_collectives(plan) or ideal_network_plan.cluster.has_graph:
+        return None
+    check_simulation_cost(plan.source)
+    partitioned = partition_plan(plan)
+    hardware = (plan.cluster, partitioned.cluster, partitioned.profile)
+    placement = with_nvlink_domains(build_network_placement(*hardware, seed=0), *hardware)
+    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placement)
+    on_ideal_network = replace(plan, source=ideal_network_plan)
+    timed_step = time_step(replace(partitioned, resolved=on_ideal_network, cost_model=cost_model))
+    _, timeline = timed_step.extrapolation.longer
+    # Stages on one node share its NICs, so their messages may overlap at any time.
+    overlap = 1.0 if cost_model.dims.is_pp_before_dp else _message_overlap_fraction(timeline)
+    if overlap > max_overlap:
+        return None
+    return build_prediction(timed_step, "analytical", seed=0)
+
+
+def _has_only_collectives(plan: ResolvedPlan) -> bool:
+    """Return whether a plan's inter-node topology carries no traffic but its collectives."""
+    cluster = plan.cluster
+    return (
+        cluster.has_graph
+        and not (cluster.node or cluster.background or cluster.shared_cores)
+        and not plan.is_run
+        and plan.synchronization.scheme == "all-reduce"
+    )
+
+
+def _message_overlap_fraction(timeline: Timeline) -> Ratio:
+    """Return the mean fraction of a step in which a rank's messages overlap.
+
+    Sharing links would delay each of two overlapping messages by at most that time.
+    """
+    overlap = 0.0
+    for activity in timeline.activity:
+        latest_end = 0.0
+        for start, end in sorted(activity.comm_spans):
+            overlap += max(min(end, latest_end) - start, 0.0)
+            latest_end = max(latest_end, end)
+    return overlap / (len(timeline.sim_ranks) * timeline.step_time)

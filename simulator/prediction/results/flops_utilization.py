@@ -1,0 +1,141 @@
+"""Model and hardware FLOPs utilization (MFU and HFU).
+
+Both are relative to the peak of all devices in the plan's precision. If GEMMs run in formats with
+different peaks (fp8), neither shows how well any one format is used.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import lru_cache
+from itertools import groupby
+
+from rehearsal.models.attention_softmax import MaskedSoftmax
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer, Model
+from rehearsal.simulator.lowering.layers.checkpoint_policy import (
+    iter_recomputed_operators,
+    select_recomputed_operators,
+)
+from rehearsal.simulator.lowering.layers.recompute_early_stop import (
+    operators_until_early_stop,
+    uses_early_stop,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
+from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.topologies.units import Flop, Ratio, Seconds
+
+
+def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
+    """Return the MFU: model FLOP/s, without recomputation, over the total peak.
+
+    MFU = B (forward + backward FLOP of a sample) / (T · N · peak)
+
+    Source: Chowdhery et al., PaLM, arXiv:2204.02311, appendix B.
+    """
+    return float(model_flop(job) / (step_time * peak_flop_rate(job)))
+
+
+def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
+    """Return the HFU: executed FLOP/s over the total peak.
+
+    HFU = (model FLOP + recomputed forward FLOP) / (T · N · peak)
+
+    Convolutions count as GEMMs, whichever algorithm computes them.
+
+    Source: Korthikanti et al., arXiv:2205.05198 (from memory).
+    """
+    return float(hardware_flop(job) / (step_time * peak_flop_rate(job)))
+
+
+def peak_flop_rate(job: ScheduledPlan) -> float:
+    """Return the total peak FLOP/s of all devices in the plan's precision."""
+    plan = job.resolved
+    return plan.world_size * peak_flops(job.cluster.device, plan.training.precision)
+
+
+def model_flop(job: ScheduledPlan) -> Flop:
+    """Return the model FLOP of one step, excluding padding."""
+    if job.resolved.batch.mean_length is None:
+        return job.resolved.batch.global_ * _sample_flop(job.model)
+    token_fraction, attention_fraction = non_padding_work_fractions(job.resolved)
+    shard = ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
+    return job.resolved.batch.global_ * sum(
+        count * kernel.flop
+        for layer, count in Counter(job.model.layers).items()
+        for op in layer.operators
+        for get_kernels in (op.forward, op.backward_input, op.backward_weight)
+        for kernel in get_kernels(shard)
+    )
+
+
+@lru_cache(maxsize=64)
+def _sample_flop(model: Model) -> Flop:
+    """Return the forward and backward FLOP of one sample."""
+    return model.forward_flop() + model.backward_flop()
+
+
+def causal_flop_fraction(model: Model) -> Ratio:
+    """Return the fraction of model FLOP left if causal attention counts half."""
+    layer_counts = Counter(model.layers)
+    masked_flop = sum(count * _masked_flop(layer) for layer, count in layer_counts.items())
+    return 1 - masked_flop / _sample_flop(model) if masked_flop else 1.0
+
+
+def _masked_flop(layer: Layer) -> Flop:
+    """Return the FLOP per sample above the diagonal of a layer's causal attention."""
+    shard, flop = ShardSpec(samples=1), 0.0
+    # A decoder layer can hold causal self-attention and unmasked cross-attention.
+    for is_core, group in groupby(layer.operators, lambda op: op.is_core_attention):
+        ops = list(group)
+        if is_core and any(
+            isinstance(op, FlashAttention | MaskedSoftmax) and op.is_causal for op in ops
+        ):
+            kernels = (
+                kernel for op in ops for kernel in (*op.forward(shard), *op.backward_input(shard))
+            )
+            flop += sum(kernel.flop for kernel in kernels) / 2
+    return flop
+
+
+def hardware_flop(job: ScheduledPlan) -> Flop:
+    """Return the FLOP of one step, including recomputed forward passes.
+
+    For GPT with full recomputation this is 96 B s l h² (1 + s / 6h + V / 16lh).
+
+    Source: Narayanan et al., arXiv:2104.04473, appendix.
+    """
+    parallelism = job.resolved.parallelism
+    stops_early = uses_early_stop(job.resolved)
+    layer_counts = Counter(job.model.layers)  # equal layers are one object
+    recompute_by_layer = {
+        layer: resolve_layer_settings(parallelism, layer).recompute for layer in layer_counts
+    }
+    recomputed_flop = sum(
+        count * _recomputed_flop(layer, recompute_by_layer[layer], stops_early=stops_early)
+        for layer, count in layer_counts.items()
+    )
+    if job.resolved.batch.mean_length is not None:
+        recomputed_flop *= model_flop(job) / (job.resolved.batch.global_ * _sample_flop(job.model))
+    return model_flop(job) + job.resolved.batch.global_ * recomputed_flop
+
+
+def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop:
+    """Return the FLOP per sample that a layer recomputes in its backward pass."""
+    if layer.role != "block" or recompute == "none":
+        return 0.0
+    shard = ShardSpec(samples=1)
+    if recompute in PER_OP_RECOMPUTE_MODES:
+        recomputed_ops = [op for op, _ in iter_recomputed_operators(layer, shard, recompute)]
+    elif recompute == "selective":
+        selected = select_recomputed_operators(layer, shard, early_stop=stops_early)
+        recomputed_ops = [op for op, _ in selected]
+    elif stops_early:
+        recomputed_ops = list(operators_until_early_stop(layer.operators))
+    else:
+        recomputed_ops = list(layer.operators)
+    return sum(kernel.flop for op in recomputed_ops for kernel in op.forward(shard))

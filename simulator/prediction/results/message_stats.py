@@ -1,0 +1,320 @@
+"""The messages of a step by kind, with their uncontended and exposed times.
+
+A message's kind is its pattern, group, size and algorithm. Its exposed time is the time during
+which its device computes nothing:
+
+* A blocking message on the compute stream is fully exposed. For a message that overlaps specific
+  kernels, only the time it adds is exposed.
+* A message on a communication stream is exposed while the compute stream idles. If several are in
+  flight, the one that started first is charged.
+
+The exposed times and the compute slowdown from overlap sum to the exposed communication of the
+step's `Breakdown`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
+from rehearsal.simulator.prediction.results.step_breakdown import (
+    communication_spans,
+    find_idle_intervals,
+)
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Pattern,
+    iter_leaf_items,
+)
+from rehearsal.topologies.units import Bytes, Count, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
+    from rehearsal.simulator.prediction.step.job import Job
+
+_ROUNDING_TOLERANCE = 1e-11  # from summing in a different order
+_PATTERNS_WITHOUT_ALGORITHM = {"send", "neighbour-exchange"}
+
+
+class MessageKind(NamedTuple):
+    """The properties by which reports group messages.
+
+    Fields:
+        name: The pattern. Sends include their direction: `send F` or `send B`.
+        op: The communication pattern.
+        axis: Mesh axis of the process group.
+        ranks: Size of the process group.
+        algorithm, protocol: Empty if the message is not a collective with a choice of algorithm.
+        bytes: Size of each message, in NCCL's convention.
+    """
+
+    name: str
+    op: Pattern
+    axis: Axis
+    ranks: int
+    algorithm: str
+    protocol: str
+    bytes: Bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RankMessageCount:
+    """The messages of one kind per device, and the devices that a simulated rank represents."""
+
+    num_devices: int
+    count: Count
+
+
+@dataclass(frozen=True, slots=True)
+class MessageStats:
+    """The count, uncontended time and exposed time of one kind of message in a step.
+
+    Fields:
+        counts_by_rank: Message counts by simulated rank.
+        alone_s: Total time on idle links, averaged over all devices.
+        exposed_s: Total exposed time, averaged over all devices.
+    """
+
+    kind: MessageKind
+    counts_by_rank: dict[int, RankMessageCount]
+    alone_s: Seconds
+    exposed_s: Seconds
+
+    @property
+    def count(self) -> Count:
+        """The mean number of messages per participating device."""
+        return mean_message_count([self])
+
+    def to_json(self) -> dict[str, str | float]:
+        """Return the message kind and its statistics as a dict in SI base units."""
+        stats = {"count": self.count, "alone_s": self.alone_s}
+        return {**self.kind._asdict(), **stats, "exposed_s": self.exposed_s}
+
+
+def mean_message_count(rows: Iterable[MessageStats]) -> Count:
+    """Return the mean number of messages per participating device, over several kinds.
+
+    Messages of different sizes may involve different devices, so their counts cannot simply be
+    added.
+    """
+    devices_by_rank: dict[int, int] = {}
+    total_messages = 0.0
+    for stats in rows:
+        for rank, rank_count in stats.counts_by_rank.items():
+            devices_by_rank[rank] = rank_count.num_devices
+            total_messages += rank_count.num_devices * rank_count.count
+    return total_messages / sum(devices_by_rank.values())
+
+
+class _MessageTotals(NamedTuple):
+    """The count and times of one kind of message within one kernel sequence."""
+
+    num_messages: Count
+    uncontended_time: Seconds
+    blocking_time: Seconds
+
+
+_TotalsByKind = dict[MessageKind, _MessageTotals]
+
+
+def extrapolate_message_stats(
+    extrapolation: StepExtrapolation,
+) -> tuple[list[MessageStats], Seconds]:
+    """Extrapolate message statistics and overlap slowdown from short steps to the full step."""
+    shorter_stats, slowdown_time = compute_message_stats(*extrapolation.shorter)
+    if not extrapolation.num_extra_rounds:
+        return shorter_stats, slowdown_time
+    longer_stats, longer_slowdown_time = compute_message_stats(*extrapolation.longer)
+
+    def extrapolate(shorter: float, longer: float) -> float:
+        return shorter + extrapolation.num_extra_rounds * (longer - shorter)
+
+    def extrapolate_stats(shorter: MessageStats, longer: MessageStats) -> MessageStats:
+        counts_by_rank = {
+            rank: replace(
+                rank_count, count=extrapolate(rank_count.count, longer.counts_by_rank[rank].count)
+            )
+            for rank, rank_count in shorter.counts_by_rank.items()
+        }
+        alone_time = extrapolate(shorter.alone_s, longer.alone_s)
+        exposed_time = extrapolate(shorter.exposed_s, longer.exposed_s)
+        return MessageStats(shorter.kind, counts_by_rank, alone_time, exposed_time)
+
+    full_stats = [
+        extrapolate_stats(*pair) for pair in zip(shorter_stats, longer_stats, strict=True)
+    ]
+    return full_stats, extrapolate(slowdown_time, longer_slowdown_time)
+
+
+def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageStats], Seconds]:
+    """Return a step's messages by kind, and the compute slowdown from overlap [s].
+
+    Both are means over devices.
+    """
+    classifier = _MessageClassifier(job)
+    totals_by_sequence = {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
+    message_counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
+    uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
+    exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
+    slowdown_time, num_devices = 0.0, 0
+    spans_by_rank: list[list[Span]] = [[] for _ in timeline.sim_ranks]
+    for span in timeline.spans:
+        spans_by_rank[span.rank].append(span)
+    weights = [sim_rank.multiplicity for sim_rank in timeline.sim_ranks]
+    for rank, (spans, step_start) in enumerate(
+        zip(spans_by_rank, timeline.start_times, strict=True)
+    ):
+        weight = weights[rank]
+        num_devices += weight
+        for span in spans:
+            for kind, totals in totals_by_sequence[span.op.sequence].items():
+                message_counts[kind][rank] += totals.num_messages
+                uncontended_by_kind[kind] += weight * totals.uncontended_time
+        rank_slowdown = _charge_compute_stream(
+            job, spans, totals_by_sequence, exposed_by_kind, weight
+        )
+        slowdown_time += weight * rank_slowdown
+        step_end = step_start + timeline.step_time
+        for span, exposed_time in _exposed_times(spans, step_start, step_end):
+            totals_by_kind = totals_by_sequence[span.op.sequence]
+            _apportion_exposed_time(totals_by_kind, weight * exposed_time, exposed_by_kind)
+    message_stats = [
+        MessageStats(
+            kind,
+            {
+                rank: RankMessageCount(weights[rank], count)
+                for rank, count in message_counts[kind].items()
+            },
+            uncontended_by_kind[kind] / num_devices,
+            exposed_by_kind[kind] / num_devices,
+        )
+        for kind in message_counts
+    ]
+    is_slowed = slowdown_time > _ROUNDING_TOLERANCE * timeline.step_time * num_devices
+    return message_stats, slowdown_time / num_devices if is_slowed else 0.0
+
+
+def _charge_compute_stream(
+    job: Job,
+    spans: list[Span],
+    totals_by_sequence: dict[KernelSequence, _TotalsByKind],
+    exposed_by_kind: dict[MessageKind, Seconds],
+    weight: int,
+) -> Seconds:
+    """Add a rank's blocking messages to `exposed_by_kind`; return its overlap slowdown [s]."""
+    routed_traffic = {} if job.routed is None else job.routed.traffic
+    slowdown_time = 0.0
+    for span in spans:
+        if span.stream != "compute":
+            continue
+        totals_by_kind = totals_by_sequence[span.op.sequence]
+        if span.op.sequence in routed_traffic:
+            _apportion_exposed_time(totals_by_kind, weight * span.communication, exposed_by_kind)
+            continue
+        # What the blocking messages do not explain is the slowdown of overlapped kernels.
+        slowdown_time += span.communication
+        for kind, totals in totals_by_kind.items():
+            exposed_by_kind[kind] += weight * totals.blocking_time
+            slowdown_time -= totals.blocking_time
+    return slowdown_time
+
+
+def _apportion_exposed_time(
+    totals_by_kind: _TotalsByKind, time: Seconds, exposed_by_kind: dict[MessageKind, Seconds]
+) -> None:
+    """Split `time` among message kinds in proportion to their uncontended times."""
+    total_time = sum(totals.uncontended_time for totals in totals_by_kind.values())
+    for kind, totals in totals_by_kind.items():
+        time_fraction = (
+            totals.uncontended_time / total_time if total_time else 1 / len(totals_by_kind)
+        )
+        exposed_by_kind[kind] += time * time_fraction
+
+
+def _exposed_times(
+    spans: list[Span], step_start: Seconds, step_end: Seconds
+) -> list[tuple[Span, Seconds]]:
+    """Return each communication-stream span and how long the rank idles for it."""
+    waits: list[tuple[Span, Seconds]] = []
+    idle_intervals = find_idle_intervals(spans, step_start, step_end)
+    charged_until, first_idle = step_start, 0
+    for span in communication_spans(spans):
+        # Time that an earlier message already covers is not charged twice.
+        start, charged_until = max(span.start, charged_until), max(span.end, charged_until)
+        while first_idle < len(idle_intervals) and idle_intervals[first_idle][1] <= start:
+            first_idle += 1
+        exposed_time, index = 0.0, first_idle
+        while index < len(idle_intervals) and idle_intervals[index][0] < span.end:
+            idle_start, idle_end = idle_intervals[index]
+            exposed_time += max(0.0, min(idle_end, span.end) - max(idle_start, start))
+            index += 1
+        if exposed_time > 0:
+            waits.append((span, exposed_time))
+    return waits
+
+
+class _MessageClassifier:
+    """Determines the kind of each message in a job, with a cache."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._kinds: dict[tuple[Message, bool], MessageKind] = {}
+        routed = job.routed
+        self._routed_traffic = {} if routed is None else routed.traffic
+        choices = () if routed is None else routed.builder.traffic_by_collective
+        # On a graph, the traffic builder chooses the algorithm, not the cost model.
+        self._choice_by_collective = {choice.without_algorithm: choice for choice in choices}
+
+    def totals_by_kind(self, sequence: KernelSequence) -> _TotalsByKind:
+        """Return the count and times of a kernel sequence's messages, by message kind."""
+        by_kind: _TotalsByKind = {}
+        cost_model = self._job.cost_model
+        is_routed = sequence in self._routed_traffic
+        for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
+            message = item.message if isinstance(item, OverlappedMessage) else item
+            if not isinstance(message, Message):
+                continue
+            if is_routed:
+                uncontended_time = float(self._job.timings[sequence].comm_time) / count
+                blocking_time = uncontended_time
+            else:
+                uncontended_time = float(cost_model.message_time(message))
+                blocking_time = float(cost_model.item_timing(item, phase).comm_time)
+            kind = self._get_kind(message, is_routed=is_routed)
+            if uncontended_time == 0 and kind.ranks < 2:
+                continue
+            previous = by_kind.get(kind, _MessageTotals(0.0, 0.0, 0.0))
+            by_kind[kind] = _MessageTotals(
+                previous.num_messages + count,
+                previous.uncontended_time + count * uncontended_time,
+                previous.blocking_time + count * blocking_time,
+            )
+        return by_kind
+
+    def _get_kind(self, message: Message, *, is_routed: bool) -> MessageKind:
+        cache_key = (message, is_routed)
+        if cache_key not in self._kinds:
+            self._kinds[cache_key] = self._classify(message, is_routed=is_routed)
+        return self._kinds[cache_key]
+
+    def _classify(self, message: Message, *, is_routed: bool) -> MessageKind:
+        op, axis, size = message.pattern, message.axis, float(message.num_bytes)
+        num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
+        name = message.name if op == "send" else op
+        algorithm = protocol = ""
+        if message.time is None and op not in _PATTERNS_WITHOUT_ALGORITHM and num_ranks > 1:
+            collective = Collective(op, axis, size, num_ranks)
+            choice = (
+                self._choice_by_collective[collective]
+                if is_routed
+                else self._job.cost_model.collective_estimate(message)
+            )
+            algorithm, protocol = choice.algorithm, choice.protocol
+        return MessageKind(name, op, axis, num_ranks, algorithm, protocol, size)

@@ -1,0 +1,260 @@
+"""The time breakdown and the communication table of a step, for any engine.
+
+Each rank's step is partitioned into:
+
+* compute: kernels at their standalone speed, or time-sliced on shared CPU cores;
+* exposed communication: messages on the compute stream, the slowdown of kernels that overlap
+  communication, and idle time while one of the rank's messages is in flight;
+* host: the device waits for kernel launches;
+* bubble: the device waits for input, or for the gradient norm of all stages;
+* synchronization: the device waits for other ranks' optimizers at the end of the step;
+* other: any remainder.
+
+With offloading, the CPU optimizer step and exposed host copies are then moved out of compute. All
+components are averaged over devices and sum to the step time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import fsum
+
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Pattern,
+    Workload,
+    iter_leaf_items,
+)
+from rehearsal.topologies.units import Bytes, Seconds
+
+_ROUNDING_TOLERANCE = 1e-13  # from summing in a different order
+
+
+@dataclass(frozen=True, slots=True)
+class Breakdown:
+    """The components of the step time, averaged over devices [s]."""
+
+    compute_s: Seconds
+    exposed_communication_s: Seconds
+    bubble_s: Seconds
+    synchronization_s: Seconds
+    host_s: Seconds
+    other_s: Seconds
+    cpu_optimizer_s: Seconds = 0.0
+    host_copies_s: Seconds = 0.0
+
+    @property
+    def total(self) -> Seconds:
+        """The step time [s]."""
+        return (
+            self.compute_s
+            + self.exposed_communication_s
+            + self.bubble_s
+            + self.synchronization_s
+            + self.host_s
+            + self.other_s
+            + self.cpu_optimizer_s
+            + self.host_copies_s
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CommTableRow:
+    """A communication-table row: one collective's calls and bytes per step on one mesh axis.
+
+    Fields:
+        op: The communication pattern.
+        bytes: Message sizes summed over calls. A call counts once per group.
+        count: Number of calls.
+    """
+
+    op: Pattern
+    axis: Axis
+    bytes: Bytes
+    count: int
+
+
+TimeWindow = tuple[Seconds, Seconds]
+"""A start and an end time [s]."""
+
+
+def compute_breakdown(timeline: Timeline) -> Breakdown:
+    """Return the time breakdown of a step, averaged over devices."""
+    return compute_breakdowns(timeline, ())[0]
+
+
+def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> list[Breakdown]:
+    """Return the time breakdown of the whole step, then that of `windows` if given.
+
+    Args:
+        windows: One time window per rank, from the end of a kernel to the end of another.
+    """
+    totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
+    for rank, (sim_rank, activity) in enumerate(
+        zip(timeline.sim_ranks, timeline.activity, strict=True)
+    ):
+        start, comm_intervals = (
+            timeline.start_times[rank],
+            _merge_intervals(sorted(activity.comm_spans)),
+        )
+        end = start + timeline.step_time
+        rank_components = [_rank_breakdown(activity.compute_spans, comm_intervals, start, end)]
+        if windows:
+            start, end = windows[rank]
+            spans_in_window = [span for span in activity.compute_spans if start < span[1] <= end]
+            rank_components.append(_rank_breakdown(spans_in_window, comm_intervals, start, end))
+        for total, components in zip(totals, rank_components, strict=True):
+            for index, component in enumerate(components):
+                total[index] += sim_rank.multiplicity * component
+    num_devices = sum(sim_rank.multiplicity for sim_rank in timeline.sim_ranks)
+    return [Breakdown(*(component / num_devices for component in total)) for total in totals]
+
+
+def _rank_breakdown(
+    compute_spans: Sequence[tuple[Seconds, Seconds, Seconds, Seconds]],
+    comm_intervals: Sequence[TimeWindow],
+    window_start: Seconds,
+    window_end: Seconds,
+) -> tuple[float, ...]:
+    """Return one rank's compute, communication, bubble, sync, host and other time.
+
+    Args:
+        compute_spans: See `RankActivity`.
+        comm_intervals: When messages were in flight, sorted and disjoint.
+    """
+    compute = exposed = host = 0.0
+    idle_intervals: list[TimeWindow] = []
+    previous_end = window_start
+    for start, finish, kernel_time, comm_time in compute_spans:
+        compute += kernel_time
+        exposed += comm_time
+        host += (finish - start) - kernel_time - comm_time
+        if start != previous_end:
+            idle_intervals.append((previous_end, start))
+        previous_end = finish
+    idle_intervals.append((previous_end, window_end))
+    comm_during_idle = _overlap_durations(idle_intervals, comm_intervals)
+    idle_and_comm = zip(idle_intervals, comm_during_idle, strict=True)
+    pure_idle = [end - start - comm_overlap for (start, end), comm_overlap in idle_and_comm]
+    exposed += sum(comm_during_idle)
+    # The last idle interval follows the rank's last kernel: synchronization.
+    components = (compute, exposed, sum(pure_idle[:-1]), pure_idle[-1], host)
+    duration = window_end - window_start
+    remainder = duration - sum(components)
+    return (*components, remainder if abs(remainder) > _ROUNDING_TOLERANCE * duration else 0.0)
+
+
+def communication_spans(spans: list[Span]) -> list[Span]:
+    """Return the spans on communication streams, sorted by start time.
+
+    Collectives over a group of one send nothing and are skipped.
+    """
+    comm_spans = [span for span in spans if span.op.stream != "compute" and span.communication > 0]
+    return sorted(comm_spans, key=lambda span: (span.start, span.end))
+
+
+def find_idle_intervals(
+    spans: list[Span], step_start: Seconds, step_end: Seconds
+) -> list[tuple[Seconds, Seconds]]:
+    """Return the idle intervals of a compute stream: before each op, and at the end.
+
+    `spans` are those of one rank, in program order.
+    """
+    compute_spans = [span for span in spans if span.op.stream == "compute"]
+    starts = [*(span.start for span in compute_spans), step_end]
+    ends = [step_start, *(span.end for span in compute_spans)]
+    return list(zip(ends, starts, strict=True))
+
+
+def _overlap_durations(
+    idle_intervals: Sequence[TimeWindow], comm_intervals: Sequence[TimeWindow]
+) -> list[Seconds]:
+    """Return how long messages are in flight during each idle interval."""
+    durations: list[Seconds] = []
+    first_comm, num_comm_intervals = 0, len(comm_intervals)
+    for start, end in idle_intervals:
+        while first_comm < num_comm_intervals and comm_intervals[first_comm][1] <= start:
+            first_comm += 1
+        duration, index = 0.0, first_comm
+        while index < num_comm_intervals and comm_intervals[index][0] < end:
+            comm_start, comm_end = comm_intervals[index]
+            overlap_start = comm_start if comm_start > start else start  # noqa: FURB136 - faster than max
+            overlap = (comm_end if comm_end < end else end) - overlap_start  # noqa: FURB136
+            if overlap > 0:
+                duration += overlap
+            index += 1
+        durations.append(duration)
+    return durations
+
+
+def _merge_intervals(intervals: list[TimeWindow]) -> list[TimeWindow]:
+    merged: list[TimeWindow] = []
+    for start, end in intervals:
+        if merged and start <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
+        else:
+            merged.append((start, end))
+    return merged
+
+
+CallCounts = Mapping[tuple[Pattern, Axis, Bytes], int]
+"""Calls per step by pattern, mesh axis and message size."""
+
+
+def build_comm_table(workload: Workload, dims: ParallelDims) -> tuple[CommTableRow, ...]:
+    """Return the communication table of one step, over the whole job."""
+    return comm_table_from_calls(count_calls(workload, dims))
+
+
+def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
+    """Count the communication calls of one step over the whole job.
+
+    Calls are counted per size before multiplying, so that byte totals are bit-identical whether or
+    not equivalent ranks are simulated only once.
+    """
+    calls: dict[tuple[Pattern, Axis, Bytes], int] = defaultdict(int)
+    messages_by_sequence = {
+        sequence: list(_iter_messages(sequence))
+        for sequence in {op.sequence for op in workload.ops}
+    }
+    axes = {item.axis for messages in messages_by_sequence.values() for item, _ in messages}
+    group_sizes = {axis: int(dims.group_layout(axis).ranks) for axis in axes}
+    op_counts = Counter((op.sequence, op.ranks[0]) for op in workload.ops)
+    for (sequence, rank), num_ops in op_counts.items():
+        multiplicity = workload.sim_ranks[rank].multiplicity
+        for item, count in messages_by_sequence[sequence]:
+            # A simulated rank stands for several process groups, each of which makes the call.
+            num_groups = max(1, multiplicity // group_sizes[item.axis])
+            calls[item.pattern, item.axis, item.num_bytes] += num_ops * count * num_groups
+    return calls
+
+
+def comm_table_from_calls(calls: CallCounts) -> tuple[CommTableRow, ...]:
+    """Aggregate call counts by pattern and mesh axis."""
+    sizes_by_kind: dict[tuple[Pattern, Axis], list[tuple[Bytes, int]]] = defaultdict(list)
+    for (pattern, axis, size), count in calls.items():
+        sizes_by_kind[pattern, axis].append((size, count))
+    return tuple(
+        CommTableRow(
+            op=pattern,
+            axis=axis,
+            bytes=fsum(size * count for size, count in sizes),
+            count=sum(count for _, count in sizes),
+        )
+        for (pattern, axis), sizes in sorted(sizes_by_kind.items())
+    )
+
+
+def _iter_messages(sequence: KernelSequence) -> Iterator[tuple[Message, int]]:
+    """Yield each message of a kernel sequence and its repeat count."""
+    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+        message = item.message if isinstance(item, OverlappedMessage) else item
+        if isinstance(message, Message):
+            yield message, int(count)

@@ -1,0 +1,318 @@
+"""Parameter averaging between workers, chunk by chunk: its cost and its events.
+
+An all-reduce starts when the last worker arrives. The all-reduces of one group of workers run one
+after the other.
+
+All devices of a worker take part. Devices that hold the same parameters each reduce one shard, as
+in an FSDP group, so every NIC of a node is used. If groups of workers, such as sites, have their
+own connection, each group first reduces internally. One message per group then crosses it.
+
+A chunk is either a fragment, sent at the end of a step, or a layer, sent after its last backward
+pass. The next forward pass waits for each layer when it reaches it.
+
+Assumes: the optimizer updates layer by layer without waiting for the global gradient norm, and
+finishes before the first layer is sent.
+
+Source: Douillard et al., arXiv:2501.18512, for fragments of strided layers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, reduce
+from itertools import accumulate
+from operator import add
+from typing import TYPE_CHECKING, NamedTuple
+
+import simpy
+
+from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SimProcess
+from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Message, SimulatedRank
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+    from rehearsal.simulator.engines.network import Traffic
+    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
+_OUTER_STEP_MEMORY_PASSES = 7  # reads mean, momentum, outer and x; writes the last 3
+
+
+def averaging_payload_bytes(context: RunContext) -> Bytes:
+    """Return the size of all parameters in the format in which they are averaged."""
+    payload = context.sync.payload
+    if payload is None:
+        return context.parameter_bytes
+    return context.num_parameters * PAYLOAD_BYTES[payload]
+
+
+class AveragingCost(NamedTuple):
+    """The time and bytes per worker of averaging one chunk of the parameters."""
+
+    all_reduce_time: Seconds
+    bytes_sent: Bytes
+    outer_step_time: Seconds
+
+
+class ParameterAveraging:
+    """The all-reduces that average every parameter chunk, over all workers or per group."""
+
+    def __init__(
+        self, context: RunContext, all_reduce: WorkerAllReduce, chunks: Sequence[ParameterChunk]
+    ) -> None:
+        payload_bytes = averaging_payload_bytes(context)
+        has_outer_step = context.sync.spec.has_outer_step
+        self.group_size = all_reduce.group_size
+        self._all_reduce = all_reduce
+        self._chunk_bytes = [payload_bytes * chunk.fraction for chunk in chunks]
+        cost_by_fraction = {
+            parameter_fraction: AveragingCost(
+                all_reduce.time(payload_bytes * parameter_fraction),
+                all_reduce.bytes_sent(payload_bytes * parameter_fraction),
+                context.memory_pass_time(_OUTER_STEP_MEMORY_PASSES, parameter_fraction)
+                * has_outer_step,
+            )
+            for parameter_fraction in {chunk.fraction for chunk in chunks}
+        }
+        self._chunk_costs = [cost_by_fraction[chunk.fraction] for chunk in chunks]
+
+    def create_averagers(self, env: simpy.Environment) -> list[ChunkAverager]:
+        """Return a worker group's averager for each parameter chunk, all on one serial channel."""
+        channel = SerialChannel(env)
+        return [ChunkAverager(channel, self.group_size, cost) for cost in self._chunk_costs]
+
+    def transfers(self, rate: PerSecond) -> list[WorkerTransfer]:
+        """Return the all-reduces by size, if every parameter chunk is averaged `rate` times/s."""
+        if self.group_size == 1:
+            return []
+        times = (cost.all_reduce_time for cost in self._chunk_costs)
+        chunk_counts = Counter(zip(self._chunk_bytes, times, strict=True))
+        return [
+            WorkerTransfer("parameter", "all-reduce", self.group_size, size, count * rate, time)
+            for (size, time), count in chunk_counts.items()
+        ]
+
+    def link_bytes(self) -> FloatArray:
+        """Return the bytes on each inter-node link for averaging all chunks once."""
+        chunks_by_size = Counter(self._chunk_bytes)
+        return reduce(
+            add,
+            (count * self._all_reduce.link_bytes(size) for size, count in chunks_by_size.items()),
+        )
+
+
+class SerialChannel:
+    """A channel that runs all-reduces one after the other."""
+
+    def __init__(self, env: simpy.Environment) -> None:
+        self.env = env
+        self._free_at: Seconds = 0.0
+
+    def enqueue(self, duration: Seconds) -> simpy.Event:
+        """Queue an all-reduce and return the event of its completion."""
+        now = self.env.now
+        self._free_at = max(self._free_at, now) + duration
+        return self.env.timeout(self._free_at - now)
+
+
+class ChunkAverager:
+    """Averages one parameter chunk each time all workers of a group have joined."""
+
+    def __init__(self, channel: SerialChannel, num_workers: int, cost: AveragingCost) -> None:
+        self.cost = cost
+        self._channel = channel
+        self._barrier = Barrier(channel.env, num_workers)
+        self._done = channel.env.event()
+
+    def join(self) -> tuple[simpy.Event, simpy.Event]:
+        """Join the next average; return SimPy events for all workers arriving and for its end."""
+        arrived, done = self._barrier.arrive(), self._done
+        # Only the last worker to arrive sees the event triggered, so one all-reduce starts.
+        if arrived.triggered:
+            self._done = self._channel.env.event()
+            self._channel.env.process(self._run_all_reduce(done))
+        return arrived, done
+
+    def _run_all_reduce(self, done: simpy.Event) -> SimProcess:
+        yield self._channel.enqueue(self.cost.all_reduce_time)
+        done.succeed()
+
+
+@dataclass(frozen=True, eq=False)
+class WorkerAllReduce:
+    """The cost of an all-reduce on an idle network, over all workers or within each group."""
+
+    context: RunContext
+    within_groups: bool = False
+
+    @property
+    def group_size(self) -> int:
+        """The number of workers per all-reduce. A group defaults to one worker."""
+        num_workers = self.context.workers.num_workers
+        num_groups = (self.context.sync.groups or num_workers) if self.within_groups else 1
+        return num_workers // num_groups
+
+    def time(self, size: Bytes) -> Seconds:
+        """Return the time of the slowest group's all-reduce.
+
+        `size` is that of all parameters, in the format in which they are sent.
+        """
+        context = self.context
+        if self.group_size == 1:
+            return 0.0
+        if self.within_groups or context.sync.bandwidth is None:
+            return self._time_across_devices(size)
+        message = Message("parameters", "all-reduce", "data", size)
+        dims = ParallelDims(tensor=1, data=context.inter_worker_cluster.num_nodes, pipeline=1)
+        cost_model = _inter_worker_cost_model(context, context.inter_worker_cluster, dims)
+        return self._intra_group.time(size) + cost_model.message_time(message)
+
+    def bytes_sent(self, size: Bytes) -> Bytes:
+        """Return the bytes that each worker sends, and receives, in one all-reduce."""
+        if self.within_groups or self.context.sync.bandwidth is None:
+            return all_reduce_bytes(size, self.group_size)
+        intra_group, num_groups = self._intra_group, self.context.inter_worker_cluster.num_nodes
+        inter_group_bytes = all_reduce_bytes(size, num_groups) / intra_group.group_size
+        return intra_group.bytes_sent(size) + inter_group_bytes
+
+    def link_bytes(self, size: Bytes) -> FloatArray:
+        """Return the bytes on each inter-node link for one all-reduce of all groups."""
+        links = self.context.node_links
+        assert links is not None, "only a graph has links"
+        group_bytes = (traffic.bytes_on_links() for traffic in self._group_traffic(size))
+        bytes_per_link = reduce(add, group_bytes)
+        # Keep the inter-node links, which are numbered first.
+        return bytes_per_link[: links.routed_network.network.num_links]
+
+    @property
+    def _intra_group(self) -> WorkerAllReduce:
+        """The all-reduce within each group of workers, such as a site."""
+        return WorkerAllReduce(self.context, within_groups=True)
+
+    def _time_across_devices(self, size: Bytes) -> Seconds:
+        """Return the time of an all-reduce in which all devices take part."""
+        context = self.context
+        if context.plan.cluster.has_graph:
+            return max(traffic.isolated_time() for traffic in self._group_traffic(size))
+        cluster = context.cluster if self.within_groups else context.inter_worker_cluster
+        cost_model = _inter_worker_cost_model(context, cluster, self._dims)
+        return cost_model.message_time(self._shard_message(size))
+
+    @property
+    def _dims(self) -> ParallelDims:
+        """The all-reduce's parallel dimensions, with worker groups on the pipeline axis."""
+        workers, group_size = self.context.workers, self.group_size
+        num_groups = workers.num_workers // group_size
+        return ParallelDims(tensor=workers.devices_per_worker, data=group_size, pipeline=num_groups)
+
+    def _shard_message(self, size: Bytes) -> Message:
+        shard_bytes = size * self.context.shard_fraction / self.context.replicas_per_worker
+        return Message("parameters", "all-reduce", "data", shard_bytes)
+
+    def _group_traffic(self, size: Bytes) -> list[Traffic]:
+        """Return the link traffic of each group's all-reduce."""
+        message, workers = self._shard_message(size), self.context.workers
+        devices_per_group = workers.devices_per_worker * self.group_size
+        num_groups = workers.num_workers // self.group_size
+        sim_ranks = (SimulatedRank(0, group, 0, devices_per_group) for group in range(num_groups))
+        return [
+            self._traffic_builder.build_traffic(SentMessage(message, (sim_rank,)))
+            for sim_rank in sim_ranks
+        ]
+
+    @cached_property
+    def _traffic_builder(self) -> TrafficBuilder:
+        from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
+            build_network_placement,
+            make_traffic_builder,
+        )
+
+        context = self.context
+        plan, cluster = context.plan, context.cluster
+        placement = build_network_placement(plan.cluster, cluster, context.profile, context.seed)
+        cost_model = _inter_worker_cost_model(context, cluster, self._dims)
+        return make_traffic_builder(plan, cost_model, placement)
+
+
+def all_reduce_bytes(size: Bytes, num_workers: Count) -> Bytes:
+    """Return the bytes that each worker sends, and receives, in an all-reduce.
+
+    For p workers and S bytes, this is 2 (p - 1) / p · S.
+
+    Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication Operations in
+    MPICH, 2005 (from memory). It is a lower bound.
+
+    >>> all_reduce_bytes(8.0, 4)
+    12.0
+    """
+    return 2 * (num_workers - 1) / num_workers * size
+
+
+def _inter_worker_cost_model(
+    context: RunContext, cluster: Cluster, dims: ParallelDims
+) -> CostModel:
+    worker_cost_model = context.median_step.job.cost_model
+    return replace(worker_cost_model, cluster=cluster, dims=dims, servers=None)
+
+
+class ParameterChunk(NamedTuple):
+    """Parameters that are sent as one message.
+
+    Fields:
+        fragment: Index of the fragment whose schedule the chunk follows.
+        fraction: Fraction of all parameters.
+        needed_at: Fraction of a step at which the forward pass needs the chunk.
+        ready_at: Fraction of a step after which the chunk no longer changes.
+    """
+
+    fragment: int
+    fraction: Ratio
+    needed_at: Ratio = 0.0
+    ready_at: Ratio = 1.0
+
+
+def equal_chunks(num_fragments: int) -> tuple[ParameterChunk, ...]:
+    """Split the parameters into equal fragments, regardless of layers."""
+    return tuple(ParameterChunk(fragment, 1 / num_fragments) for fragment in range(num_fragments))
+
+
+def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, ...]:
+    """Return one parameter chunk per layer, assigned round-robin to the DiLoCo fragments."""
+    forward_times, backward_times = zip(*_iter_layer_times(step), strict=True)
+    step_time = max(step.step_time_s, sum(forward_times) + sum(backward_times))
+    forward_starts = accumulate(forward_times, initial=0.0)
+    backward_remaining = accumulate(backward_times, initial=0.0)
+    layers = [layer for lowered_stage in step.job.stages for layer in lowered_stage.stage.layers]
+    num_parameters = step.job.model.parameters
+    chunks: list[ParameterChunk] = []
+    for layer, needed_time, remaining_time in zip(
+        layers, forward_starts, backward_remaining, strict=False
+    ):
+        if layer.parameters:
+            parameter_fraction, fragment = (
+                layer.parameters / num_parameters,
+                len(chunks) % num_fragments,
+            )
+            needed_at, ready_at = needed_time / step_time, 1 - remaining_time / step_time
+            chunks.append(ParameterChunk(fragment, parameter_fraction, needed_at, ready_at))
+    return tuple(chunks)
+
+
+def _iter_layer_times(step: Prediction) -> Iterator[tuple[Seconds, Seconds]]:
+    """Yield each layer's forward and backward time for one micro-batch."""
+    for lowered_stage in step.job.stages:
+        for passes, count in lowered_stage.layer_passes:
+            forward = step.job.cost_model.items_timing(passes.forward, "forward")
+            backward = step.job.cost_model.items_timing(passes.backward, "backward")
+            forward_time = max(forward.device_time, forward.end_if_idle)
+            yield from [(forward_time, max(backward.device_time, backward.end_if_idle))] * count

@@ -1,0 +1,74 @@
+"""Asynchronous parameter servers: no worker waits for another.
+
+A worker pulls the parameters every `n_fetch` steps and pushes its accumulated updates every
+`n_push` steps. Both block. The servers apply each push on arrival, or p / n pushes at once under
+n-softsync.
+
+One push and one pull per step is asynchronous SGD. Longer periods give Downpour SGD, whose workers
+apply their own gradients in between.
+
+Source: Dean et al., Large scale distributed deep networks, 2012, section 4.1; Zhang et
+al., arXiv:1511.05950, section 2 (n-softsync).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import ClassVar
+
+from typing_extensions import override
+
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
+from rehearsal.topologies.units import Bytes
+
+
+class AsynchronousScheme(ParameterServerScheme):
+    """Asynchronous SGD: workers pull, compute and push without waiting for each other."""
+
+    has_optimizer: ClassVar[bool] = False
+    buffer_bytes: Bytes = 0.0
+
+    def __init__(self, context: RunContext) -> None:
+        sync = context.sync
+        super().__init__(context)
+        self._n_push, self._n_fetch = sync.n_push, sync.n_fetch
+        self._pushes_per_update = sync.spec.pushes_per_update(sync, context.workers.num_workers)
+        self.steps_per_update = float(self._n_push * self._pushes_per_update)
+
+    @override
+    def simulate(self) -> RunSimulation:
+        cycle_steps = self._context.sync.cycle_steps
+        simulation = RunSimulation(self._context, cycle_steps)
+        servers = ParameterServers(
+            simulation.env, self._context, pushes_per_update=self._pushes_per_update
+        )
+        simulation.run_workers(
+            partial(self._worker_loop, simulation, servers), stagger=True, cycle_steps=cycle_steps
+        )
+        return simulation
+
+    @override
+    def _count_pulls_and_pushes(self) -> tuple[int, int]:
+        steps = self._context.sync.cycle_steps * self._context.workers.num_workers
+        return steps // self._n_fetch, steps // self._n_push
+
+    def _worker_loop(
+        self, run: RunSimulation, servers: ParameterServers, worker: SimulatedWorker
+    ) -> SimProcess:
+        pulled_version, n_push, n_fetch = 0, self._n_push, self._n_fetch
+        while True:
+            if worker.steps % n_fetch == 0:
+                run.end_period(worker)
+                run.record_event("pull", worker.index)
+                pulled_version = yield from servers.pull(worker)
+            steps_done = worker.steps
+            # Run all steps up to the next push or pull as one event.
+            yield worker.compute(min(n_push - steps_done % n_push, n_fetch - steps_done % n_fetch))
+            if worker.steps % n_push == 0:
+                applied_version = yield from servers.push(worker)
+                run.record_event("add", worker.index)
+                worker.record_staleness(applied_version - pulled_version)

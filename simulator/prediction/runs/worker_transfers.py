@@ -1,0 +1,123 @@
+"""Messages between workers, as rows of the communication table."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import simpy
+from typing_extensions import override
+
+from rehearsal.simulator.prediction.results.message_stats import (
+    MessageKind,
+    MessageStats,
+    RankMessageCount,
+)
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.pricing.parameter_servers import place_servers
+from rehearsal.simulator.primitives.workload import Pattern
+from rehearsal.topologies.units import Bytes, BytesPerSecond, PerSecond, Seconds
+
+
+class WorkerTransfer(NamedTuple):
+    """One kind of message that a worker exchanges with peers or servers.
+
+    Fields:
+        payload: What it carries, such as `parameter`.
+        size: Bytes per message, over all devices of a worker.
+        rate: Messages per second and worker.
+        time: Time of one message on idle links.
+    """
+
+    payload: str
+    op: Pattern
+    num_workers: int
+    size: Bytes
+    rate: PerSecond
+    time: Seconds
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerMessageStats(MessageStats):
+    """Messages between workers per global step. The count may be fractional."""
+
+    @override
+    def to_json(self) -> dict[str, str | float]:
+        """Return the statistics as a dict, adding the time per message and the steps between."""
+        per_message_stats = {"each_s": self.alone_s / self.count, "every_steps": 1 / self.count}
+        return MessageStats.to_json(self) | per_message_stats
+
+
+def uncontended_time(
+    context: RunContext,
+    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
+    worker_index: int = -1,
+) -> Seconds:
+    """Return the time of one worker's `send` while all others are idle."""
+    simulation = RunSimulation(context, 1)
+    simulation.env.run(
+        until=simulation.env.process(send(simulation, simulation.workers[worker_index]))
+    )
+    return simulation.env.now
+
+
+def mean_server_transfer_time(
+    context: RunContext,
+    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
+    rates: Sequence[BytesPerSecond],
+) -> Seconds:
+    """Return the uncontended time of a push or pull, averaged over all messages.
+
+    A worker on a server's node finishes sooner and may send far more often, so each worker is
+    weighted by its entry in `rates`.
+    """
+    sync, num_nodes = context.sync, context.inter_worker_cluster.num_nodes
+    num_colocated = 0 if sync.dedicated_servers else sync.servers or num_nodes
+    server_hosts = set(place_servers(num_colocated, num_nodes))
+    workers_by_local_servers: dict[int, list[int]] = defaultdict(list)
+    for worker_index in range(len(rates)):
+        first_node = worker_index * context.nodes_per_worker // context.workers_per_port
+        nodes = range(first_node, first_node + context.nodes_per_worker)
+        workers_by_local_servers[len(server_hosts.intersection(nodes))].append(worker_index)
+    groups = workers_by_local_servers.values()
+    transfer_times = [uncontended_time(context, send, group[-1]) for group in groups]
+    weights = [sum(rates[worker_index] for worker_index in group) for group in groups]
+    return fmean(transfer_times, weights if any(weights) else None)
+
+
+def mean_send_rate(worker_rates: Sequence[WorkerRates], size: Bytes) -> PerSecond:
+    """Return the mean number of `size`-byte messages a worker sends per second."""
+    return fmean(rates.sent_bytes_per_s for rates in worker_rates) / size
+
+
+def mean_receive_rate(worker_rates: Sequence[WorkerRates], size: Bytes) -> PerSecond:
+    """Return the mean number of `size`-byte messages a worker receives per second."""
+    return fmean(rates.received_bytes_per_s for rates in worker_rates) / size
+
+
+def build_worker_message_stats(
+    transfers: Sequence[WorkerTransfer], num_devices: int, step_time: Seconds, exposed_time: Seconds
+) -> tuple[WorkerMessageStats, ...]:
+    """Return the message statistics of each kind of transfer over one global step.
+
+    `exposed_time` is split among the transfers in proportion to their uncontended times.
+    """
+    active_transfers = [transfer for transfer in transfers if transfer.rate > 0]
+    uncontended_times = [transfer.rate * step_time * transfer.time for transfer in active_transfers]
+    total_time = sum(uncontended_times)
+    return tuple(
+        WorkerMessageStats(
+            MessageKind(f"{payload} {op}", op, "data", num_workers, "", "", size),
+            {0: RankMessageCount(num_devices, rate * step_time)},
+            time,
+            exposed_time * (time / total_time if total_time else 1 / len(active_transfers)),
+        )
+        for (payload, op, num_workers, size, rate, _), time in zip(
+            active_transfers, uncontended_times, strict=True
+        )
+    )

@@ -1,0 +1,185 @@
+"""Evaluate sweep points, with caching. Errors become the status of a point."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.engines.op_graph import DeadlockError
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
+from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
+from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.sweeping.cache import SweepCache
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, PointStatus, SweepPoint
+
+
+class PointRequest(NamedTuple):
+    """The base plan, overrides and prediction method of one configuration in a sweep.
+
+    Fields:
+        plan: The base plan.
+        settings: The swept values that label the point.
+        changes: All overrides by dotted key, including `settings`.
+        devices: Devices in the cluster. None if the settings do not determine it.
+    """
+
+    plan: Plan
+    settings: Mapping[str, Any]
+    changes: Mapping[str, Any]
+    method: PredictionMethod
+    devices: int | None
+
+
+class PointEvaluator:
+    """Predicts the configurations in a sweep of one plan, reusing cached results.
+
+    Args:
+        is_fresh: Whether to ignore cached results.
+
+    Fields:
+        num_cached: Number of points served from the cache.
+    """
+
+    def __init__(self, plan: Plan, executor: SweepExecutor, *, is_fresh: bool = False) -> None:
+        explicit_keys = plan.model_dump(by_alias=True, exclude_unset=True)
+        plan_key = f"{plan.content_hash} {json.dumps(explicit_keys, default=repr)}"
+        self._executor, self._cache = executor, SweepCache(plan_key, is_fresh=is_fresh)
+        self.num_cached = 0
+
+    def evaluate(
+        self, requests: Sequence[PointRequest], *, more_may_follow: bool = False
+    ) -> Iterator[tuple[int, SweepPoint]]:
+        """Yield `(request index, sweep point)` as predictions complete, cached ones first."""
+        cache_keys = [_cache_key(request) for request in requests]
+        uncached = []
+        for index, request in enumerate(requests):
+            if (cached_result := self._cache.get(cache_keys[index])) is None:
+                uncached.append(index)
+            else:
+                self.num_cached += 1
+                yield index, _from_cache_entry(request, cached_result)
+        pending = [requests[index] for index in uncached]
+        results = self._executor.map_unordered(
+            evaluate_request, pending, more_may_follow=more_may_follow
+        )
+        for position, point in results:
+            index = uncached[position]
+            # Do not cache a plan rejected by this process's limits, which may be raised.
+            if point.status != "invalid" or point.plan is None:
+                self._cache.put(cache_keys[index], _to_cache_entry(point))
+            yield index, point
+
+
+def _cache_key(request: PointRequest) -> str:
+    """Return a sweep point's cache key, including hashes of the files its overrides name."""
+    override_data, _ = apply_overrides({}, overrides_from_mapping(request.changes))
+    file_digests = with_file_digests(override_data) if has_files(override_data) else None
+    return json.dumps([request.method, request.changes, file_digests], default=repr)
+
+
+def evaluate_request(request: PointRequest) -> SweepPoint:
+    """Predict the sweep point that a request describes."""
+    return predict_point(*request[:-1], devices=request.devices)
+
+
+def _to_cache_entry(point: SweepPoint) -> dict[str, Any]:
+    """Return a sweep point's status, metrics and automatically chosen settings for caching."""
+    plan, metrics = point.plan, None
+    if point.measures:
+        breakdown = _shallow_dict(point.measures.breakdown)
+        metrics = _shallow_dict(point.measures) | {"breakdown": breakdown}
+    return {
+        "status": point.status,
+        "reason": point.reason,
+        "measures": metrics,
+        "micro": plan and plan.batch.micro,
+        "zero": plan and plan.parallelism.zero,
+        "shard": plan and plan.parallelism.shard,
+        "recompute": plan and plan.parallelism.recompute,
+        "offload": plan and plan.training.offload_activations,
+    }
+
+
+def _shallow_dict(record: PointMetrics | Breakdown) -> dict[str, Any]:
+    """Like `asdict`, but without the deep copy that would take 3 % of a sweep."""
+    return {field.name: getattr(record, field.name) for field in fields(record)}
+
+
+def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> SweepPoint:
+    """Rebuild a point from the result of `_to_cache_entry`."""
+    plan, changes = None, request.changes
+    # The entry stores the automatic defaults, because choosing them again is slow.
+    if cache_entry["micro"]:
+        plan = request.plan.replace(changes) if changes else request.plan
+        if plan.parallelism.zero != cache_entry["zero"]:
+            plan = plan.with_divided_states(cache_entry["zero"], cache_entry["shard"])
+        if plan.parallelism.recompute != cache_entry["recompute"]:
+            plan = plan.with_recomputation()
+        if plan.batch.micro != cache_entry["micro"]:
+            plan = plan.with_micro_batches(cache_entry["micro"])
+        if plan.training.offload_activations != cache_entry["offload"]:
+            plan = with_activation_offload(plan)
+    metrics = None
+    if stored_metrics := cache_entry["measures"]:
+        breakdown = Breakdown(**stored_metrics["breakdown"])
+        interval = tuple(stored_metrics["interval_s"])
+        metrics = PointMetrics(**{**stored_metrics, "breakdown": breakdown, "interval_s": interval})
+    return SweepPoint(
+        settings=request.settings,
+        devices=request.devices,
+        plan=plan,
+        status=cache_entry["status"],
+        reason=cache_entry["reason"],
+        measures=metrics,
+    )
+
+
+def predict_point(
+    plan: Plan,
+    settings: Mapping[str, Any],
+    changes: Mapping[str, Any],
+    method: PredictionMethod,
+    *,
+    devices: int | None,
+) -> SweepPoint:
+    """Predict `plan` with `changes` applied. See `PointRequest` for the arguments."""
+    point_plan = None
+    metrics = None
+    reason = ""
+    try:
+        point_plan = plan.replace(changes) if changes else plan
+        check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
+        resolved = resolve_plan(point_plan)
+        point_plan = resolved.source
+        metrics = predict_metrics(resolved, method)
+        status: PointStatus = "completed" if metrics.fits else "out_of_memory"
+    except PlanError as error:
+        status, reason = "invalid", " | ".join(_format_issue(issue) for issue in error.faults)
+    except MemoryError:
+        status, reason = "invalid", "its simulation needs more RAM than is available"
+    except DeadlockError as error:
+        status, reason = "deadlock", str(error)
+    except RehearsalError as error:
+        status, reason = "infeasible", " ".join(str(error).split())
+    return SweepPoint(
+        settings=settings,
+        devices=devices,
+        plan=point_plan,
+        status=status,
+        reason=reason,
+        measures=metrics,
+    )
+
+
+def _format_issue(issue: PlanIssue) -> str:
+    """Format a plan error as `key: problem; hint`, without its file location."""
+    hint = f"; {issue.hint}" if issue.hint else ""
+    return f"{issue.key}: {issue.problem}{hint}"

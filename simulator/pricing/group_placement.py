@@ -1,0 +1,489 @@
+"""Placement of process groups on nodes, and the link rates that each group gets.
+
+Ranks fill the nodes in mesh order. A group is described by its size, its ranks per node and the
+bottleneck hop of its ring. Profile constants may be NumPy arrays with one entry per profile of a
+calibration fit.
+
+Limits: identical nodes on a non-blocking switch. All groups of an axis communicate at once, and
+those that leave a node share its NICs evenly. Different axes do not contend. Each chunk travels
+around the whole ring, so a step costs the mean latency of the ring's intra-node and inter-node
+hops.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import reduce
+from math import ceil, floor
+from typing import NamedTuple
+
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.simulator.pricing.link_calibration import (
+    get_link_fit,
+    get_protocol_fits,
+    host_bandwidth_limit,
+    large_message_bandwidth,
+    limit_to_benchmarked_nics,
+    node_bandwidth,
+    usable_link_fraction,
+)
+from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology
+from rehearsal.simulator.pricing.nccl.topology import build_nccl_topology, net_overhead_time
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
+from rehearsal.simulator.primitives.workload import Axis
+from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+
+_P2P_AXES: frozenset[Axis] = frozenset({"pipeline", "embedding"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProtocolParams:
+    """The latencies and bandwidth of a process group under one protocol, such as LL128.
+
+    Fields:
+        algorithms: Algorithms that it serves; empty for all that need no reducing switch.
+        base_latency: Fixed time of a collective, in addition to its steps.
+        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
+        cross_switch_efficiency: Fraction of the bandwidth that is left between switches.
+        local_copy_ratio: Time to copy a rank's own shard, relative to sending it.
+    """
+
+    link: str
+    protocol: str
+    algorithms: tuple[str, ...]
+    base_latency: Seconds
+    hop_latency: Seconds
+    inter_node_latency: Seconds
+    bandwidth: BytesPerSecond
+    max_message_bytes: Bytes
+    endpoints_per_switch: Count
+    cross_switch_efficiency: Ratio
+    num_endpoints: Count
+    local_copy_ratio: Ratio = 0.0
+
+
+class NodeSpread(NamedTuple):
+    """How the process groups of a mesh axis are spread over nodes.
+
+    Fields:
+        crosses_nodes: Whether any group of the axis leaves a node.
+        num_flows: Groups that leave or enter a node at once and so share its NICs.
+    """
+
+    group_size: Count
+    crosses_nodes: bool
+    num_flows: Count
+
+
+class GroupPlacement(NamedTuple):
+    """A process group's placement on nodes, which determines its link rates on a cluster.
+
+    Fields:
+        groups_per_node: Groups that share a node's NICs.
+        inter_node_fraction: Fraction of the ring's hops that leave a node, if any does.
+        num_adjacent_senders: Adjacent GPUs with the same rank in their groups; 0 for groups that
+            connect pipeline stages.
+    """
+
+    axis: Axis
+    group_size: Count
+    num_nodes: Count
+    crosses_nodes: bool
+    groups_per_node: Count
+    inter_node_fraction: Ratio
+    num_adjacent_senders: Count
+
+
+class IntraNodeLinks(NamedTuple):
+    """The hop latency, link bandwidth and all-reduce algorithm bandwidth within a node."""
+
+    hop_latency: Seconds
+    bandwidth: BytesPerSecond
+    all_reduce_bandwidth: BytesPerSecond
+
+
+class NicBandwidths(NamedTuple):
+    """The bandwidths that a node's NICs give one process group, per direction.
+
+    Fields:
+        per_node: For all of the group's ranks on the node.
+        per_rank: For one rank, through its own NICs.
+        num_nics: The group's fraction of the node's NICs.
+        fabric: For one rank within the node, which includes its traffic to the NICs.
+        p2p: For one point-to-point message, while all groups send theirs.
+        lockstep: For one rank, while the same rank of every group sends.
+    """
+
+    per_node: BytesPerSecond
+    per_rank: BytesPerSecond
+    num_nics: Count
+    fabric: BytesPerSecond
+    p2p: BytesPerSecond
+    lockstep: BytesPerSecond
+
+
+@dataclass(frozen=True, slots=True)
+class CommGroup:
+    """A process group with the latencies and bandwidth of its default protocol.
+
+    Fields:
+        base_latency: Fixed time of a collective, in addition to its steps.
+        hop_latency: Latency of one step, averaged over the ring's hops.
+        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
+        nccl_topology: What NCCL sees of the group; None if another library runs.
+        protocol_params: One entry per protocol; empty if the fields above suffice.
+        backend: MPI library that runs the collectives; empty for the device's library.
+        nics: None if the group stays in a node, or if `bandwidth` already accounts for all ranks
+            sending at once.
+    """
+
+    num_ranks: Count
+    base_latency: Seconds
+    hop_latency: Seconds
+    bandwidth: BytesPerSecond
+    p2p_latency: Seconds
+    num_nodes: Count
+    intra_node: IntraNodeLinks
+    inter_node_latency: Seconds
+    nccl_topology: NcclTopology | None
+    protocol_params: tuple[ProtocolParams, ...] = ()
+    backend: str = ""
+    nics: NicBandwidths | None = None
+
+
+def build_axis_group(
+    axis: Axis,
+    dims: ParallelDims,
+    cluster: Cluster,
+    profile: Profile,
+    pair: tuple[int, int] = (0, 1),
+) -> CommGroup:
+    """Build the worst-placed process group of `axis` while all its groups communicate.
+
+    For the `pipeline` axis, `pair` holds the PP ranks of sender and receiver.
+    """
+    node_spread = compute_node_spread(axis, dims, cluster.devices_per_node, pair)
+    placement = compute_placement(axis, dims, cluster.devices_per_node, node_spread)
+    return build_comm_group(placement, cluster, profile)
+
+
+def compute_placement(
+    axis: Axis, dims: ParallelDims, devices_per_node: int, spread: NodeSpread
+) -> GroupPlacement:
+    """Return the node placement of the worst-placed process group of a mesh axis."""
+    group_size, crosses_nodes, num_flows = spread
+    joins_stages = axis in _P2P_AXES or axis == "model"
+    return GroupPlacement(
+        axis,
+        group_size,
+        _count_nodes(axis, dims, devices_per_node, group_size) if crosses_nodes else 1,
+        crosses_nodes,
+        min(num_flows, devices_per_node),
+        _inter_node_hop_fraction(axis, dims, devices_per_node),
+        0 if joins_stages else min(dims.device_layout(axis).stride, devices_per_node),
+    )
+
+
+def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profile) -> CommGroup:
+    """Compute a process group's latencies and bandwidths from its placement on nodes.
+
+    A group within one node contains no network parameters, so it compares equal on any network.
+    """
+    cluster = limit_to_benchmarked_nics(cluster, profile)
+    axis, group_size, num_nodes, crosses_nodes, groups_per_node, inter_node_fraction, _ = placement
+    num_nics = _nics_per_group(cluster, axis, groups_per_node)
+    fabric_fits = [
+        _scale_torus_latency(fit, cluster.fabric, group_size)
+        for fit in get_protocol_fits(cluster.fabric, profile)
+    ]
+    network_fits = get_protocol_fits(cluster.network, profile)
+    usable_fraction = usable_link_fraction(cluster.fabric, group_size)
+    fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
+    node_limit = host_bandwidth_limit(cluster, profile, is_collective=axis != "pipeline")
+    host_limit = node_limit / groups_per_node
+    nic_bandwidths = [
+        minimum(large_message_bandwidth(fit, cluster.network) * num_nics, host_limit)
+        for fit in network_fits
+    ]
+    # Traffic to a NIC also passes through the GPU's fabric port.
+    inter_node_bandwidths = [minimum(fabric_bandwidth, rate) for rate in nic_bandwidths]
+    fabric_fit, network_fit = fabric_fits[0], network_fits[0]
+    intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
+    if network_fit.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
+        inter_node_fraction = 1.0
+    protocol_params: list[ProtocolParams] = []
+    if not _is_single_protocol(fabric_fits) or (
+        crosses_nodes and not _is_single_protocol(network_fits)
+    ):
+        if cluster.fabric.bandwidth < float("inf") and not crosses_nodes:
+            for fit in fabric_fits:
+                rate = usable_fraction * large_message_bandwidth(fit, cluster.fabric)
+                protocol_params.append(
+                    _make_protocol_params(fit, fit.hop, rate, cluster.fabric.name, group_size)
+                )
+        if cluster.network.bandwidth < float("inf") and crosses_nodes:
+            link_name, num_hosts = cluster.network.name, min(group_size, cluster.num_nodes)
+            for fit, rate in zip(network_fits, inter_node_bandwidths, strict=True):
+                hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
+                protocol_params.append(
+                    _make_protocol_params(fit, hop_latency, rate, link_name, num_hosts)
+                )
+    nic_rate = large_message_bandwidth(network_fit, cluster.network)
+    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    lockstep_bandwidth = rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
+    if placement.num_adjacent_senders:
+        nics_per_sender = _nics_per_adjacent_sender(cluster, placement.num_adjacent_senders)
+        lockstep_bandwidth = minimum(rank_bandwidth, nics_per_sender * nic_rate)
+    # In context parallelism, adjacent GPUs all send at the same time.
+    p2p_bandwidth = lockstep_bandwidth if axis == "context" else rank_bandwidth
+    group_nic_bandwidths = NicBandwidths(
+        nic_bandwidths[0],
+        rank_bandwidth,
+        num_nics,
+        fabric_bandwidth,
+        p2p_bandwidth,
+        lockstep_bandwidth,
+    )
+    default_fit = network_fit if crosses_nodes else fabric_fit
+    return CommGroup(
+        group_size,
+        default_fit.start,
+        _mean_hop_latency(network_fit, inter_node_fraction, intra_node_latency)
+        if crosses_nodes
+        else fabric_fit.hop,
+        inter_node_bandwidths[0] if crosses_nodes else usable_fraction * fabric_bandwidth,
+        default_fit.transfer,
+        num_nodes,
+        _intra_node_links(cluster.fabric, fabric_fits),
+        default_fit.hop,
+        build_nccl_topology(cluster, group_size, num_nodes, num_nics, nic_bandwidths[0]),
+        tuple(protocol_params),
+        cluster.backend,
+        group_nic_bandwidths if crosses_nodes else None,
+    )
+
+
+def _nics_per_group(cluster: Cluster, axis: Axis, groups_per_node: Count) -> Count:
+    """Return the number of NICs for each of the process groups that share a node.
+
+    A point-to-point transfer uses one NIC unless each GPU owns several. Adjacent senders share
+    their nearest NIC even while the node's other NICs are idle.
+    """
+    num_nics = cluster.adapters_per_node / groups_per_node
+    if axis not in _P2P_AXES:
+        return num_nics
+    return min(num_nics, _nics_per_adjacent_sender(cluster, groups_per_node))
+
+
+def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> Count:
+    """Return the NICs per GPU when adjacent GPUs all use their nearest NIC."""
+    return max(cluster.adapters_per_node / cluster.devices_per_node, 1 / num_adjacent_senders)
+
+
+def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
+    """Scale the hop latency of a TPU torus, whose rings run on all axes at once.
+
+    Bidirectional rings on a axes take Σ|Xᵢ| / 2 hops, or a n^(1/a) / 2 if the axes are equal. That
+    latency is spread over the n - 1 steps of a single ring.
+
+    Source: jax-ml/scaling-book, sharding.md @0819a7d.
+    """
+    if fabric.kind != "ici":
+        return fit
+    num_axes = fabric.num_cables / 2
+    num_hops = num_axes * num_ranks ** (1 / num_axes) / 2
+    scale = min(num_hops / max(num_ranks - 1, 1), 1)
+    return replace(fit, hop=scale * fit.hop)
+
+
+def _intra_node_links(fabric: Link, fits: Sequence[LinkFit]) -> IntraNodeLinks:
+    """Return the intra-node latency and bandwidths; without NVLS an all-reduce sends twice."""
+    rates = [(large_message_bandwidth(fit, fabric), fit.algorithms) for fit in fits]
+    in_switch_rates = [rate for rate, algorithms in rates if "in-network" in algorithms]
+    send_rates = [rate for rate, algorithms in rates if "in-network" not in algorithms]
+    bandwidth = reduce(maximum, send_rates or in_switch_rates)
+    all_reduce_bandwidth = reduce(maximum, in_switch_rates) if in_switch_rates else bandwidth / 2
+    return IntraNodeLinks(fits[0].hop, bandwidth, all_reduce_bandwidth)
+
+
+def _count_nodes(axis: Axis, dims: ParallelDims, devices_per_node: int, group_size: Count) -> Count:
+    """Return the number of nodes that a multi-node process group spans."""
+    if axis == "model" and not dims.is_pp_before_dp:
+        nodes_if_separate = dims.pipeline * ceil(dims.tensor / devices_per_node)
+        total_nodes = ceil(dims.ranks_per_stage * dims.pipeline / devices_per_node)
+        return max(min(nodes_if_separate, total_nodes), 2)
+    if axis in _P2P_AXES:
+        return min(group_size, 2)
+    num_ranks, stride = dims.device_layout(axis)
+    return min(num_ranks, max(ceil(num_ranks * stride / devices_per_node), 2))
+
+
+def _inter_node_hop_fraction(axis: Axis, dims: ParallelDims, devices_per_node: int) -> Ratio:
+    """Return the fraction of a ring's hops that leave a node, if any does."""
+    if axis in _P2P_AXES or (axis == "model" and not dims.is_pp_before_dp):
+        return 1.0
+    return 1 / group_ranks_per_node(dims.device_layout(axis), devices_per_node)
+
+
+def _mean_hop_latency(
+    network: LinkFit, inter_node_fraction: Ratio, intra_node_latency: Seconds
+) -> Seconds:
+    return inter_node_fraction * network.hop + (1 - inter_node_fraction) * intra_node_latency
+
+
+def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:
+    """Return whether one protocol serves all message sizes and distances."""
+    default_fit, *extra_fits = fits
+    return not extra_fits and default_fit.across == 1 and default_fit.largest == float("inf")
+
+
+def _make_protocol_params(
+    fit: LinkFit, hop_latency: Seconds, bandwidth: BytesPerSecond, link: str, num_endpoints: Count
+) -> ProtocolParams:
+    return ProtocolParams(
+        link=link,
+        protocol=fit.protocol,
+        algorithms=fit.algorithms,
+        base_latency=fit.start,
+        hop_latency=hop_latency,
+        inter_node_latency=fit.hop,
+        bandwidth=bandwidth,
+        max_message_bytes=fit.largest,
+        endpoints_per_switch=fit.reach,
+        cross_switch_efficiency=fit.across,
+        num_endpoints=num_endpoints,
+        local_copy_ratio=fit.own_part,
+    )
+
+
+def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:
+    """Return a process group's ranks per node, or 1 if they are not spread evenly."""
+    group_size, stride = layout
+    num_local_ranks = min(max(floor(devices_per_node / stride), 1), group_size)
+    is_uniform = group_size % num_local_ranks == 0 and stride <= devices_per_node
+    return num_local_ranks if is_uniform else 1
+
+
+def compute_node_spread(
+    axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
+) -> NodeSpread:
+    """Return how the worst-placed process group of a mesh axis is spread over nodes.
+
+    A block of ranks that neither fills whole nodes nor divides one straddles a node boundary
+    somewhere. A node may then have such a block at both ends.
+    """
+    tp, pp, ranks_per_stage = dims.tensor, dims.pipeline, dims.ranks_per_stage
+    if axis == "model" and not dims.is_pp_before_dp:
+        last_rank = ranks_per_stage * (pp - 1) + tp - 1
+        return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
+    if axis in _P2P_AXES:
+        first_stage, last_stage = (0, pp - 1) if axis == "embedding" else pair
+        num_endpoints = min(pp, 2)
+        if dims.is_pp_before_dp:
+            stages, is_duplex = (int(first_stage), int(last_stage)), axis == "embedding"
+            num_flows = _max_inter_node_flows(stages, dims, devices_per_node, is_duplex=is_duplex)
+            return NodeSpread(num_endpoints, num_flows > 0, max(num_flows, 1))
+        crosses_nodes = _stages_cross_nodes(
+            first_stage, last_stage, ranks_per_stage, devices_per_node
+        )
+        return NodeSpread(num_endpoints, crosses_nodes, ranks_per_stage)
+    group_size, stride = dims.device_layout(axis)
+    block_size = group_size * stride
+    straddles_nodes = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
+    is_aligned = block_size % devices_per_node == 0 and devices_per_node % stride == 0
+    return NodeSpread(group_size, straddles_nodes, (stride if is_aligned else 2 * stride))
+
+
+def _stages_cross_nodes(
+    first_stage: Count, last_stage: Count, ranks_per_stage: Count, devices_per_node: int
+) -> bool:
+    """Return whether any rank is on another node than its peer in the other PP stage."""
+    first_rank, peer_rank = first_stage * ranks_per_stage, last_stage * ranks_per_stage
+    return (
+        first_rank // devices_per_node != peer_rank // devices_per_node
+        or (first_rank + ranks_per_stage - 1) // devices_per_node
+        != (peer_rank + ranks_per_stage - 1) // devices_per_node
+    )
+
+
+def _max_inter_node_flows(
+    pair: tuple[int, int], dims: ParallelDims, devices_per_node: int, *, is_duplex: bool
+) -> int:
+    """Return the most transfers between two stages that leave or enter one node.
+
+    The placement of replicas has a period of at most the GPUs per node. Two periods also cover a
+    node that holds the end of one period and the start of the next.
+
+    Args:
+        pair: PP ranks of sender and receiver.
+        is_duplex: Whether both stages send, as in an all-reduce.
+    """
+    num_replicas = min(int(dims.data), 2 * devices_per_node)
+    sends_by_node: Counter[int] = Counter()
+    receives_by_node = sends_by_node if is_duplex else Counter[int]()
+    for stage_rank in range(num_replicas * int(dims.tensor)):
+        sender, receiver = (
+            dims.device_index(stage, stage_rank) // devices_per_node for stage in pair
+        )
+        if sender != receiver:
+            sends_by_node[sender] += 1
+            receives_by_node[receiver] += 1
+    return max([*sends_by_node.values(), *receives_by_node.values()], default=0)
+
+
+def build_all_to_all_group(
+    axis: Axis, dims: ParallelDims, cluster: Cluster, profile: Profile
+) -> CommGroup:
+    """Build the worst-placed group of an axis while all groups run an all-to-all.
+
+    1 / bandwidth = max(1 / fabric rate, inter-node fraction / NIC rate)
+
+    A ring leaves a node once, but an all-to-all leaves it from every rank. With g of its n ranks
+    per node, (g - 1) / (n - 1) of each rank's traffic stays in the node. The rest passes through
+    the GPU's fabric port and shares the NICs with all other devices of the node.
+
+    Limits: each block is a separate message, with one protocol. Intra-node and inter-node sends
+    overlap.
+    """
+    ring_group = build_axis_group(axis, dims, cluster, profile)
+    group_layout, devices_per_node = dims.device_layout(axis), cluster.devices_per_node
+    group_size = group_layout.ranks
+    if group_size <= 1:
+        return ring_group
+    num_local_ranks = _min_ranks_per_node(group_layout, dims, devices_per_node)
+    inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
+    crosses_nodes = inter_node_fraction > 0
+    nic_rate = node_bandwidth(cluster, profile, is_collective=True) / devices_per_node
+    nic_rate = nic_rate / profile.all_to_all_slowdown
+    fits = get_protocol_fits(cluster.fabric, profile)
+    fit = next((candidate for candidate in fits if "all-to-all" in candidate.algorithms), fits[0])
+    if fit is not fits[0]:
+        base_latency = ring_group.base_latency if crosses_nodes else fit.start
+        ring_group = replace(ring_group, base_latency=base_latency, hop_latency=fit.hop)
+    fabric_rate = minimum(large_message_bandwidth(fit, cluster.fabric), cluster.fabric.copy_rate)
+    traffic_factor = 1 + fit.own_part / (group_size - 1)
+    time_per_byte = maximum(traffic_factor / fabric_rate, inter_node_fraction / nic_rate)
+    hop_latency = (
+        get_link_fit(cluster.network, profile).hop if crosses_nodes else ring_group.hop_latency
+    )
+    return replace(
+        ring_group,
+        bandwidth=1 / time_per_byte,
+        hop_latency=hop_latency,
+        protocol_params=(),
+        nics=None,
+    )
+
+
+def _min_ranks_per_node(layout: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
+    """Return the fewest ranks per node that any process group of this layout has."""
+    group_size, stride = layout
+    is_single_node = dims.ranks_per_stage * dims.pipeline <= devices_per_node
+    if is_single_node or devices_per_node % (group_size * stride) == 0:
+        return group_size
+    num_local_ranks = group_ranks_per_node(layout, devices_per_node)
+    return num_local_ranks if num_local_ranks < group_size else 1

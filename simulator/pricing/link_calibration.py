@@ -1,0 +1,193 @@
+"""Effective latencies and bandwidths of links, from a calibration profile."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from math import inf
+
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, parse_quantity
+
+RDMA_KINDS = frozenset({"infiniband", "rdma"})
+
+_NVLINK = "nvlink"
+
+_TCP_SEND_BUFFER_BYTES = parse_quantity("4 MiB", "B")  # Linux's net.ipv4.tcp_wmem
+_GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without their own fit
+
+
+def get_link_fit(link: Link, profile: Profile) -> LinkFit:
+    """Return a link's calibrated latencies and efficiency, or those of its data sheet.
+
+    A data sheet gives the wire latency. The library's overhead between nodes is taken from a fitted
+    link of the same kind, or else from NCCL's model. If a plan overrides the latency, the fit's
+    times shift by the difference.
+    """
+    calibrated_fit = profile.links.get(_fit_name(link, profile))
+    if (
+        calibrated_fit is None
+        and link.kind in RDMA_KINDS
+        and (fallback := _fallback_rdma_fit(profile))
+    ):
+        extra_latency = maximum(2 * link.plugin_latency, link.long_latency)
+        calibrated_fit = replace(
+            fallback,
+            efficiency=link.efficiency,
+            nics=inf,
+            algorithms=(),
+            hop=fallback.hop + extra_latency,
+            transfer=fallback.transfer + extra_latency,
+        )
+    if calibrated_fit is None:
+        latency = link.latency
+        fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
+        return _apply_site_slowdown(fit, link, profile)
+    return _apply_site_slowdown(_apply_latency_override(calibrated_fit, link), link, profile)
+
+
+def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
+    """Reduce a link's benchmarked efficiency to what the site achieves in training."""
+    slowdown = profile.fabric_slowdown
+    if link.kind in RDMA_KINDS:
+        # A site's losses were fitted on fast networks; a slow one nears its line rate.
+        relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
+        slowdown = 1 + relative_speed * (profile.network_slowdown - 1)
+    elif link.kind == _NVLINK:
+        slowdown = profile.nvlink_slowdown
+    elif link.kind == "tcp":
+        slowdown = profile.tcp_slowdown
+    return fit if slowdown == 1 else replace(fit, efficiency=fit.efficiency / slowdown)
+
+
+def _fit_name(link: Link, profile: Profile) -> str:
+    """Return the link name under which the calibration profile holds this link's fit.
+
+    An NVLink may use the fit of another width: an A800 has eight of an A100's twelve NVLinks, with
+    the same protocols on each.
+    """
+    if link.name in profile.links or link.kind != _NVLINK:
+        return link.name
+    return _first_fitted_link({_NVLINK}, profile) or link.name
+
+
+def _fallback_rdma_fit(profile: Profile) -> LinkFit | None:
+    return profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
+
+
+def _first_fitted_link(kinds: Collection[str], profile: Profile) -> str:
+    """Return the name of the first calibrated link of one of `kinds`; empty if none."""
+    catalogue_links = catalogue.link_names()  # host memory may be fitted but is not among them
+    calibrated_names = (name for name in profile.links if name in catalogue_links)
+    return next((name for name in calibrated_names if catalogue.get_link(name).kind in kinds), "")
+
+
+def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
+    """Return a link's calibrated constants for each protocol, the default one first."""
+    fit_name = _fit_name(link, profile)
+    extra_fits = (
+        _apply_site_slowdown(_apply_latency_override(fit, link), link, profile)
+        for name, fit in profile.links.items()
+        if name.startswith(f"{fit_name}.")
+    )
+    return [get_link_fit(link, profile), *extra_fits]
+
+
+def nic_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+    """Return one NIC's bandwidth for large messages, limited by host copies."""
+    return minimum(large_message_bandwidth(get_link_fit(link, profile), link), link.copy_rate)
+
+
+def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
+    """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
+
+    Such a fit also replaces the catalogue's limit for NCCL over TCP.
+    """
+    fit = profile.links.get(cluster.network.name)
+    if fit is None or fit.nics == inf:
+        return cluster
+    return replace(
+        cluster,
+        adapters_per_node=min(cluster.adapters_per_node, fit.nics),
+        network=replace(cluster.network, collective_rate=inf),
+    )
+
+
+def host_bandwidth_limit(
+    cluster: Cluster, profile: Profile, *, is_collective: bool
+) -> BytesPerSecond:
+    """Return the rate at which a node can send or receive, however fast its links.
+
+    Over TCP, collectives with several GPUs per node stay below the line rate, and those with one
+    GPU per node do not (NVIDIA/nccl#209). NCCL has threads per NIC, so each NIC is assumed to reach
+    the rate of the single NIC in published runs.
+
+    Args:
+        is_collective: False for point-to-point messages and parameter servers.
+    """
+    benchmarked_cluster = limit_to_benchmarked_nics(cluster, profile)
+    network, num_nics = benchmarked_cluster.network, benchmarked_cluster.adapters_per_node
+    rate = minimum(network.copy_rate, network.slot_rate)
+    if num_nics < cluster.adapters_per_node:
+        rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
+    if not is_collective or cluster.devices_per_node == 1:
+        return rate
+    return minimum(rate, num_nics * network.collective_rate / profile.tcp_slowdown)
+
+
+def node_bandwidth(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
+    """Return the one-way bandwidth of a node's NICs, within the host limit."""
+    total_nic_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    return minimum(
+        total_nic_bandwidth, host_bandwidth_limit(cluster, profile, is_collective=is_collective)
+    )
+
+
+def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+    """Return the bandwidth of one connection: send buffer / (2 · latency) for TCP.
+
+    Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
+    the fit already reflects it.
+    """
+    if link.kind != "tcp" or link.name in profile.links or not link.latency:
+        return float("inf")
+    return _TCP_SEND_BUFFER_BYTES / (2 * link.latency)
+
+
+def large_message_bandwidth(fit: LinkFit, link: Link) -> BytesPerSecond:
+    """Return min(efficiency · bandwidth, window / latency) for one link.
+
+    At most one window of bytes can be in flight.
+    """
+    rate = fit.efficiency * link.bandwidth
+    if fit.window == float("inf"):
+        return rate
+    return minimum(rate, fit.window / link.latency) if link.latency else rate
+
+
+def usable_link_fraction(link: Link, num_ranks: Count) -> Ratio:
+    """Return the fraction of a device's direct links that stay in its group."""
+    return minimum(maximum(num_ranks - 1, 1), link.num_cables) / link.num_cables
+
+
+def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:
+    """Shift a link's calibrated latencies by the plan's override of the link latency.
+
+    On a stream, the messages of a collective are pipelined without waiting for their arrival. The
+    latency is then paid at the start instead of in every step.
+    """
+    if not link.latency_offset and not fitted.waits:
+        return fitted
+    p2p_latency = maximum(fitted.transfer + link.latency_offset, 0.0)
+    if fitted.waits:
+        base_latency = fitted.start + fitted.waits * link.latency
+        return replace(fitted, start=base_latency, transfer=p2p_latency)
+    return replace(
+        fitted,
+        start=maximum(fitted.start + link.latency_offset, 0.0),
+        hop=maximum(fitted.hop + link.latency_offset, 0.0),
+        transfer=p2p_latency,
+    )

@@ -1,0 +1,421 @@
+"""Physical laws that every prediction obeys, whatever its calibration.
+
+A law takes a `PlanCase` and yields a message for each violation. All laws share the case's
+prediction. Every exception to a law is marked "Exception:" with its reason.
+"""
+
+import math
+import tomllib
+import traceback
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+from random import Random
+
+from rehearsal import Plan, PlanError, simulate
+from tests.oracles import bounds
+from tests.oracles.simulator_access import collective_json, is_collective, load
+
+RTOL = 1e-9
+# Exception: asynchronous workers have no common step. Their rate is a mean over a few thousand
+# steps, with exchanges in flight at both ends.
+SAMPLING_RTOL = 2e-3
+FOLDED_OVERLAP_RTOL, FOLDED_ROUTES_RTOL, FOLDED_PLACEMENT_RTOL = 0.02, 0.01, 0.1
+STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
+TRAINING_LAWS, COLLECTIVE_LAWS = [], []
+
+
+class PlanCase:
+    """A generated plan and its prediction."""
+
+    def __init__(self, plan):
+        self.plan = plan
+        self.exceptions = {}  # exceptions that applied: name -> time ratio
+
+    @cached_property
+    def loaded(self):
+        return load(self.plan)
+
+    @cached_property
+    def result(self):
+        return simulate(self.loaded)
+
+    @cached_property
+    def json(self):
+        if is_collective(self.plan):
+            return collective_json(self.plan)
+        return self.result.to_json()
+
+    @property
+    def time(self):
+        if is_collective(self.plan):
+            return self.json["collective_time_s"]
+        return self.result.step_time_s
+
+    @property
+    def settings(self):
+        """The loaded plan, with library defaults and automatic choices filled in."""
+        return self.result.plan
+
+    @property
+    def is_communication_bound(self):
+        """Whether exposed communication is over half of the step."""
+        return self.json["breakdown"]["exposed_communication_s"] > self.time / 2
+
+    def with_overrides(self, overrides):
+        """Return a `PlanCase` with changed plan keys; using an invalid one raises `PlanError`."""
+        plan = self.plan | overrides
+        return PlanCase({key: value for key, value in plan.items() if value is not None})
+
+
+def find_violations(case):
+    """Return `(law name, message)` for each violation."""
+    try:
+        _ = case.json
+    except Exception:  # noqa: BLE001 - any failure on a valid plan is a finding
+        return [("internal_error", traceback.format_exc(limit=-3))]
+    law_violations = []
+    for law in _applicable_laws(case):
+        try:
+            # A law does not apply if the plan it compares with is invalid.
+            with suppress(PlanError):
+                law_violations += [(law.__name__, text) for text in law(case)]
+        except Exception:  # noqa: BLE001 - same
+            text = f"in {law.__name__}: {traceback.format_exc(limit=-3)}"
+            law_violations.append(("internal_error", text))
+    return law_violations
+
+
+def _applicable_laws(case):
+    if is_collective(case.plan):
+        return COLLECTIVE_LAWS
+    if case.result.run is None:
+        return TRAINING_LAWS
+    # A multi-step simulation is slow, so it is compared with one other plan only.
+    comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
+    # Without the path of a model file, so that every checkout checks the same laws.
+    portable_keys = {key: value for key, value in case.plan.items() if key != "model.file"}
+    comparisons.remove(Random(str(portable_keys)).choice(comparisons))
+    return [candidate for candidate in TRAINING_LAWS if candidate not in comparisons]
+
+
+def law(*registries):
+    def register(function):
+        for laws in registries:
+            laws.append(function)
+        return function
+
+    return register
+
+
+def _is_below(value, bound, tolerance=RTOL):
+    return not value >= bound * (1 - tolerance)  # true of NaN
+
+
+def _differ(first, second, tolerance=RTOL):
+    return not math.isclose(first, second, rel_tol=tolerance)
+
+
+@law(TRAINING_LAWS)
+def flop_over_peak(case):
+    """Check that a step takes at least its FLOP divided by the GPUs' peak FLOP/s."""
+    bound = bounds.compute_seconds(case.plan, case.settings)
+    if _is_below(case.time, bound):
+        yield f"the step takes {case.time:.6g} s, its FLOP need {bound:.6g} s"
+
+
+@law(TRAINING_LAWS, COLLECTIVE_LAWS)
+def bytes_over_line_rate(case):
+    """Check that the time is at least the bytes through a node's NICs over their line rate."""
+    if is_collective(case.plan):
+        bound = bounds.collective_seconds(case.plan)
+    else:
+        bound = bounds.network_seconds(case.plan, case.settings)
+    if _is_below(case.time, bound):
+        yield f"it takes {case.time:.6g} s, its bytes need {bound:.6g} s"
+
+
+@law(TRAINING_LAWS)
+def breakdown_within_step(case):
+    """Check that time and memory components are within their totals and sum to the step."""
+    report, step_time = case.json, case.time
+    components = dict(report["breakdown"])
+    if _differ(sum(components.values()), step_time, 1e-6):
+        yield f"the parts add up to {sum(components.values()):.6g} s of {step_time:.6g} s"
+    fractions = {name: size / step_time for name, size in components.items()}
+    # Exception: utilization counts direct convolution, and Winograd needs fewer FLOP.
+    saving = bounds.WINOGRAD_SAVING if "model.name" in case.plan else 1
+    if report["hfu"] > 1:
+        case.exceptions["winograd"] = report["hfu"]
+    fractions |= {name: report[name] / saving for name in ("mfu", "hfu")}
+    fractions["exposed messages"] = (
+        sum(message["exposed_s"] for message in report["messages"]) / step_time
+    )
+    for row in report["messages"]:
+        if row["bytes"] < 0:
+            yield f"{row['name']} has {row['bytes']} B"
+        fractions[f"{row['name']} of {row['bytes']} B alone"] = _uncontended_fraction(case, row)
+    for name in ("utilization", "waiting", "lost"):
+        fractions[name] = report.get("run", {}).get(name, 0)
+    for name, size in report["memory"].items():
+        fractions[f"memory: {name}"] = size / report["memory_peak_bytes"]
+    for name, fraction in fractions.items():
+        if not -1e-6 <= fraction <= 1 + 1e-6:
+            yield f"{name} is {fraction:.6g} of the whole"
+
+
+def _uncontended_fraction(case, row):
+    """Return the fraction of the step that one kind of message takes on idle links."""
+    step_fraction, sync = row["alone_s"] / case.time, case.settings.synchronization
+    if step_fraction > 1 and row["op"] == "push" and sync.scheme == "stale-synchronous":
+        # Exception: a worker does not wait for its push, so one can cross the
+        # network while the server adds the last, as far as the bound allows.
+        case.exceptions["pushes_in_flight"] = step_fraction
+        step_fraction /= sync.bound + 1
+    elif step_fraction > 1 and row["op"] == "send" and sync.scheme == "gossip":
+        # Exception: a host with several links receives from as many neighbours at once, and the row
+        # adds up their times.
+        case.exceptions["parallel_cables"] = step_fraction
+        step_fraction /= _max_links_per_host(case)
+        if step_fraction > 1 and case.plan["cluster.network.link"].startswith("ethernet"):
+            # Exception: one TCP connection does not fill a node's NICs, and a worker
+            # has one to each neighbour. Each message must still fit into the step.
+            case.exceptions["parallel_connections"] = step_fraction
+            step_fraction = row["each_s"] / case.time
+    return step_fraction
+
+
+def _max_links_per_host(case):
+    """Return the largest number of used links into one host; 1 on a non-blocking network."""
+    links = case.json["run"].get("by_link", {}).get("link", ())
+    links_by_end = Counter(link.split(" → ")[-1] for link in set(links))
+    return max((n for end, n in links_by_end.items() if end.startswith("host")), default=1)
+
+
+@law(TRAINING_LAWS)
+def more_micro_batches(case):
+    """More micro-batches of the same size never take less time."""
+    if "batch.micro" not in case.plan:
+        return  # the defaults may choose another size for another batch
+    parallelism = case.settings.parallelism
+    extra_microbatches = (
+        parallelism.pipeline if parallelism.schedule in {"interleaved", "dualpipe"} else 1
+    )
+    samples = (
+        case.plan["batch.global"] + extra_microbatches * case.plan["batch.micro"] * parallelism.data
+    )
+    larger = case.with_overrides({"batch.global": samples})
+    if not _is_below(larger.time, case.time):
+        return
+    if case.result.run and not _is_below(larger.time, case.time, SAMPLING_RTOL):
+        case.exceptions["sampling"] = larger.time / case.time
+    elif _queues_at_servers(larger) and not _is_below(larger.time, case.time, CONVOY_RTOL):
+        # Exception: workers that queue at a saturated server bunch up, and its NIC
+        # idles while they all compute. Longer steps can spread them out again.
+        case.exceptions["convoys"] = larger.time / case.time
+    elif parallelism.schedule == "zb-auto" and not _is_below(
+        larger.time, case.with_overrides({"parallelism.schedule": "zb-h1"}).time
+    ):
+        # Exception: the search ranks schedules without blocking sends and gradient
+        # synchronization, so it can pass over a faster ZB-H1. The law holds for that.
+        case.exceptions["searched_schedule"] = larger.time / case.time
+    else:
+        yield f"{case.time:.6g} s, but {larger.time:.6g} s with batch.global = {samples}"
+
+
+def _queues_at_servers(case):
+    """Whether asynchronous workers spend much of their time waiting for servers."""
+    run = case.json.get("run")
+    has_servers = run and any(row["op"] == "push" for row in run["exchanged"])
+    return has_servers and run["utilization"] < 0.8
+
+
+@law(TRAINING_LAWS)
+def folding_equals_full(case):
+    """Check that the default prediction equals simulating every rank and micro-batch."""
+    folded = case.result
+    if folded.run is not None:
+        return  # `is_folded` does not reach the steps that a run is built from
+    full = simulate(case.loaded, is_folded=False)
+    if _differ(folded.memory_peak_bytes, full.memory_peak_bytes):
+        yield "the peak memory is another with is_folded=False"
+    difference = abs(folded.step_time_s - full.step_time_s)
+    if difference <= RTOL * case.time:
+        return
+    ratio = folded.step_time_s / full.step_time_s
+    if _straddles_nodes(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
+        # Exception: folding keeps all replicas in lockstep. If they straddle nodes differently,
+        # their messages meet on the links at different times.
+        case.exceptions["folded_placement"] = ratio
+        return
+    if difference <= FOLDED_OVERLAP_RTOL * case.time:
+        # Exception: overlapped messages slow kernels, and a folded pass knows its compute fraction
+        # but not the positions. Without that slowdown it is exact.
+        case.exceptions["folded_overlap"] = ratio
+        profile = replace(folded.job.profile, overlap_slowdown=0.0)
+        folded = simulate(case.loaded, profile=profile)
+        full = simulate(case.loaded, profile=profile, is_folded=False)
+    times = folded.step_time_s, full.step_time_s
+    if not _differ(*times):
+        return
+    if _has_unequal_routes(case) and not _differ(*times, FOLDED_ROUTES_RTOL):
+        # Exception: where the routes of replicas differ, their messages end at
+        # different times, and folding keeps all replicas in lockstep.
+        case.exceptions["folded_routes"] = times[0] / times[1]
+    else:
+        yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+def _has_unequal_routes(case):
+    """Whether the topology is irregular, or some ranks are nearer to a parameter server."""
+    topology = case.plan.get("cluster.network.topology")
+    has_servers = case.settings.synchronization.scheme == "parameter-server"
+    is_irregular = topology in {"wheel", "random"} or "cluster.node.topology" in case.plan
+    is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
+    return is_irregular or (has_servers and topology is not None)
+
+
+def _straddles_nodes(case):
+    """Return whether groups of adjacent ranks cross node boundaries on a routed network."""
+    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    inner_size = (
+        parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
+    )
+    return "cluster.network.topology" in case.plan and any(
+        block_size % gpus_per_node and gpus_per_node % block_size
+        for block_size in (parallelism.tensor, parallelism.tensor * inner_size)
+    )
+
+
+@law(TRAINING_LAWS, COLLECTIVE_LAWS)
+def star_equals_switch(case):
+    """Check that a star is as fast as a non-blocking network unless messages share a link."""
+    if "cluster.network.topology" in case.plan or case.plan["cluster.nodes"] == 1:
+        return
+    if case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]:
+        return  # Exception: on a graph NVLink ends at the node, as the report notes.
+    star = case.with_overrides({"cluster.network.topology": "star"})
+    if is_collective(case.plan):
+        time = star.time
+    else:
+        # The analytical engine times each message without contention. Contention only adds to that,
+        # and the switch models part of it: the sum over a node's NICs.
+        time = simulate(star.loaded, engine="analytical").step_time_s
+        if _is_below(time, case.time, STAR_RTOL):
+            time = min(star.time, case.time)
+    if not _differ(time, case.time, STAR_RTOL):
+        if _differ(time, case.time):
+            case.exceptions["star_tolerance"] = time / case.time
+        return
+    if 0 < case.time - time <= STAR_RTOL * case.time + _max_stage_contention(case):
+        case.exceptions["staggered_stages"] = time / case.time
+    elif 0 < case.time - time <= STAR_RTOL * case.time + _serial_push_contention(case, star):
+        case.exceptions["stages_push_in_turn"] = time / case.time
+    elif 0 < case.time - time <= STAR_RTOL * case.time + _max_gossip_contention(case):
+        case.exceptions["staggered_gossip"] = time / case.time
+    else:
+        yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
+
+
+def _max_stage_contention(case):
+    """Return the most time that the non-blocking model adds for NICs shared by stages.
+
+    Exception: stages that share a NIC, at a server or on a node with GPUs of two stages, contend
+    for it only while they send at the same time. That model assumes that they always do, and a star
+    simulates when they do.
+    """
+    if is_collective(case.plan) or case.settings.parallelism.pipeline == 1:
+        return 0.0
+    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    num_sharers = {"push": parallelism.pipeline, "pull": parallelism.pipeline}
+    if parallelism.tensor * parallelism.context % gpus_per_node:
+        num_sharers["neighbour-exchange"] = 2
+    return sum(
+        row["alone_s"] * (1 - 1 / num_sharers.get(row["op"], 1)) for row in case.json["messages"]
+    )
+
+
+def _serial_push_contention(case, star):
+    """Return the time that the non-blocking model adds to all stages' pushes and pulls.
+
+    Exception: as above, but each stage's push delays the next stage, so the critical
+    path has the assumed contention of all stages, and not that of the mean GPU.
+    """
+    if is_collective(case.plan):
+        return 0.0
+    stages = case.settings.parallelism.pipeline
+    switch_time, star_time = (
+        sum(
+            message["alone_s"]
+            for message in variant.json["messages"]
+            if message["op"] in {"push", "pull"}
+        )
+        for variant in (case, star)
+    )
+    return (
+        stages * (switch_time - star_time) if star_time < switch_time <= stages * star_time else 0.0
+    )
+
+
+def _max_gossip_contention(case):
+    """Return the most time that the non-blocking model adds for NICs shared in gossip SGD.
+
+    Exception: in some rounds of SGP only some workers of a node receive from another node. They
+    fall behind the others, and then use the NIC after them. That model assumes that a round's
+    messages start together, and a star simulates when they do.
+    """
+    if case.plan.get("synchronization.exchange") != "sgp":
+        return 0.0
+    workers = case.settings.synchronization.workers or case.settings.parallelism.data
+    workers_per_node = max(workers / case.plan["cluster.nodes"], 1)
+    sends = (row for row in case.json["messages"] if row["name"] == "parameter send")
+    return sum(row["exposed_s"] for row in sends) * (1 - 1 / workers_per_node)
+
+
+@law(TRAINING_LAWS)
+def zero_stage_holds_less(case):
+    """Check that a higher ZeRO stage never holds more model-state memory."""
+    stage = case.settings.parallelism.zero
+    if "batch.micro" not in case.plan:
+        return
+    other_stage = stage - 1 if stage else 1
+    overrides = dict.fromkeys(
+        f"parallelism.{name}"
+        for name in ("prefetch", "reshard", "gather", "reduce_each", "overlap_gather", "sum_whole")
+    )
+    if not other_stage:
+        overrides["parallelism.shard"] = None
+    changed = case.with_overrides(overrides | {"parallelism.zero": other_stage})
+    pair = (case, changed) if stage < other_stage else (changed, case)
+    lower_stage_bytes, higher_stage_bytes = (variant.result.memory.states for variant in pair)
+    copy_settings = {variant.settings.training.gradient_copies for variant in pair}
+    if _is_below(lower_stage_bytes, higher_stage_bytes) and len(copy_settings) > 1:
+        # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient
+        # copy, which its plain optimizer does not make. The law holds without it.
+        case.exceptions["gradient_copies"] = higher_stage_bytes / lower_stage_bytes
+        without_copies = (
+            variant.with_overrides({"training.gradient_copies": False}) for variant in pair
+        )
+        lower_stage_bytes, higher_stage_bytes = (
+            variant.result.memory.states for variant in without_copies
+        )
+    if _is_below(lower_stage_bytes, higher_stage_bytes):
+        higher_stage = max(stage, other_stage)
+        yield (
+            f"ZeRO-{higher_stage} holds {higher_stage_bytes:.6g} B,"
+            f" ZeRO-{higher_stage - 1} {lower_stage_bytes:.6g} B"
+        )
+
+
+@law(TRAINING_LAWS)
+def dump_and_load(case):
+    """Dumping and loading a plan changes neither the plan nor its prediction."""
+    reloaded = Plan.from_mapping(tomllib.loads(case.loaded.dump()))
+    if reloaded != case.loaded:
+        yield "the loaded dump is another plan"
+    result = simulate(reloaded)
+    for name in ("step_time_s", "memory_peak_bytes"):
+        before, after = getattr(case.result, name), getattr(result, name)
+        if before != after:
+            yield f"{name} is {before:.6g}, but {after:.6g} after dump and load"

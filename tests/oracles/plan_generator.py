@@ -1,0 +1,591 @@
+"""Seeded generator of small, valid plans that combine the simulator's features.
+
+A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then proposes
+keys. A proposal that fails plan validation is dropped, so a combination is generated as soon as it
+is supported.
+
+To add a feature, write a function `(rng, plan) -> keys` under `@feature(probability)`. Each feature
+has its own random stream, so a new one does not change the draws of the others. If it removes FLOP
+or bytes, update `bounds.py` too.
+"""
+
+from pathlib import Path
+from random import Random
+
+from rehearsal import PlanError
+from tests.oracles.data_sheets import CONVNETS, CPU_PEAK_TFLOPS, LINE_RATE_GBITS, PEAK_TFLOPS
+from tests.oracles.simulator_access import validate
+
+SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
+FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
+CAPTURES = Path(__file__).with_name("captures")
+COLLECTIVE_PROBABILITY = 0.12
+FIRST_CPU_SEED = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
+
+FEATURES = []
+
+
+def feature(probability, *, collectives=False):
+    """Register a function that adds one feature's keys to a random plan with `probability`.
+
+    With `collectives`, it is also proposed for `[collective]` plans.
+    """
+
+    def register(propose):
+        FEATURES.append((propose, probability, collectives))
+        return propose
+
+    return register
+
+
+def generate_plan(seed):
+    """Return the random plan of a seed and the names of the features that it enables."""
+    rng = Random(seed)
+    if seed >= FIRST_CPU_SEED:
+        return _random_cpu_plan(rng), []
+    is_collective = rng.random() < COLLECTIVE_PROBABILITY
+    plan = _random_collective_plan(rng) if is_collective else _random_training_plan(rng)
+    feature_names = []
+    for propose, probability, collectives in FEATURES:
+        # The function's name seeds its stream, so renaming a feature changes the plans.
+        rng = Random(f"{seed} {propose.__name__}")
+        if rng.random() >= probability or (is_collective and not collectives):
+            continue
+        keys = propose(rng, plan)
+        if keys and _is_valid(proposed := _without_none(plan | keys)):
+            plan = proposed
+            feature_names.append(propose.__name__)
+    return plan, feature_names
+
+
+def _is_valid(plan):
+    try:
+        validate(plan)
+    except PlanError:
+        return False
+    except Exception:  # noqa: BLE001 - keep the plan, so that the checker reports it
+        return True
+    return True
+
+
+def _without_none(plan):
+    return {key: value for key, value in plan.items() if value is not None}
+
+
+def _random_keys(rng, section, probability=0.3, **choices):
+    """Draw a random value for each key of a config section with `probability`."""
+    return {
+        f"{section}.{key}": rng.choice(values)
+        for key, values in choices.items()
+        if rng.random() < probability
+    }
+
+
+def _divisors(number):
+    return [n for n in range(1, number + 1) if number % n == 0]
+
+
+def _num_devices(plan):
+    return plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+
+
+def dp_size(plan):
+    count = _num_devices(plan)
+    for axis in ("tensor", "pipeline", "context"):
+        count //= plan.get(f"parallelism.{axis}", 1)
+    return count
+
+
+def _split_off_axis(rng, plan, axis):
+    """Return plan keys that move a random factor of the data-parallel size to `axis`."""
+    sizes = [n for n in (2, 2, 3, 4) if dp_size(plan) % n == 0]
+    if not sizes:
+        return {}
+    size = rng.choice(sizes)
+    return {f"parallelism.{axis}": size, "batch.global": plan["batch.global"] // size}
+
+
+def _random_cluster(rng, links, shapes):
+    nodes, per_node = rng.choice(shapes)
+    return {
+        "cluster.device": rng.choice(list(PEAK_TFLOPS)),
+        "cluster.nodes": nodes,
+        "cluster.devices_per_node": per_node,
+        "cluster.network.link": rng.choice(links),
+        "cluster.network.adapters_per_node": rng.choice([1, 1, 2, per_node]),
+    }
+
+
+def _random_collective_plan(rng):
+    shapes = [(2, 1), (4, 1), (5, 1), (8, 1), (2, 2), (3, 2), (4, 2), (2, 8), (4, 4)]
+    pattern = rng.choice(list(ALGORITHMS))
+    plan = _random_cluster(rng, list(LINE_RATE_GBITS), shapes)
+    plan["collective.pattern"] = pattern
+    plan["collective.size"] = f"{rng.choice([1, 64, 4096, 65536, 1048576])} KiB"
+    return plan
+
+
+def _random_training_plan(rng):
+    """Draw a DP job; slow links and short samples make it communication-bound."""
+    shapes = [(2, 1), (3, 1), (4, 1), (2, 2), (2, 2), (3, 2), (4, 2), (2, 4), (2, 4)]
+    is_slow = rng.random() < 0.6
+    if not is_slow:
+        shapes += [(1, 1), (1, 4)]
+    if rng.random() < 0.04:
+        shapes = [(8, 1), (4, 4), (2, 8)]
+    plan = _random_cluster(rng, SLOW_LINKS if is_slow else FAST_LINKS, shapes)
+    plan |= _random_model(rng, [128, 512] if is_slow else [2048, 4096])
+    micro = rng.choice([1, 2, 4] if "model.heads" in plan else [16, 128])
+    num_microbatches = rng.choice([1, 1, 1, 1, 2, 2, 2, 3, 4, 5, 8])
+    plan |= {"batch.micro": micro, "batch.global": micro * num_microbatches * _num_devices(plan)}
+    if "bf16" not in PEAK_TFLOPS[plan["cluster.device"]]:
+        plan["training.precision"] = "fp16"
+    return plan
+
+
+def _random_cpu_plan(rng):
+    """Draw Hogwild on one machine, or Project Adam on several."""
+    device, sockets = rng.choice(list(CPU_PEAK_TFLOPS)), rng.choice([1, 2])
+    plan = {
+        "cluster.device": device,
+        "cluster.nodes": 1,
+        "cluster.devices_per_node": sockets,
+        "cluster.fabric": "qpi",
+        "model.family": "mlp",
+        "model.widths": [rng.choice([256, 4096]), *[1024] * rng.choice([0, 1, 2]), 10],
+        "training.precision": "fp32",
+        "training.optimizer": rng.choice(["sgd", "momentum"]),
+    }
+    if rng.random() < 0.5:
+        cores = rng.choice([1, 2, 4])
+        workers = sockets * cores
+        plan |= {"synchronization.scheme": "hogwild", "cluster.cores": cores}
+        options = {"writes": ["in-turn", "locked"], "support": [0.01, 0.3]}
+    else:
+        nodes, servers = rng.choice([2, 3, 4]), rng.choice([1, 2, 3])
+        workers = sockets * nodes
+        plan |= {
+            "cluster.nodes": nodes,
+            "cluster.network.link": rng.choice(SLOW_LINKS),
+            "cluster.network.adapters_per_node": 1,
+            "synchronization.scheme": "project-adam",
+            "synchronization.workers": nodes,
+            "synchronization.servers": servers,
+            "synchronization.copies": rng.randint(1, servers),
+            "synchronization.dedicated_servers": True,
+            "synchronization.server_device": device,
+        }
+        options = {"n_push": [2, 8], "threads": [True]}
+        workers *= 24  # a multiple of the cores of either CPU
+    micro = rng.choice([1, 8, 64])
+    plan |= {"batch.micro": micro, "batch.global": micro * workers * rng.choice([1, 2])}
+    return plan | _random_keys(rng, "synchronization", 0.5, **options)
+
+
+def _random_model(rng, lengths):
+    family = rng.choices(["llama", "gpt", "bert", "mlp", "convnet"], [48, 34, 8, 7, 3])[0]
+    if family == "convnet":
+        return {"model.name": rng.choice(list(CONVNETS))}
+    hidden = rng.choice([768, 1536])
+    if family == "mlp":
+        widths = [hidden, *[2 * hidden] * rng.choice([1, 3]), 120]
+        return {"model.family": "mlp", "model.widths": widths}
+    keys = {
+        "family": family,
+        "layers": rng.choice([1, 2, 2, 3]),
+        "hidden": hidden,
+        "heads": 12,
+        "feed_forward": rng.choice([2, 4]) * hidden,
+        "sequence_length": rng.choice(lengths) * 3 // 2,
+        "vocabulary": rng.choice([1536, 12288]),
+    }
+    if family == "llama":
+        keys["kv_heads"] = rng.choice([4, 12])
+    return {f"model.{key}": value for key, value in keys.items()}
+
+
+# Model and layout
+
+
+@feature(0.06)
+def from_capture(rng, plan):
+    """Replace the hand-written model with a stored capture of a real PyTorch model."""
+    keys = {key: None for key in plan if key.startswith("model.")}
+    length = plan.get("model.sequence_length")
+    file = CAPTURES / ("llama.json" if length else "unet.json")
+    return keys | {"model.file": str(file), "model.sequence_length": length}
+
+
+@feature(0.2)
+def experts(rng, plan):
+    keys = {"model.experts": rng.choice([4, 12]), "model.top_k": rng.choice([1, 2])}
+    keys["model.expert_feed_forward"] = 768
+    return keys | _random_keys(rng, "model", shared_experts=[1])
+
+
+@feature(0.3)
+def tensor(rng, plan):
+    keys = _split_off_axis(rng, plan, "tensor")
+    if keys and rng.random() < 0.5:
+        keys["parallelism.sequence"] = True
+        keys |= _random_keys(rng, "parallelism", async_tensor=[True])
+    return keys and keys | _random_keys(rng, "parallelism", overlap_tensor=[True])
+
+
+@feature(0.3)
+def pipeline(rng, plan):
+    keys = _split_off_axis(rng, plan, "pipeline")
+    if keys and "model.layers" in plan:
+        keys["model.layers"] = keys["parallelism.pipeline"]
+    return keys and keys | _random_keys(rng, "parallelism", 0.2, overlap_sends=[True, False])
+
+
+@feature(0.6)
+def schedule(rng, plan):
+    stages = plan.get("parallelism.pipeline")
+    if not stages:
+        return {}
+    name = rng.choice(
+        [
+            "gpipe",
+            "interleaved",
+            "interleaved",
+            "zb-h1",
+            "zb-h2",
+            "zb-v",
+            "zb-auto",
+            "dualpipe",
+            "dualpipe-v",
+        ]
+    )
+    keys = {"parallelism.schedule": name}
+    if name in {"interleaved", "zb-v", "dualpipe-v"} and "model.file" not in plan:
+        keys["model.layers"] = 2 * stages
+    if name == "interleaved":
+        keys["parallelism.virtual_stages"] = 2
+        keys |= _random_keys(rng, "parallelism", 0.2, overlap_passes=[True])
+    if name in {"interleaved", "dualpipe"}:
+        count = stages * rng.choice([2, 2, 4] if name == "dualpipe" else [1, 2, 3])
+        keys["batch.global"] = plan["batch.micro"] * dp_size(plan) * count
+    return keys
+
+
+@feature(0.15)
+def rank_order(rng, plan):
+    is_pipelined = "parallelism.pipeline" in plan
+    return is_pipelined and {"parallelism.order": "tensor-pipeline-data"}
+
+
+@feature(0.15)
+def context(rng, plan):
+    keys = _split_off_axis(rng, plan, "context")
+    options = _random_keys(
+        rng, "parallelism", context_method=["all-gather", "ulysses"], context_balanced=[False]
+    )
+    return keys and keys | options | {"model.attention": "flash"}
+
+
+@feature(0.8)
+def expert_parallel(rng, plan):
+    ep_sizes = _divisors(dp_size(plan) * plan.get("parallelism.context", 1))[1:]
+    if "model.experts" not in plan or not ep_sizes:
+        return {}
+    keys = {"parallelism.expert": rng.choice(ep_sizes)}
+    keys |= _random_keys(rng, "training", 0.2, dispatch_precision=["fp8"])
+    return keys | _random_keys(
+        rng, "parallelism", 0.2, expert_tensor=[1], expert_imbalance=[1.5], expert_neighbours=[2]
+    )
+
+
+@feature(0.12)
+def scheme(rng, plan):
+    workers = rng.choice(_divisors(dp_size(plan))[1:] or [1])
+    period = [1, 2, 8]
+    servers = {"servers": [1, 2], "dedicated_servers": [True]}
+    options = {
+        "asynchronous": servers,
+        "downpour": {"n_push": [2], "n_fetch": [2], **servers},
+        "sandblaster": servers,
+        "stale-synchronous": {"bound": [1, 3], **servers},
+        "backup-workers": {"backups": [1], **servers},
+        "elastic-averaging": {"period": period, **servers},
+        "local-sgd": {"period": period, "payload": ["fp16", "int8"], "by_layer": [True]},
+        "diloco": {"period": [4, 8], "payload": ["int4"], "overlap_steps": [1], "fragments": [2]},
+        "asynchronous-diloco": {"period": period, "quorum": [2], **servers},
+        "gossip": {"exchange": ["sgp", "ad-psgd"], "neighbors": ["exponential", "complete"]},
+    }
+    name = rng.choice([*options, "local-sgd", "diloco", "gossip"])
+    keys = {"synchronization.scheme": name, "synchronization.workers": workers}
+    keys |= _random_keys(rng, "synchronization", 0.5, **options[name])
+    if keys.get("synchronization.exchange") == "ad-psgd":
+        # It exchanges without pause, and every exchange costs time to simulate.
+        keys["synchronization.latency"] = "20 ms"
+    return keys
+
+
+@feature(0.1)
+def parameter_server(rng, plan):
+    if "synchronization.scheme" in plan:
+        return {}
+    return {"synchronization.scheme": "parameter-server"} | _random_keys(
+        rng,
+        "synchronization",
+        servers=[1, 2],
+        dedicated_servers=[True],
+        sum_on=["device", "devices"],
+        whole_variables=[True],
+        pull=["before-use", "before-forward"],
+    )
+
+
+@feature(0.15)
+def lora(rng, plan):
+    keys = {"model.adapter_rank": rng.choice([8, 64])}
+    options = {"adapter_matrices": ["qkv", "attention"], "quantization": ["nf4", "int8"]}
+    return keys | _random_keys(rng, "model", **options)
+
+
+@feature(0.18)
+def compression(rng, plan):
+    methods = ["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
+    keys = {"synchronization.compression": rng.choice(methods)}
+    return keys | _random_keys(rng, "synchronization", 0.2, compression_between_nodes=[True])
+
+
+@feature(0.45)
+def zero(rng, plan):
+    stage = rng.choice([1, 2, 3, 3])
+    options = {"overlap_gather": [True], "sum_whole": [True]}
+    if stage == 3:
+        options = {"prefetch": [0, 2], "reshard": [False], "gather": ["weight"]}
+    if stage > 1:
+        options["reduce_each"] = [True, False]
+    return {"parallelism.zero": stage} | _random_keys(rng, "parallelism", 0.2, **options)
+
+
+@feature(0.25)
+def fsdp_wrapping(rng, plan):
+    key, value = rng.choice([("fsdp_version", 1), ("root_embeddings", True)])
+    return plan.get("parallelism.zero") == 3 and {f"parallelism.{key}": value}
+
+
+@feature(0.5)
+def hybrid_sharding(rng, plan):
+    groups = _divisors(dp_size(plan) * plan.get("parallelism.context", 1))[1:-1]
+    is_sharded = "parallelism.zero" in plan
+    return is_sharded and groups and {"parallelism.shard": rng.choice(groups)}
+
+
+@feature(0.5)
+def long_accumulation(rng, plan):
+    """Add enough micro-batches that the step is extrapolated and collectives can queue up."""
+    has_streams = "parallelism.shard" in plan or (
+        "parallelism.pipeline" in plan and rng.random() < 0.2
+    )
+    count = plan["batch.global"] // (plan["batch.micro"] * dp_size(plan))
+    return has_streams and count < 8 and {"batch.global": plan["batch.global"] // count * 12}
+
+
+@feature(0.25)
+def recompute(rng, plan):
+    kind = rng.choice(["full", "full", "selective", "operators", "feed-forward"])
+    keys = {"parallelism.recompute": kind}
+    if kind == "selective":
+        modules = [["layernorm"], ["mlp", "core_attn"], ["moe"], ["moe_act"]]
+        keys |= _random_keys(rng, "parallelism", 0.6, recompute_modules=modules)
+    if kind == "full":
+        keys |= _random_keys(rng, "parallelism", 0.2, recompute_early=[True])
+    return keys
+
+
+@feature(0.1)
+def multi_token_prediction(rng, plan):
+    return {"model.mtp_layers": rng.choice([1, 2])}
+
+
+@feature(0.3)
+def overlap_without_pipeline(rng, plan):
+    has_ep_without_pp = "parallelism.expert" in plan and "parallelism.pipeline" not in plan
+    return has_ep_without_pp and {"parallelism.overlap_passes": True}
+
+
+@feature(0.1)
+def sample_lengths(rng, plan):
+    if "model.sequence_length" not in plan:
+        return {}
+    keys = {"batch.mean_length": plan["model.sequence_length"] // rng.choice([2, 6])}
+    return keys | _random_keys(rng, "batch", 0.7, padding=["max-length", "none", "packed"])
+
+
+@feature(0.15)
+def encoder_decoder(rng, plan):
+    """Replace a dense GPT with a T5 of one encoder and one decoder block."""
+    if plan.get("model.family") != "gpt" or "model.experts" in plan:
+        return {}
+    return {
+        "model.family": None,
+        "model.file": str(Path(__file__).with_name("t5.json")),
+        "model.layers": 2,
+        "model.hidden": 768,
+        "model.decoder_length": plan["model.sequence_length"] // rng.choice([1, 4]),
+    }
+
+
+# Software
+
+
+@feature(0.1)
+def liger(rng, plan):
+    return {"model.kernels": "liger"} | _random_keys(rng, "model", fused_loss=[False])
+
+
+@feature(0.3)
+def precision(rng, plan):
+    name = rng.choice(list(PEAK_TFLOPS[plan["cluster.device"]]))
+    keys = {"training.precision": name}
+    if name == "fp8":
+        scopes = ["experts", "dense"]
+        keys |= _random_keys(rng, "training", 0.4, precision=["fp8-block"], quantized=scopes)
+    return keys
+
+
+@feature(0.15)
+def temporaries(rng, plan):
+    keys = ("training.loss_parallel", "training.foreach")
+    return {key: rng.random() < 0.5 for key in keys}
+
+
+@feature(0.5)
+def library(rng, plan):
+    names = """ddp deepspeed deepspeed deepspeed fms-fsdp fsdp hf-ddp hf-ddp-5 hf-fsdp
+        horovod internevo llm-foundry maxtext megatron-bridge megatron-lm mxnet nanotron
+        megatron-bridge-performance megatron-recipe nemo nemo-performance tensorflow
+        torchtitan torchtitan-2026-08 torchtitan-compiled"""
+    return {"training.library": rng.choice(names.split())}
+
+
+@feature(0.3)
+def software(rng, plan):
+    kernels = ["flash-1", "flash-2", "flash-3", "cudnn", "sdpa", "ck"]
+    dispatchers = ["nccl", "deepep"]
+    return _random_keys(rng, "training", attention_kernel=kernels, moe_dispatcher=dispatchers)
+
+
+@feature(0.15)
+def offload(rng, plan):
+    options = {"offload_activations": [True]}
+    if plan.get("parallelism.zero") == 3:
+        options["offload_parameters"] = [True]
+    return {"training.offload": True} | _random_keys(rng, "training", 0.5, **options)
+
+
+@feature(0.2)
+def optimizer(rng, plan):
+    names = ["adam-8bit", "adafactor", "momentum", "muon", "sgd"]
+    return {"training.optimizer": rng.choice(names)}
+
+
+@feature(0.3)
+def buckets(rng, plan):
+    return _random_keys(rng, "synchronization", 0.6, overlap=[False], bucket=["200 MB"])
+
+
+@feature(0.1)
+def cuda_graph(rng, plan):
+    return {"training.cuda_graph": True}
+
+
+_ALL_REDUCE = """ring bidirectional-ring multi-ring tree double-binary-tree torus-2d
+    recursive-doubling halving-doubling hierarchical parameter-server sharded-servers"""
+ALGORITHMS = {
+    "all-reduce": _ALL_REDUCE.split(),
+    "reduce-scatter": ["ring", "recursive-halving", "pat", "direct"],
+    "all-gather": ["ring", "recursive-doubling", "pat", "bruck", "direct"],
+    "all-to-all": ["pairwise", "bruck", "direct", "hierarchical"],
+    "broadcast": ["binomial", "chain", "scatter-all-gather"],
+    "reduce": ["binomial", "chain"],
+    "gather": ["direct", "binomial"],
+    "scatter": ["direct", "binomial"],
+}
+
+
+@feature(0.4, collectives=True)
+def algorithm(rng, plan):
+    if "collective.pattern" in plan:
+        return {"collective.algorithm": rng.choice(ALGORITHMS[plan["collective.pattern"]])}
+    names = ALGORITHMS["all-reduce"]
+    return rng.random() < 0.3 and {"synchronization.algorithm": rng.choice(names)}
+
+
+# Hardware
+
+
+@feature(0.2, collectives=True)
+def topology(rng, plan):
+    nodes = plan["cluster.nodes"]
+    leaves = rng.choice(_divisors(nodes)[1:] or [1])
+    options = {
+        "star": {},
+        "ring": {},
+        "wheel": {},
+        "full": {},
+        "random": {"probability": 0.7, "seed": rng.randrange(100)},
+        "torus": {"shape": [2, nodes // 2]},
+        "hypercube": {"dimension": nodes.bit_length() - 1},
+        "fat-tree": {"k": 4},
+        "rail-optimized": {"spines": 2},
+        "leaf-spine": {
+            "leaves": leaves,
+            "hosts_per_leaf": nodes // leaves,
+            "spines": 2,
+            "oversubscription": rng.choice([1, 4]),
+            "multipath": rng.choice(["split", "hashed"]),
+        },
+    }
+    name = rng.choice([*options, "leaf-spine"])
+    keys = {"topology": name, **options[name]}
+    return {f"cluster.network.{key}": value for key, value in keys.items()}
+
+
+@feature(0.08, collectives=True)
+def link_override(rng, plan):
+    return _random_keys(
+        rng, "cluster.network", 0.6, bandwidth=["5 Gbit/s", "50 Gbit/s"], latency=["1 ms"]
+    )
+
+
+@feature(0.04, collectives=True)
+def node_graph(rng, plan):
+    names = ["pcie-single-root", "pcie-dual-root", "nvlink-pairs"]
+    return {"cluster.node.topology": rng.choice(names), "cluster.node.pcie": "pcie-4-x16"}
+
+
+@feature(0.1)
+def mixed_nodes(rng, plan):
+    node = {"nodes": [rng.randrange(plan["cluster.nodes"])]}
+    if rng.random() < 0.75:
+        node["device"] = rng.choice(list(PEAK_TFLOPS))
+    else:
+        node["slowdown"] = rng.choice([1.2, 3.0])
+    return {"cluster.stragglers": [node]}
+
+
+@feature(0.1)
+def nvl72(rng, plan):
+    """Use GB200 nodes in NVLink domains of one rack or two nodes, possibly with FP8 or FP4."""
+    if "cluster.stragglers" in plan:
+        return {}
+    keys = {"cluster.device": "gb200"}
+    hosts = rng.choice([2, plan["cluster.nodes"]])
+    keys["cluster.nvlink_domain"] = hosts * plan["cluster.devices_per_node"]
+    return keys | _random_keys(rng, "training", 0.6, precision=["mxfp8", "nvfp4"])
+
+
+@feature(0.05)
+def automatic_micro_batch(rng, plan):
+    """Leave the micro-batch to the defaults, with a model that may not fit."""
+    keys = {"batch.micro": None}
+    if "model.hidden" in plan and "model.file" not in plan and rng.random() < 0.5:
+        keys |= {"model.hidden": 12288, "model.feed_forward": 49152}
+        keys["synchronization.bucket"] = "2 GB"
+    return keys

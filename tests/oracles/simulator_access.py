@@ -1,0 +1,76 @@
+"""Load and run generated plans through only the simulator's public API and CLI."""
+
+import io
+import json
+import tomllib
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rehearsal import Plan, PlanError
+from rehearsal.simulator.cli import main
+
+
+def to_toml(plan):
+    """Format a plan of dotted keys as TOML."""
+    lines_by_section = {}
+    for dotted_key, value in plan.items():
+        section, _, key = dotted_key.rpartition(".")
+        lines_by_section.setdefault(section, []).append(f"{key} = {_toml_value(value)}\n")
+    return "\n".join(f"[{name}]\n{''.join(keys)}" for name, keys in lines_by_section.items())
+
+
+def _toml_value(value):
+    if isinstance(value, list):
+        return f"[{', '.join(map(_toml_value, value))}]"
+    if isinstance(value, dict):
+        return f"{{ {', '.join(f'{k} = {_toml_value(v)}' for k, v in value.items())} }}"
+    return json.dumps(value)
+
+
+def is_collective(plan):
+    return "collective.pattern" in plan
+
+
+def load(plan):
+    """Build a `Plan` from a dict of dotted keys, by way of TOML."""
+    return Plan.from_mapping(tomllib.loads(to_toml(plan)))
+
+
+def validate(plan):
+    """Raise `PlanError` if the simulator rejects the plan."""
+    if is_collective(plan):
+        _run_cli("check", plan)
+    else:
+        load(plan)
+
+
+def collective_json(plan):
+    """Predict a `[collective]` plan through the CLI; the Python API cannot."""
+    return json.loads(_run_cli("predict", plan, "--json"))
+
+
+class RefusedError(PlanError):
+    """The CLI rejected the plan as invalid, with exit code 2."""
+
+    def __init__(self, message):
+        Exception.__init__(self, message)
+
+    def __str__(self):
+        return self.args[0]
+
+
+def _run_cli(command, plan, *options):
+    out, err = io.StringIO(), io.StringIO()
+    with TemporaryDirectory() as folder, redirect_stdout(out), redirect_stderr(err):
+        path = Path(folder, "plan.toml")
+        path.write_text(to_toml(plan))
+        try:
+            main([command, str(path), *options])
+        except SystemExit as exit_request:
+            code = exit_request.code
+    if code in {130, 143}:  # SIGINT and SIGTERM
+        raise KeyboardInterrupt
+    if code:
+        raise (RefusedError if code == 2 else RuntimeError)(err.getvalue())
+    return out.getvalue()

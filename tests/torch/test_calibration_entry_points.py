@@ -1,0 +1,40 @@
+"""Flags and exit codes of the `python -m rehearsal.calibration...` programs."""
+
+from importlib import import_module
+
+import pytest
+
+pytest.importorskip("torch.distributed")
+
+STUDY_FLAGS = "--seed --plans --repeats --predict --resume --write"
+PROGRAMS = [
+    ("emulation.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
+    ("fitting.joint", [], "--dry-run"),
+    ("fitting.kernels", [], "pytorch-p40"),
+    ("fitting.links", [], "gloo-emulated"),
+    ("fitting.microbenchmarks.__main__", [], "FOLDER --write"),
+    ("fitting.profile", [], "--output --dry-run"),
+    ("gpu_suite", [], "FOLDER --budget --device --grid"),
+    ("machine.study", [], "PROFILE OUT cpu"),
+    *(
+        ("studies.__main__", [subcommand], STUDY_FLAGS)
+        for subcommand in ("study", "real", "apart", "all")
+    ),
+    *(("studies.__main__", [subcommand], "--repeats") for subcommand in ("links", "orders")),
+    ("studies.__main__", ["curves"], "--seeds --resume"),
+    ("studies.__main__", ["again"], "--file --update"),
+    ("studies.__main__", ["capacity"], ""),
+]
+
+
+@pytest.mark.parametrize(("module", "subcommand", "flags"), PROGRAMS)
+def test_calibration_program_help_lists_its_flags_and_an_unknown_flag_exits_with_2(
+    module, subcommand, flags, capsys
+):
+    main = import_module(f"rehearsal.calibration.{module}").main
+    assert main([*subcommand, "-h"]) == 0
+    out = capsys.readouterr().out
+    assert f"python -m rehearsal.calibration.{module.removesuffix('.__main__')}" in out
+    assert [flag for flag in flags.split() if flag not in out] == []
+    assert main([*subcommand, "--no-such-flag"]) == 2
+    assert "--no-such-flag" in capsys.readouterr().err

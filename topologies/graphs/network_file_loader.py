@@ -1,0 +1,233 @@
+"""Load a network from a NetworkX node-link JSON or a GraphML file.
+
+A node is a host unless it has `kind = "switch"`. An edge may override the default `bandwidth` and
+`latency` with text that includes a unit. `speed`, `capacity` and the Internet Topology Zoo's
+`LinkSpeedRaw` are aliases of `bandwidth`.
+
+A directed graph lists both directions of each cable, and they may differ. If no edge has a reverse
+edge, as in files from graph editors and the Topology Zoo, each edge is a duplex cable. Nodes keep
+their order in the file, hosts first. Other attributes are ignored unless they look like a
+misspelling of a known one.
+"""
+
+from __future__ import annotations
+
+import codecs
+import difflib
+import io
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+from xml.etree.ElementTree import ParseError
+
+from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
+from rehearsal.topologies.graphs.random_graphs import is_connected
+from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
+
+_NODE_KINDS = ("host", "switch")
+_NODE_ATTRIBUTES = ("kind",)
+_EDGE_ATTRIBUTES = ("bandwidth", "latency")
+_MAX_JSON_SIZE = "32 MB"
+_MAX_GRAPHML_SIZE = "8 MB"  # GraphML parses ten times slower
+_MAX_NODES = 131_072  # 2 ** 17
+_TYPO_CUTOFF = 0.75  # matches "bandwith", but not "width" or "weight"
+
+_BANDWIDTH_ALIASES = ("bandwidth", "speed", "capacity", "linkspeed")
+_ZOO_RAW_SPEED = "linkspeedraw"  # in bit/s
+_ZOO_SPEED_PREFIX = "linkspeedunits"  # the SI prefix of `LinkSpeed`, which is in bit/s
+
+
+class _ParsedGraph(NamedTuple):
+    """The nodes and edges read from a node-link JSON or GraphML file."""
+
+    nodes: list[tuple[str, Mapping[str, Any]]]
+    edges: list[tuple[str, str, Mapping[str, Any]]]
+    is_directed: bool
+
+
+def from_file(*, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
+    """A network from a `.json` (node-link) or `.graphml` file.
+
+    `bandwidth` and `latency` apply to the edges that do not specify their own.
+
+    Raises:
+        GraphError: The file does not describe a valid network.
+    """
+    path = Path(path)
+    readers = {".json": _read_json, ".graphml": _read_graphml}
+    suffix = path.suffix.lower()
+    if suffix not in readers:
+        raise GraphError(f"{path}: a network graph must be a {' or '.join(readers)} file")
+    try:
+        graph = readers[suffix](path)
+        if len(graph.nodes) > _MAX_NODES:
+            raise GraphError(
+                f"the graph has {len(graph.nodes):,} nodes; the limit is {_MAX_NODES:,}"
+            )
+        return _graph_to_network(path.stem, graph, bandwidth, latency)
+    except OSError as error:
+        raise GraphError(f"{path}: {error.strerror}") from None
+    except (ValueError, ParseError) as error:
+        raise GraphError(f"{path}: {error}") from None
+
+
+def _read_json(path: Path) -> _ParsedGraph:
+    data = json.loads(decode_text(read_bytes(path, _MAX_JSON_SIZE)))
+    if not isinstance(data, dict) or not isinstance(data.get("nodes"), list):
+        raise GraphError("the list 'nodes' is missing; write the file with networkx.node_link_data")
+    links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
+    if not isinstance(links, list):
+        raise GraphError("the list 'edges' (or 'links') is missing")
+    for json_objects, required_keys in ((data["nodes"], ("id",)), (links, ("source", "target"))):
+        for json_object in json_objects:
+            if not isinstance(json_object, dict) or not all(
+                key in json_object for key in required_keys
+            ):
+                raise GraphError(f"{json.dumps(json_object)} lacks {' or '.join(required_keys)}")
+    return _ParsedGraph(
+        [(str(node["id"]), node) for node in data["nodes"]],
+        [(str(link["source"]), str(link["target"]), link) for link in links],
+        is_directed=bool(data.get("directed", False)),
+    )
+
+
+def _read_graphml(path: Path) -> _ParsedGraph:
+    import networkx as nx  # noqa: PLC0415 - slow to import
+
+    try:
+        graph = nx.read_graphml(io.BytesIO(_read_xml_bytes(path)))
+    except nx.NetworkXError as error:
+        raise GraphError(str(error)) from None
+    return _ParsedGraph(
+        [(str(node), attributes) for node, attributes in graph.nodes(data=True)],
+        [(str(a), str(b), attributes) for a, b, attributes in graph.edges(data=True)],
+        is_directed=graph.is_directed(),
+    )
+
+
+def _read_xml_bytes(path: Path) -> bytes:
+    """Read XML, converting UTF-16 to UTF-8 whatever its declaration says."""
+    content = read_bytes(path, _MAX_GRAPHML_SIZE)
+    if not content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content
+    return re.sub(r"\A\s*<\?xml[^>]*>", "", decode_text(content)).encode()
+
+
+def _graph_to_network(
+    name: str, graph: _ParsedGraph, bandwidth: BytesPerSecond, latency: Seconds
+) -> Network:
+    kinds = {node: attributes.get("kind", "host") for node, attributes in graph.nodes}
+    if len(kinds) < len(graph.nodes):
+        raise GraphError("two nodes have the same id")
+    for node, attributes in graph.nodes:
+        _check_attribute_names(f"node {node!r}", attributes, _NODE_ATTRIBUTES)
+    for node, kind in kinds.items():
+        if kind not in _NODE_KINDS:
+            raise GraphError(f"node {node!r}: kind {kind!r} is not host or switch")
+    # The sort is stable: hosts come first and keep their order in the file.
+    order = sorted(kinds, key=lambda node: _NODE_KINDS.index(kinds[node]))
+    node_index = {node: index for index, node in enumerate(order)}
+    cables = []
+    for a, b, attributes in graph.edges:
+        for node in (a, b):
+            if node not in node_index:
+                raise GraphError(f"edge {a!r} – {b!r}: there is no node {node!r}")
+        if a == b:
+            raise GraphError(f"edge {a!r} – {b!r} joins a node to itself")
+        _check_attribute_names(f"edge {a!r} – {b!r}", attributes, _EDGE_ATTRIBUTES)
+        edge_bandwidth, edge_latency = _parse_edge(a, b, attributes, bandwidth, latency)
+        cables.append(Cable(node_index[a], node_index[b], edge_bandwidth, edge_latency))
+    num_hosts = sum(kind == "host" for kind in kinds.values())
+    if not is_connected(len(order), [(cable.a, cable.b) for cable in cables]):
+        raise GraphError("not all nodes are connected")
+    build = _build_from_directed_links if graph.is_directed else build_network
+    return build(name, num_hosts, cables, num_switches=len(order) - num_hosts, labels=order)
+
+
+def _parse_edge(
+    a: str, b: str, attributes: Mapping[str, Any], bandwidth: BytesPerSecond, latency: Seconds
+) -> tuple[BytesPerSecond, Seconds]:
+    """Return the bandwidth and latency in an edge's attributes, or else the given defaults."""
+    try:
+        bandwidth = parse_bandwidth_attribute(attributes, bandwidth)
+        if "latency" in attributes:
+            latency = _parse_attribute("latency", str(attributes["latency"]), "s")
+    except UnitError as error:
+        raise GraphError(f"edge {a!r} – {b!r}: {error}") from None
+    return bandwidth, latency
+
+
+def _check_attribute_names(
+    owner: str, attributes: Mapping[str, Any], valid_names: Sequence[str]
+) -> None:
+    """Raise `GraphError` for an attribute that looks like a misspelt valid name."""
+    for name in attributes:
+        matches = difflib.get_close_matches(name.lower(), valid_names, 1, _TYPO_CUTOFF)
+        if matches and name not in valid_names:
+            problem = f"unknown attribute {name!r}, did you mean {matches[0]!r}?"
+            raise GraphError(f"{owner}: {problem}")
+
+
+def _build_from_directed_links(
+    name: str, num_hosts: int, links: Sequence[Cable], *, num_switches: int, labels: Sequence[str]
+) -> Network:
+    """Build a network by pairing each directed link with its reverse link."""
+    unpaired: dict[tuple[int, int], list[Cable]] = {}
+    pairs = []
+    for link in links:
+        reverse = unpaired.get((link.b, link.a))
+        if reverse:
+            pairs.append((reverse.pop(0), link))
+        else:
+            unpaired.setdefault((link.a, link.b), []).append(link)
+    if not pairs:
+        return build_network(name, num_hosts, links, num_switches=num_switches, labels=labels)
+    for unpaired_links in unpaired.values():
+        for link in unpaired_links:
+            endpoints = f"{labels[link.a]!r} → {labels[link.b]!r}"
+            raise GraphError(f"edge {endpoints} has no reverse edge; links must be full duplex")
+    forward_links = [pair[0] for pair in pairs]
+    network = build_network(
+        name, num_hosts, forward_links, num_switches=num_switches, labels=labels
+    )
+    bandwidth, latency = network.bandwidth.copy(), network.latency.copy()
+    # The odd links are the reverse directions.
+    bandwidth[1::2] = [reverse.bandwidth for _, reverse in pairs]
+    latency[1::2] = [reverse.latency for _, reverse in pairs]
+    return replace(network, bandwidth=bandwidth, latency=latency)
+
+
+def parse_bandwidth_attribute(
+    attributes: Mapping[str, Any], default: BytesPerSecond
+) -> BytesPerSecond:
+    """Return an edge's bandwidth under any of its aliases, or `default` [B/s].
+
+    Raises:
+        UnitError: The value is not a bandwidth. The message names the attribute.
+
+    >>> parse_bandwidth_attribute({"LinkSpeedRaw": 1e10}, 1.0)
+    1250000000.0
+    >>> parse_bandwidth_attribute({"capacity": "10 Gbit/s"}, 1.0)
+    1250000000.0
+    """
+    by_lowercase_name = {name.lower(): (name, value) for name, value in attributes.items() if value}
+    if _ZOO_RAW_SPEED in by_lowercase_name:
+        name, value = by_lowercase_name[_ZOO_RAW_SPEED]
+        return _parse_attribute(name, f"{value} bit/s")
+    for alias in _BANDWIDTH_ALIASES:
+        if alias in by_lowercase_name:
+            name, value = by_lowercase_name[alias]
+            _, prefix = by_lowercase_name.get(_ZOO_SPEED_PREFIX, ("", ""))
+            return _parse_attribute(name, f"{value} {prefix}bit/s" if prefix else str(value))
+    return default
+
+
+def _parse_attribute(name: str, text: str, unit: str = "B/s") -> float:
+    try:
+        return parse_quantity(text, unit)
+    except UnitError as error:
+        raise UnitError(f"{name}: {error}") from None
