@@ -15,7 +15,7 @@ from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
+from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile import Profile
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 
 
-class Result(LazyFields, Prediction):
+class Result(Unread, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
-    __slots__ = ("_unread",)  # required by `LazyFields`
+    __slots__ = ("_unread",)  # required by `Unread`
 
     @property
     def notes(self) -> list[str]:

@@ -18,7 +18,6 @@ from typing_extensions import override
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.final_model import build_customized_model
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries import (
     annotate_library_defaults,
@@ -29,6 +28,7 @@ from rehearsal.simulator.planning.micro_batches import (
     resolve_micro_batch_size,
     with_micro_batch_size,
 )
+from rehearsal.simulator.planning.model_customization import build_customized_model
 from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile

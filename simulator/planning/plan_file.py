@@ -11,7 +11,7 @@ from pydantic import Field, PrivateAttr
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.key_aliases import key_and_aliases, resolve_aliases
-from rehearsal.simulator.planning.tables.section import DerivingSection, Section
+from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS, plan_keys
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.text.toml_writer import drop_empty_arrays
 from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
 
 
-class PlanFile(DerivingSection):
+class PlanFile(SettledSection):
     """Base class of all plan types; every number is in SI base units.
 
     Fields:

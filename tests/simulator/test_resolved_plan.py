@@ -10,7 +10,7 @@ from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import TooExpensive
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.planning import final_model
+from rehearsal.simulator.planning import model_customization
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -48,11 +48,11 @@ def count_requests(plans, plan):
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_a_prediction_and_its_report_build_the_model_once(name, plans_built):
     plan = Plan.load(PLANS / f"{name}.toml")
-    final_model._customize_model.cache_clear()
+    model_customization._customize_model.cache_clear()
     result = simulate(plan)
     text_report(result)
     result.to_json()
-    assert final_model._customize_model.cache_info().misses == 1
+    assert model_customization._customize_model.cache_info().misses == 1
     assert count_requests(plans_built, plan) == 1
 
 

@@ -61,7 +61,7 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 
-DEFAULT_MARGIN: Ratio = 0.05
+DEFAULT_MEMORY_MARGIN: Ratio = 0.05
 _MAX_RANKED_LAYOUTS = 10
 _MAX_RANKED_PER_FAMILY = 2
 _MAX_NEAR_OOM_LAYOUTS = 3
@@ -192,7 +192,7 @@ def search(  # noqa: PLR0913 - public API
     *,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
-    margin: Ratio = DEFAULT_MARGIN,
+    margin: Ratio = DEFAULT_MEMORY_MARGIN,
     within: Mapping[str, float | str] | None = None,
     budget: Seconds | None = None,
     any_library: bool = False,

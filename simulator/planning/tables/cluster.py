@@ -21,9 +21,9 @@ from rehearsal.simulator.planning.tables.network_value_types import (
     Topology,
 )
 from rehearsal.simulator.planning.tables.section import (
-    DerivingSection,
     PositiveCount,
     Section,
+    SettledSection,
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
@@ -274,7 +274,7 @@ class PauseSection(Section):
     )
 
 
-class ClusterSection(DerivingSection):
+class ClusterSection(SettledSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(

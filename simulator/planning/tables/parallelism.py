@@ -9,9 +9,9 @@ from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
-    DerivingSection,
     PositiveCount,
     Section,
+    SettledSection,
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import (
@@ -115,7 +115,7 @@ class LayerSection(Section):
         return self.blocks is not None or self.stage_blocks is not None
 
 
-class ParallelismSection(DerivingSection):
+class ParallelismSection(SettledSection):
     """The parallel layout: group sizes, sharding, pipeline and checkpointing."""
 
     tensor: PositiveCount = Field(default=1, description="Tensor-parallel (TP) size.")

@@ -17,7 +17,8 @@ DERIVED = 0  # placeholder for a count that the plan derives later
 DimensionOrZero = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
 
 
-class DerivingSection(Section):
+# The name is fixed: it is a base of a public class.
+class SettledSection(Section):
     """A table that derives omitted values from the others after validation."""
 
     @model_validator(mode="wrap")

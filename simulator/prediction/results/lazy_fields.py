@@ -33,7 +33,8 @@ def compute_once(compute: Callable[[], V]) -> Callable[[], V]:
     return get_value
 
 
-class LazyFields:
+# The name is fixed: it is a base of a public class.
+class Unread:
     """A mixin that computes some fields of a slotted dataclass on first access.
 
     The concrete subclass must declare the slot `_unread`.

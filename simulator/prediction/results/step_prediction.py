@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.results.flops_utilization import (
     hardware_flop_utilization,
     model_flop_utilization,
 )
-from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, compute_once
+from rehearsal.simulator.prediction.results.lazy_fields import Unread, compute_once
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import (
     Breakdown,
@@ -126,7 +126,7 @@ def build_prediction(
     )
 
 
-class _LazyPrediction(LazyFields, Prediction):
+class _LazyPrediction(Unread, Prediction):
     """A prediction whose fields are computed on first access."""
 
     __slots__ = ("_unread",)
