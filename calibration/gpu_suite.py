@@ -2,12 +2,9 @@
 
     python -m rehearsal.calibration.gpu_suite FOLDER [PLAN.toml...] [--budget 1200]
 
-writes into FOLDER:
-
-    gpu.toml        a profile: kernel times by shape and dtype, NCCL link constants
-    scores.toml     a score file: each plan that ran, with its step time and memory
-    results.toml    environment; communication checks; single-GPU steps (eager, CUDA
-                    graph, compiled) of ten models; copies; FP8 GEMMs; failures
+In FOLDER, `gpu.toml` gets the kernel times and NCCL link constants, and `scores.toml` the measured
+step time and memory of each plan. `results.toml` gets everything else: the environment,
+communication checks, single-GPU step, copy and FP8 benchmarks, and failures.
 
 Each phase gets a fraction of the time budget. The files are rewritten after every phase and plan. A
 failure is recorded and does not stop the suite. `--device cpu --grid toy` runs everything that a

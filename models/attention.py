@@ -168,8 +168,8 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
     """Build the operator that splits the QKV projection, applies RoPE and transposes heads.
 
     Without RoPE, attention reads strided views, and backward concatenates the three gradients. With
-    RoPE, q and k are rotated and grouped k and v are repeated for all heads. This operator saves q,
-    k and v, because recomputing core attention needs them.
+    RoPE, q and k are rotated, and k and v are repeated for all heads unless the attention kernel
+    supports GQA. q, k and v are saved, to recompute core attention.
     """
     seq_len, query_features = shape.sequence_length, shape.heads * shape.head_dim
     is_rotary = shape.traits.is_rotary

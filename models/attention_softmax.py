@@ -63,11 +63,12 @@ class MaskedSoftmax(ParameterFree):
 
     Fields:
         heads: Before sharding.
-        eager_min_dtype_bytes: Dtypes of at least this size use eager operators.
-        has_mask: Whether the eager operators add a mask to the scores.
-        is_autocast: Whether they upcast 16-bit scores to fp32, as under autocast.
-        saves_downcast: Whether the next GEMM saves the probabilities again in 16 bits.
-        extra_cost: Further operators on each score, such as a soft cap.
+        eager_min_dtype_bytes: From this dtype size on, scale, mask and softmax are separate PyTorch
+            operators.
+        has_mask: Whether those operators add a mask to the scores.
+        is_autocast: Whether 16-bit scores are upcast to fp32, as under autocast.
+        saves_downcast: Whether the next GEMM saves a 16-bit copy of the fp32 probabilities.
+        extra_cost: Cost per score of further operators, such as a soft cap.
     """
 
     name: str

@@ -92,8 +92,8 @@ def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Mo
     """Build the model `name` with some of its dimensions overridden.
 
     Args:
-        name: A published model, a family, or any label if `family` is overridden.
-        overrides: Values of `TRANSFORMER_KEYS`, `MLP_KEYS`, `LSTM_KEYS` or `IMAGE_KEYS`.
+        name: A published model, a family such as `mlp`, or any label if `overrides` sets `family`.
+        overrides: New dimensions by key, such as `{"layers": 24}`.
 
     Raises:
         UnknownModel: Nothing matches the name. The message suggests close matches.

@@ -131,10 +131,10 @@ def _build_compressor_projection(
 
 
 def build_hyper_connections(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Build the hyper-connections that mix n residual streams before and after a sublayer.
+    """Build the hyper-connections that mix residual streams before and after a sublayer.
 
-    The streams are read for the mixing weights, for the mixture, and for the update, which also
-    writes them: 4 n + 2 values per feature.
+    The streams are read three times (to compute the mixing weights, to mix and to update them) and
+    written once: 4 `num_streams` + 2 values per feature.
     """
     num_streams, seq_len, hidden = shape.streams, shape.sequence_length, shape.hidden
     elements = seq_len * hidden

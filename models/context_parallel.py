@@ -33,8 +33,8 @@ def full_score_block(
 ) -> ScoreBlock:
     """Return the attention-score block of one CP rank's queries against all ranks' keys.
 
-    A causal mask leaves 1 / 2 of it. Without load balancing, it leaves (2 c - 1) / (2 c) on the
-    last rank.
+    A causal mask leaves half of it unmasked, or 1 - 1 / (2 `cp_size`) on the last rank without load
+    balancing.
     """
     unmasked_fraction = 1.0
     if is_causal:

@@ -36,8 +36,8 @@ class DlrmShape(NamedTuple):
     """The dimensions of a DLRM.
 
     Fields:
-        bottom_mlp: Widths from the dense features to the embedding dimension.
-        top_mlp: Widths after the interaction, ending in 1.
+        bottom_mlp: Layer widths, from the dense features to the embedding dimension.
+        top_mlp: Layer widths after the pairwise dot products, ending in 1.
         lookups_per_table: Per sample.
     """
 
@@ -130,10 +130,7 @@ def _build_relu(elements: int) -> Elementwise:
 
 
 def _build_bce_loss() -> Elementwise:
-    """Build a sigmoid and a binary cross-entropy, one kernel each per pass.
-
-    Each reads one value and writes one in forward, and reads two in backward.
-    """
+    """Build a sigmoid and a binary cross-entropy, one kernel each per pass."""
     loss = Loss("binary cross entropy")
     return Elementwise("click", 8.0, 12.0, activation_bytes=4.0, launches=(2, 2), function=loss)
 

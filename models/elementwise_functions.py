@@ -24,7 +24,8 @@ class Gate:
     """The SwiGLU activation silu(gate) · up, for an input that holds both projections.
 
     Gate and up features alternate in blocks, so that every column-parallel shard holds matching
-    pairs. An optional second argument scales the rows. `width` is the number of output features.
+    pairs. If the operator has a second input, it scales the rows. `width` is the number of output
+    features.
     """
 
     width: int
@@ -102,8 +103,8 @@ class Heads:
 class LatentHeads:
     """The assembly of queries, keys and values in multi-head latent attention.
 
-    Its arguments are the query projection, the KV up projection, and the down projection, which
-    ends with the shared rotary key.
+    It reads the outputs of the query, KV up and down projections. The last of these ends with the
+    rotary key that all heads share.
     """
 
     qk_nope_head_dim: int

@@ -36,11 +36,11 @@ class _AttentionPass(NamedTuple):
     """The work of a forward or backward pass per query-key pair.
 
     Fields:
-        num_matmuls: Executed over the key dimension, and over the value dimension. Model FLOP count
-            the second number for both.
+        num_matmuls: Executed matmuls of size `head_dim`, and of size `v_head_dim`. Model FLOP omit
+            recomputation, so they use the second count for both.
         special_ops: Exponentials and equally slow arithmetic.
-        large_head_factor: Cost factor for head dimensions above 128, whose smaller tiles read more
-            operands.
+        large_head_factor: Multiplies the executed FLOP if `head_dim` exceeds 128, where tiles are
+            smaller.
     """
 
     num_matmuls: tuple[int, int]
@@ -154,11 +154,11 @@ class FlashAttention(ParameterFree):
         return self._kernel(f"{self.name} I", shard, _BACKWARD, block)
 
     def merge_outputs_kernel(self, shard: ShardSpec, *, is_eager: bool = False) -> KernelWork:
-        """Return the kernel that merges a ring step's output into the running output.
+        """Return the kernel that merges a ring-attention step's output into the running output.
 
-        It reads two tensors and writes one, rescaled by the row statistics. Eager PyTorch runs an
-        upcast, two subtractions and a multiplication as separate kernels, and concatenates the
-        halves if only half of the rows took part.
+        It reads two tensors and writes one, rescaled by each row's log-sum-exp. With `is_eager`, an
+        upcast, two subtractions and a multiplication are separate kernels, and a step that updates
+        half of the rows also concatenates the halves.
         """
         v_head_dim = self.v_head_dim or self.head_dim
         num_elements = self.heads / shard.tp_size * shard.samples * self.seq_len * v_head_dim

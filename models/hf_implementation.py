@@ -24,21 +24,20 @@ class HfImplementation:
     """Which PyTorch operators Hugging Face uses for a model type; the defaults are Llama's.
 
     Fields:
-        norm: `nn.LayerNorm` (`native`), or a norm written out in fp32 that applies its weight after
-            (`rms`) or before the cast back to 16 bits.
-        activation: a single kernel (`native`), or the name of a composite function.
-        softmax: how eager attention runs it: in the dtype of the scores (`native`), in fp32, or
-            in fp32 together with the GEMM of queries and keys.
-        has_sdpa: whether the type supports SDPA. If not, attention defaults to eager.
-        has_softcap: whether a tanh caps the logits, and the scores of eager attention.
-        always_masks: whether SDPA gets a mask tensor even for plain causal attention.
-        fuses_qkv: whether one Linear makes queries, keys and values.
-        fuses_gate_up: whether one Linear makes both branches of a gated MLP.
-        concatenates_rope: whether RoPE ends in a `cat`. SDPA's output then has the
-            heads first, and is copied for the output projection.
-        has_parallel_norms: whether both norms of a block read the same tensor.
-        has_fp32_router: whether the MoE router casts its input to fp32.
-        upcasts_logits: whether the loss is computed in fp32 even without autocast.
+        norm: `native` is `nn.LayerNorm`. The others are written out in fp32, and apply their weight
+            after (`rms`) or before the cast back to 16 bits.
+        activation: `native` for a single kernel, or the name of a composite function.
+        softmax: In eager attention, `native` keeps the dtype of the scores, `fp32` upcasts them,
+            and `fp32-scores` also computes Q Kᵀ in fp32.
+        has_sdpa: If False, attention defaults to eager.
+        has_softcap: Whether a tanh caps the logits, and the scores of eager attention.
+        always_masks: Whether SDPA gets a mask tensor even for plain causal attention.
+        fuses_qkv, fuses_gate_up: Whether these projections are one Linear.
+        concatenates_rope: Whether RoPE ends in a `cat`. If so, SDPA's output has the heads first,
+            and is copied for the output projection.
+        has_parallel_norms: Whether both norms of a block read the same tensor.
+        has_fp32_router: Whether the MoE router casts its input to fp32.
+        upcasts_logits: Whether the loss is computed in fp32 even without autocast.
     """
 
     norm: NormKind = "rms"

@@ -116,7 +116,7 @@ def guess_catalogue_name(path: str) -> str | None:
 
 
 def _iter_phrases(words: list[str], size_words: list[str]) -> Iterator[list[str]]:
-    """Yield candidate model names as word lists: longest runs first, then runs plus a size."""
+    """Yield candidate model names: consecutive words, longest first, then words plus a size."""
     for length in range(len(words), 0, -1):
         for start in range(len(words) - length + 1):
             yield words[start : start + length]

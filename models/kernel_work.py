@@ -22,18 +22,18 @@ class QuantizationSpec:
 
     Fields:
         operand_bytes: Bytes per quantized element.
-        num_reads: Times that a cast reads its operand: 2 to find the amax and then cast; 1 if the
-            producer finds the amax; 0 if the producer also casts, and weights are cast once per
-            step.
+        num_reads: How often a cast reads its operand. 2: once for the amax and once to cast. 1: the
+            kernel that wrote the operand found the amax. 0: that kernel also casts ("fused casts"),
+            and weights are cast once per step.
         num_shards: TP ranks that each cast their shard of an operand before the all-gather; 1 if
             the operand is cast after it.
-        scope: Which GEMMs of a block are quantized: `all`, `experts` or `dense`.
-        is_block_scaled: Whether each block of values has its own scale. A transposed operand is
-            then quantized again from the high-precision tensor.
-        is_cached: Whether block-scaled weights are quantized once per step, and activations once
-            for both layouts.
-        saves_quantized_inputs: Whether the block-scaled inputs are saved for backward instead of
-            the high-precision ones.
+        scope: Which GEMMs are quantized: `all`, `experts` or `dense`.
+        is_block_scaled: Whether each block of values has its own scale. If so, a transposed operand
+            is quantized again from the high-precision tensor.
+        is_cached: Whether block scaling quantizes weights once per step, and writes an activation
+            and its transpose in one cast.
+        saves_quantized_inputs: Whether backward uses saved block-scaled inputs instead of
+            high-precision ones.
     """
 
     operand_bytes: float

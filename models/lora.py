@@ -1,8 +1,8 @@
 """LoRA: low-rank adapters that are trained while the base model is frozen.
 
-A targeted n x m weight gets two matrices that add x A B to its output, with r (n + m)
-trainable parameters. Frozen weights have no gradient and no optimizer state, but the
-backward pass still goes through them.
+A targeted n x m weight with input x gets matrices A (n x rank) and B (rank x m) that add x A B to
+its output. Frozen weights have no gradient and no optimizer state, but the backward pass still goes
+through them.
 
 Each targeted module has its own adapter. In Transformers q, k and v are three modules,
 and gate and up two; in Megatron-Core each group is one. Tensor parallelism splits A or
@@ -54,16 +54,16 @@ def apply_lora(
     is_compiled: bool = False,
     is_fused: bool = False,
 ) -> Model:
-    """Return the model with frozen weights and LoRA adapters on the targets.
+    """Return the model with frozen weights and LoRA adapters on `target_modules`.
 
-    As in PEFT, a listed name that matches no module is no error if another one does.
+    As in PEFT, a name that matches no module is no error if another one does.
 
     Args:
         is_compiled: Whether torch.compile fuses the kernels around the adapters.
-        is_fused: Whether target groups refer to Megatron-Core's fused modules.
+        is_fused: Whether QKV, and gate and up, are one module each, as in Megatron-Core.
 
     Raises:
-        ValueError: Nothing is targeted. The message starts with the plan key.
+        ValueError: The model is not a transformer, or no module matches.
     """
     if model.shape is None:
         raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")

@@ -31,19 +31,19 @@ class Layer:
 
     Fields:
         output_elements: Elements per sample that are passed to the next layer.
-        passthrough_elements: Those of `output_elements` that come from an earlier layer and only
-            pass through this one.
-        role: Only `block` layers count when a model is partitioned. `embedding` and `head` layers
+        passthrough_elements: Those of `output_elements` that come unchanged from an earlier layer.
+        role: `block` layers are divided among the pipeline stages. `embedding` and `head` layers
             join the first and last stage.
         tied_to: Name of the layer whose weight this one shares.
-        operator_inputs: Inputs of the operators that do not read their predecessor.
-        num_skip_inputs: Tensors popped from the stack of skip connections.
+        operator_inputs: By operator name, the tensors it reads, if not the previous operator's
+            output.
+        num_skip_inputs: Tensors popped from the stack of skip connections that layers pass along.
         skip_outputs: Names of the tensors pushed onto that stack.
         output_name: Name of the tensor that is passed to the next layer.
         frozen_operators: Operators with frozen parameters, as they were before freezing.
-        rule_indices: The plan's per-layer settings that apply to this block but not to all blocks
-            of its name.
-        measurements: Recorded by a capture; None for a built-in model.
+        rule_indices: Indices of the plan's per-layer settings that apply to this block, but not to
+            all blocks with the same `name`.
+        measurements: Recorded from the user's PyTorch model; None for a built-in model.
         recompute_modules: Modules that selective activation checkpointing covers.
     """
 

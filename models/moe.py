@@ -25,8 +25,8 @@ FIRST_PERMUTE_KERNELS = frozenset({"dispatch F", "combine I"})
 class ExpertLinear:
     """One linear layer per expert, run as a grouped GEMM.
 
-    FLOP count only the routed rows, but the dimensions include the padding up to the capacity. In
-    FP8, the weight casts, once per step, are free.
+    The GEMM dimensions include the padding up to `capacity_factor`, but the FLOP do not. FP8 weight
+    casts, once per step, take no time.
 
     Fields:
         rows_per_sample: Over all experts: tokens times `top_k`.
@@ -147,14 +147,14 @@ class ExpertLinear:
 class TokenExchange(ParameterFree):
     """The dispatch of tokens to their experts, or the combine of their results.
 
-    Both access each routed row and each token once, since repeated reads of a token hit the cache.
-    Each is the backward of the other. A fused kernel saves nothing: the experts save their input,
-    and apply the routing weights before their last GEMM, as Megatron-Core does since 2025 (from
-    memory).
+    Each is the backward of the other. Both access each token, and each of its `top_k` copies, once.
+    A fused kernel saves nothing: the experts save their input, and apply the routing weights before
+    their last GEMM, as Megatron-Core does since 2025 (from memory).
 
     Fields:
         tokens: Per sample.
-        unfused_cost: Per element of a routed row, if separate PyTorch operators run it.
+        unfused_cost: Cost of separate PyTorch operators per element of a token's copy; None for a
+            fused kernel.
     """
 
     name: str

@@ -119,8 +119,8 @@ def override_shape(
 ) -> TransformerShape:
     """Return a transformer's dimensions with `overrides` applied and dependent ones updated.
 
-    The MLP stays at 4h for GPT and BERT. Without GQA, KV heads follow the heads. A longer sequence
-    extends the learned position table. Experts that were as wide as the dense MLP stay so.
+    For GPT and BERT, `feed_forward` follows 4 x `hidden`. Without GQA, `kv_heads` follows `heads`.
+    A longer sequence extends the learned position table. Experts as wide as the dense MLP stay so.
     """
     check_allowed_keys(name, overrides, allowed=TRANSFORMER_KEYS)
     dims = _validate_overrides(overrides)

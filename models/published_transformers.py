@@ -42,7 +42,7 @@ def gpt_shape(  # noqa: PLR0913 - the dimensions of a table row, in its order
     *,
     family: str = "gpt",
 ) -> TransformerShape:
-    """Return a GPT or BERT shape: a 4h MLP, learned positions, tied embeddings."""
+    """Return a GPT or BERT shape: MLP of 4 x `hidden`, learned positions, tied embeddings."""
     return TransformerShape(
         family="bert" if family == "bert" else "gpt",
         layers=layers,

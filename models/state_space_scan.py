@@ -1,15 +1,12 @@
 """The scan operator of state-space (Mamba) and linear-attention layers.
 
 A block projects its input to queries, keys, values and gates, applies a short causal convolution,
-updates one state per head, and projects the result.
+updates one recurrent state per head, and projects the result.
 
-The scan runs matmuls on chunks of c tokens: attention within a chunk, and an n x p state between
-chunks. Per token and head it takes
-
-    2 (w c n + v c p + d n p) FLOP
-
-with (w, v, d) = (1, 1, 2) for Mamba-2 and (3, 2, 3) for the gated delta rule, whose chunks also
-solve a triangular system. Backward recomputes each forward matmul and runs two more for it.
+The scan runs attention within chunks of c = `chunk_size` tokens, and passes a state of n x p =
+`state_dim` x `head_dim` between them. Per token and head it takes 2 (w c n + v c p + d n p) FLOP,
+where w, v and d count the key, value and state matmuls: 1, 1, 2 for Mamba-2, and 3, 2, 3 for the
+gated delta rule. Backward recomputes each forward matmul and runs two more for it.
 
 Limits: the masked half of a chunk is computed, as in real kernels. Heads that share keys each read
 them. Mamba-1 is elementwise and has no matmuls.

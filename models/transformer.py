@@ -4,9 +4,9 @@ GPT and BERT follow Megatron-LM's block of 2021-22: fused bias-GELU, bias-dropou
 scale-mask-softmax. Llama has RMSNorm, SwiGLU, RoPE, GQA and FlashAttention, and optionally MoE
 layers or MLA.
 
-Byte counts are per sample, for a 16-bit dtype. A GPT or BERT block saves s·h·(34 + 5·a·s/h) bytes
-for backward (Korthikanti et al., arXiv:2205.05198, equation 1), each term at the operator that the
-paper names.
+Byte counts are per sample, for a 16-bit dtype. With sequence length s, hidden size h and a heads, a
+GPT or BERT block saves s·h·(34 + 5·a·s/h) bytes for backward (Korthikanti et al., arXiv:2205.05198,
+equation 1).
 
 Limits: without FlashAttention, the s x s scores are materialized, and neither a causal mask nor a
 sliding window saves FLOP. BERT predicts every token, not only the masked 15 % that some
@@ -111,7 +111,7 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
 def _build_attention_residuals(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the learned weighted sum of earlier blocks' outputs that feeds a sublayer.
 
-    An average block reads half of them, once for the scores and once for the sum.
+    An average block reads half of those outputs twice: to compute the weights and to sum.
     """
     elements = shape.sequence_length * shape.hidden
     read_bytes = 2.0 * elements * (shape.mixed_residuals / 2 + 1)

@@ -41,7 +41,7 @@ def build_hidden_norm(
     """Build a LayerNorm or RMSNorm over the hidden dimension.
 
     Args:
-        is_cast: Whether only GEMMs read the output, so that a cast can be fused.
+        is_cast: Whether only GEMMs read the output, so that the norm can write it in FP8.
         saves_input: False if another norm saves the same input.
         num_readers: Linear modules that read the output; 0 if the norm follows a GEMM.
     """
@@ -154,8 +154,8 @@ def build_dropout(
 ) -> Elementwise:
     """Build a dropout, which reads and writes once and saves a one-byte mask.
 
-    `score_row_length` is 0 outside attention. Inside it, Megatron forks the RNG state, which costs
-    the host as much as a kernel launch.
+    `score_row_length` is the number of keys for attention dropout, and 0 for any other. In
+    attention, Megatron forks the RNG state, which counts as one more kernel launch.
     """
     return Elementwise(
         name,

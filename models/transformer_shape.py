@@ -54,16 +54,17 @@ class MoeShape:
 
     Fields:
         expert_feed_forward: FFN hidden size of one expert.
-        shared_experts: Experts that every token uses, merged into one wider MLP.
-        dense_layers: Leading blocks that have a dense MLP instead.
+        shared_experts: Experts that every token uses, merged into one shared MLP.
+        dense_layers: Leading blocks that have a dense MLP instead of experts.
         capacity_factor: Above 1 experts pad to their capacity; below 1 they drop tokens.
         shared_width: FFN hidden size of the shared MLP; 0 derives it from `shared_experts`.
         has_shared_gate: Whether a per-token scalar gates the shared MLP's output.
         latent: Dimension to which tokens are projected for the experts; 0 for none.
-        has_latent_norm: Whether a norm precedes the projection back.
+        has_latent_norm: Whether a norm precedes the projection from `latent` back to the hidden
+            size.
         has_bias: Whether the router and the experts have biases.
-        has_norms: Whether the experts' input and output and the shared MLP's output have their own
-            norms (Gemma 4).
+        has_norms: Whether the experts' input and output and the shared MLP's output are normalised
+            (Gemma 4).
     """
 
     experts: int
@@ -96,7 +97,7 @@ class MoeShape:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MlaShape:
-    """The dimensions of multi-head latent attention (MLA).
+    """The dimensions of multi-head latent attention (MLA), with their Hugging Face names.
 
     Fields:
         query_rank: `q_lora_rank`; 0 for a full-rank query projection.
@@ -170,44 +171,44 @@ class TransformerShape:
         feed_forward: FFN hidden size.
         positions: Rows of the learned position table; 0 for RoPE.
         tied: Whether the output layer shares the embedding table.
-        attention: `materialized` stores the scores, as Megatron-LM did until 2022. `flash` is one
-            fused kernel. `masked` is fused with a dense mask for sliding windows, as Hugging Face
-            passes it to SDPA.
-        kernels: Backend of the non-GEMM kernels: Megatron-LM (`library`), eager PyTorch (`eager`),
-            eager with a fused norm (`fused-norm`), Hugging Face (`huggingface`), that with fp32
-            residuals and norms (`huggingface-autocast`), torch.compile (`compiled`), XLA (`xla`) or
-            Transformer Engine (`engine`).
-        has_liger: Whether Liger's Triton kernels replace the norms, RoPE and gated activations of
-            the `huggingface` backend.
+        attention: `materialized` stores the scores. `flash` is one fused kernel. `masked` is SDPA
+            with Hugging Face's dense mask for sliding windows.
+        kernels: Backend of the non-GEMM kernels. `library` is Megatron-LM, `engine` Transformer
+            Engine, `compiled` torch.compile, and `fused-norm` eager PyTorch with a fused norm.
+            `huggingface-autocast` has fp32 residuals and norms.
+        has_liger: Whether Liger's kernels replace Hugging Face's norms, RoPE and gated activations.
         fused_loss: Whether one kernel computes the loss and its gradient; None means only with
             Transformer Engine.
         loss_chunks: Chunks of logits that are processed in turn, each with its backward.
-        loss_metrics: Losses that are recomputed from the logits only for metrics.
+        loss_metrics: Extra cross-entropy passes over the logits, for logged metrics.
         head_width: Head dimension; 0 for hidden / heads.
-        variant: Traits that replace those of the family.
-        modeling: The Hugging Face implementation; None for Llama's, or for a GPT or BERT of no
-            known model type.
+        variant: Norms, biases and other architectural choices; None for the defaults of `family`.
+        modeling: The operators that Hugging Face uses; None for Llama's, or for a GPT or BERT of
+            unknown model type.
         window: Sliding-window size of fused attention; 0 for full attention.
         windowed: Fraction of the blocks that use the window.
-        is_chunked: Whether attention is limited to chunks of `window` tokens instead.
+        is_chunked: Whether tokens attend within fixed chunks of `window` tokens, which do not
+            slide.
         value_width: Value head dimension; 0 if equal to the key's.
         kv_products: Number of K and V projections: 1 if the values are the keys, 0 if both come
             from an earlier block.
-        indexer: For sparse attention, where `window` is the number of selected keys.
-        recurrence: A state-space or linear-attention mixer that replaces attention.
-        half: The block's only sublayer, if it does not have both.
-        matrices: Sublayers that architecture search replaced by one linear layer.
-        layer_inputs: Dimension of the per-layer embeddings; 0 for none.
-        layer_vocabulary: Rows of the per-layer embedding table.
-        streams: Residual streams of hyper-connections.
-        mixed_residuals: Earlier residual states that each sublayer of the last block sums with
-            learned weights; 0 for an ordinary residual stream.
+        indexer: Selects `window` keys per query for sparse attention.
+        recurrence: A state-space or linear-attention layer that replaces attention.
+        half: The block's only sublayer, where `mixer` is attention or `recurrence`; None if it has
+            both.
+        matrices: Sublayers (`mixer`, `feed forward`) that are replaced by one linear layer.
+        layer_inputs: Dimension of an extra token embedding for each block; 0 for none.
+        layer_vocabulary: Rows of the table of those embeddings.
+        streams: Parallel residual streams (hyper-connections).
+        mixed_residuals: Earlier blocks' outputs that each sublayer of the last block sums with
+            learned weights; 0 for ordinary residuals.
         buckets: Relative-position buckets whose biases this block owns.
         side: Encoder block (`source`) or decoder block (`target`). The `first target` block also
-            embeds the target.
-        decoder_length: Target tokens of an encoder-decoder; 0 for `sequence_length`.
-        encoder_length: Source tokens, in the shape of a decoder block.
-        kinds: The kind of each block, repeated cyclically; empty if all are equal.
+            embeds the decoder's tokens.
+        decoder_length: Decoder tokens of an encoder-decoder; 0 for `sequence_length`.
+        encoder_length: Encoder tokens; set only in `decoder_shape`.
+        kinds: The fields that each block overrides, repeated cyclically; empty if all blocks are
+            equal.
     """
 
     family: Family
@@ -362,11 +363,7 @@ class TransformerShape:
 
     @property
     def window_fraction(self) -> float:
-        """Fraction of the causal attention scores in the sliding window, averaged over blocks.
-
-        If a fraction v of the blocks has a window of w tokens, this is 1 - v (1 - w / s)²,
-        or 1 - v (1 - w / s) for chunked attention.
-        """
+        """Fraction of the causal attention scores in the sliding window, averaged over blocks."""
         if not 0 < self.window < self.sequence_length:
             return 1.0
         exponent = 1 if self.is_chunked else 2

@@ -1,9 +1,8 @@
 """Keep the import names of earlier releases working.
 
-Programs may use `from simulator import Plan`, `python -m calibration.fitting.links` or `from
-rehearsal.simulator.plan import Plan`. Each such name imports the current module (see `moved.py`),
-so objects are identical under both names. A wheel installs `simulator` and `calibration` as one
-file each, which defers to a user's module of the same name.
+An old name such as `simulator` or `rehearsal.simulator.plan` imports the current module (see
+`moved.py`), so objects are identical under both names. A wheel installs `simulator` and
+`calibration` as one-file shims; a user's own module of that name takes precedence.
 """
 
 import sys

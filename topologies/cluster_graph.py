@@ -41,7 +41,7 @@ class ClusterGraph:
         node: The links inside each node.
         num_nodes: Number of hosts in use, starting at host 0. 0 means all.
         bandwidth: Bandwidth of every link [B/s].
-        representative: For each link, the link that represents its bundle.
+        representative: For each link, the link that stands for its bundle of equivalent links.
 
     Raises:
         GraphError: The network has too few hosts, or there are several nodes but no NICs.
@@ -112,7 +112,7 @@ class ClusterGraph:
 
         Args:
             pairs: Rows of (sender, receiver).
-            bundled: List only the links that represent bundles.
+            bundled: Of each bundle of equivalent links, list only the `representative`.
 
         Raises:
             PartitionError: Failed links separate the nodes of a pair.

@@ -31,13 +31,13 @@ class KernelMeasurement:
 
 @dataclass(frozen=True, slots=True)
 class KernelTable:
-    """The measured kernels of one number format, and their roofline.
+    """The measured kernels of one number format, and the roofline they are compared with.
 
     Fields:
         start: Time of an empty kernel.
         rate: FLOP/s of the fastest GEMM.
         bandwidth: Bandwidth of the fastest copy.
-        points: Measurements by kernel function.
+        points: Measurements by `KernelWork.function`.
     """
 
     start: Seconds

@@ -1,9 +1,9 @@
 """Load calibration profiles from TOML files.
 
-A library has several protocols per link, each with its own latency and efficiency, and picks the
-fastest for each message. `[links.LINK]` is the first protocol. `[links.LINK.PROTOCOL]` is a further
-one, stored as the fit of a link named `LINK.PROTOCOL`. A profile with `base = "OTHER"` inherits
-every value that it does not set.
+A collective library such as NCCL picks the fastest of several protocols for each message.
+`[links.LINK]` holds the latency and efficiency of a link's first protocol. `[links.LINK.PROTOCOL]`
+adds another, stored as the `LinkFit` named `LINK.PROTOCOL`. A profile with `base = "OTHER"`
+inherits every value that it does not set.
 
 A plan may also give the path of a profile that `simulate calibrate` wrote. Such a file holds
 measured kernel times and the device they were measured on.

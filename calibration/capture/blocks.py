@@ -17,9 +17,9 @@ _PARALLEL_LIST_NAMES = ("expert", "heads")
 def find_blocks(root: nn.Module, classes: Collection[str] = ()) -> dict[str, nn.Module]:
     """Return the submodules that FSDP, checkpointing and pipelines treat as blocks, by path.
 
-    They are the instances of `classes`. Without any, they are the composite elements
-    of `ModuleList` and `Sequential` and the composite siblings of one class. If those
-    hold less than a fifth of the parameters, all modules with parameters are blocks.
+    They are the instances of `classes`. If that is empty, they are the non-leaf modules that are in
+    a `ModuleList` or `Sequential`, or have a sibling of their class. If those hold under a fifth of
+    the parameters, leaf modules with parameters are blocks too.
 
     Raises:
         CaptureError: no submodule has one of `classes`.

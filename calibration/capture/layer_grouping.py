@@ -17,7 +17,8 @@ class TracedLayer:
     Fields:
         role: `embedding` before the first block, and `head` after the last.
         path: The block's module path; empty outside blocks.
-        parameters: Names of the owned parameters, trainable ones in gradient order.
+        parameters: Names of the owned parameters; trainable ones in the order their gradients
+            become ready.
         reused_layer: Index of an earlier layer that ran the same block.
     """
 
@@ -42,9 +43,9 @@ class TracedLayer:
 
 
 def group_into_layers(trace: ModuleTrace) -> tuple[list[TracedLayer], list[TracedLayer]]:
-    """Return the traced layers, and the layer of each stretch of calls in or between blocks.
+    """Return the traced layers, and the layer of each of `trace.segments`.
 
-    Calls between two blocks join the first, unless they use parameters.
+    Calls between two blocks join the earlier block's layer, unless they use parameters.
     """
     forward_calls = trace.calls[: trace.num_forward_calls]
     segments_by_parameter: dict[str, list[int]] = defaultdict(list)

@@ -1,7 +1,7 @@
 """Each layer's peak memory, as a function of batch size, length and sharding.
 
-The live bytes during each call are a polynomial. Which call has the peak depends on the sizes, so
-every call is kept that is the peak somewhere on a grid of sizes.
+The bytes in use during each traced call are a polynomial in those sizes. Which call has the peak
+depends on them, so every polynomial is kept that is the largest at some point of a grid of sizes.
 """
 
 from __future__ import annotations

@@ -158,8 +158,8 @@ class TraceSerializer:
     def _attribute_saved_storage(self, storage: TracedStorage) -> TracedCall:
         """Return the forward call to which a tensor that is saved for backward is attributed.
 
-        Selective checkpointing drops what attention's core saves, but keeps its inputs
-        and its output. Those are listed under the last call before the core.
+        Selective checkpointing drops what core attention saves, except its inputs and output. Those
+        are therefore attributed to the last call before core attention.
         """
         saver, core = self._trace.saving_call(storage), self._patterns.core_attention
         producer = self._trace.calls[max(storage.allocated_at, 0)]
@@ -173,8 +173,8 @@ class TraceSerializer:
     def _boundary_bytes(self) -> Iterator[tuple[SymbolicSize, SymbolicSize]]:
         """Return the bytes of each layer's inputs, and of what it passes on.
 
-        An input that several blocks read counts for the first. The output includes skip connections
-        and encoder outputs that only pass through.
+        An input that several blocks read counts only for the first of them. The output includes
+        skip connections and encoder outputs that only pass through.
         """
         producer_layer: dict[TracedStorage, int] = {}
         last_reader: dict[TracedStorage, int] = {}

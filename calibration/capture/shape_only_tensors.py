@@ -106,7 +106,8 @@ def is_data_dependent(op: Any) -> bool:
 class ShapeOnlyMode(TorchDispatchMode):
     """Computes output shapes, and also values if the tensors are small and known.
 
-    If `is_building`, initializers that read unknown values get zeros.
+    With `is_building`, set while the module is constructed, `.item()` of an unknown value returns
+    0.
     """
 
     def __init__(self, *, is_building: bool = False) -> None:

@@ -1,9 +1,9 @@
 """Infer how each dimension scales, from traces at other batch sizes and lengths.
 
-Calls are paired by module and operator. A dimension is taken to be affine in the batch
-size times affine in the sequence length, or quadratic where it quadruples. Where a
-module makes another number of calls at the second size (a Python loop over samples,
-chunks or time steps), its calls keep their shapes and their count grows in proportion.
+The traces' calls are paired by module and operator. A dimension is fitted as a factor for the batch
+size times one for the sequence length. Each factor is linear plus a constant, or quadratic if that
+fits exactly. If the number of calls changes (a Python loop over samples, chunks or time steps),
+they keep their shapes and their count grows in proportion.
 """
 
 from __future__ import annotations

@@ -36,10 +36,10 @@ class ShardingPatterns:
     """The calls of a traced module that tensor and expert parallelism can shard, and how.
 
     Fields:
-        linears: GEMMs of an entire weight matrix with per-sample rows.
-        same_input_gemms: Column-parallel GEMMs with a common input, keyed by the first.
-        experts: For each grouped GEMM of experts, the top-k and whether it comes first.
-        tp_divisible_sizes: Counts that the TP size must divide, by layer and name.
+        linears: GEMMs of an entire weight matrix with an input whose rows grow with the batch size.
+        same_input_gemms: Maps a column-parallel GEMM to the later ones with the same input.
+        experts: Maps a grouped GEMM to the top-k, and whether it is its module's first.
+        tp_divisible_sizes: Counts that the TP size must divide, by layer index and name.
     """
 
     splits: dict[TracedCall, Split] = field(default_factory=dict)

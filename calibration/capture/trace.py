@@ -80,8 +80,9 @@ class ModuleTrace:
     """The calls and storages of a forward and a backward pass.
 
     Fields:
-        parameters: Keyed by their first path.
-        gradient_ready_at: Number of calls after which each gradient was accumulated, in that order.
+        parameters: By module path; a tied weight is under its first.
+        gradient_ready_at: By parameter, the number of calls after which its gradient was
+            accumulated; earliest first.
         has_own_loss: Whether the module returned its loss.
         recomputes: Whether backward ran parts of forward again.
         name: The module's class name.

@@ -1,9 +1,9 @@
 """Traffic generator of one host: sends and receives fixed-size TCP flows.
 
-Runs as a standalone script inside the host. It reads its task as one line of JSON, then one line
-per phase. It replies `ready` once it listens, `joined` once all flows are connected, and finally
-the completion time of each incoming flow, or an error. All emulated hosts share one clock, so their
-times are comparable.
+Runs as a standalone script, driven over stdin. It reads a JSON task and replies `ready` once it
+listens. After the next line it connects its flows and replies `joined`. It then reads the start
+time, runs the flows and replies with the completion time of each incoming one. All hosts share one
+clock.
 """
 
 import json

@@ -5,10 +5,10 @@
 writes `calibration/fits/after-calibration.json` in about two CPU minutes, and prints
 the table of `docs/calibration.md`. `fitting.joint` runs it too.
 
-The rows of one table on one device represent one user's site. Its three smallest runs, by GPU count
-and then by parameters times tokens per step, calibrate the parameters that were fitted without that
-table's organisation. Up to eight evenly spaced other runs are then predicted. A site with fewer
-than four runs keeps its largest for the test.
+A site is the runs of one published table on one GPU type; it stands in for a user's cluster. The
+test starts from parameters fitted without that table's organisation, calibrates them on the site's
+three smallest runs, and predicts up to eight of the others. The largest run is never used for
+calibration.
 """
 
 from __future__ import annotations

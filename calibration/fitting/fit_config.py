@@ -56,10 +56,10 @@ class FitConfig:
     """The configuration of a profile fit.
 
     Fields:
-        score_files: The fit uses their rows with `fit = true`.
+        score_files: Files of measured runs; only rows with `fit = true` are used.
         loss_scale: Relative error above which the loss grows linearly.
         tied: Maps a constant to the constant whose value it copies.
-        algorithms: Collective algorithms that the platform supports; empty for all.
+        algorithms: Supported collective algorithms; empty for all.
         protocols: The name of each link's first protocol.
     """
 

@@ -45,9 +45,10 @@ _SLOW_HOST_FACTOR = 2.5  # on host times; puts most runs in the launch-bound reg
 def linearize_observations(
     observations: Sequence[Observation],
 ) -> tuple[list[LinearizedStep], Ratio]:
-    """Linearize each step time until the tangents are accurate at the optimum.
+    """Approximate each run's predicted step time by tangents in the fitted parameters.
 
-    Also return the largest linearization error of the last pass.
+    Tangents are added until the approximation matches a full prediction at the fitted values. Also
+    return its largest relative error in the last pass.
     """
     priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
     # Without a tangent in the launch-bound regime, the fit could not discover it.

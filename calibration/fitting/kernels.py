@@ -64,7 +64,7 @@ class MeasuredKernel(NamedTuple):
     Fields:
         kind: `product` (GEMM), `grouped`, `attention` or `convolution`.
         is_fit: Whether the row is fitted rather than held out.
-        kernel_works: Both forward and backward if they were timed together.
+        kernel_works: The kernels that `time` covers, such as forward and backward.
         time: Measured time [s].
     """
 

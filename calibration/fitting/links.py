@@ -2,10 +2,10 @@
 
     python -m rehearsal.calibration.fitting.links deepbench-plx8
 
-A config in `calibration/fits/links` is a template of the profile, with initial guesses. Its
-`[bounds]` table gives each free constant two bounds, or the name of the constant that it is tied
-to. The fit is least squares on log(predicted / measured), over the score file rows that have
-`fit = true` and use this profile.
+A config in `calibration/fits/links` is a calibration profile that holds initial guesses. Its
+`[bounds]` table gives each constant to fit either (low, high) or the name of another constant to
+copy. The fit is least squares on log(predicted / measured), over the measurements that have `fit =
+true` and use this profile.
 """
 
 from __future__ import annotations

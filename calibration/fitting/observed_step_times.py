@@ -27,10 +27,10 @@ _MAX_PIPELINE_SIZE = 1100
 
 
 class Observation(NamedTuple):
-    """A score file row with a measured step time.
+    """A published training run with a measured step time or throughput.
 
     Fields:
-        table_name: The stem of the score file.
+        table_name: The stem of the file that lists the run.
         source: The organisation that measured it.
     """
 

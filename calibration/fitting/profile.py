@@ -81,10 +81,10 @@ class LeastSquaresSolution:
     """The optimum of a profile fit.
 
     Fields:
-        log_values: In the order of the config's fitted constants.
-        cost: Half the weighted loss, in units of the loss scale.
-        jacobian: Of the weighted residuals, one column per constant.
-        num_evaluations: How often all rows were predicted.
+        log_values: Logs of the constants, in the order of `FitConfig.fitted`.
+        cost: Half the sum of the squared weighted residuals.
+        jacobian: Derivatives of those residuals, one column per constant.
+        num_evaluations: How often all runs were predicted.
     """
 
     log_values: FloatArray
@@ -131,9 +131,10 @@ class LeastSquaresProblem:
         )
 
     def weighted_residuals(self, log_values: FloatArray) -> FloatArray:
-        """Return sign(u) √(w ρ(u)), whose square is the weighted soft_l1 loss.
+        """Return each run's residual, scaled so that its square is the weighted soft_l1 loss.
 
-        Here ρ(u) = 2 (√(1 + u²) - 1) and u = residual / loss scale.
+        That is sign(u) √(w ρ(u)), where w is the run's weight, u = log(predicted / measured) /
+        loss_scale and ρ(u) = 2 (√(1 + u²) - 1).
         """
         times = self.step_times(log_values)
         measured = self._rows.measured_times[self._mask][:, np.newaxis]
@@ -280,7 +281,7 @@ def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
 def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
     """Return the covariance of the log constants that are not at a bound.
 
-    s² (JᵀJ)⁻¹ with s² = 2 · cost / (rows - constants).
+    It is s² (JᵀJ)⁻¹, with Jacobian J and residual variance s² = 2 · cost / (rows - constants).
     """
     jacobian = solution.jacobian[:, is_free]
     num_rows, num_constants = jacobian.shape

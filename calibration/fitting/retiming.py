@@ -58,11 +58,10 @@ class _CachingCostModel(CostModel):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StepGraph:
-    """The ops and dependencies of a full or shortened step.
+    """The op graph of a training step, possibly shortened to fewer micro-batches.
 
     Fields:
-        job: Its timings are ignored.
-        graph: Its durations are replaced on each evaluation.
+        graph: Its durations are replaced on each call of `makespan`.
         sequence_indices: Maps the job's kernel sequences to `LoweredPlan.sequences`.
     """
 
@@ -91,10 +90,11 @@ class StepGraph:
 class LoweredPlan:
     """A plan's op graph, built once so that it can be timed under any calibration profile.
 
-    A step with many equal rounds of micro-batches is extrapolated from two short steps.
+    If a step repeats one group of micro-batches (a round) many times, its time is extrapolated from
+    two short steps.
 
     Fields:
-        step_graphs: The full step, or a short step and one with one more round.
+        step_graphs: The full step, or two short steps that differ by one round.
         extra_rounds: Rounds of the full step beyond those of the first graph.
         sequences: The distinct kernel sequences.
     """

@@ -115,7 +115,10 @@ class LinearizedStep:
 
 
 class Surrogate:
-    """A piecewise-linear model of predicted / measured step time: max(b + A · values)."""
+    """A piecewise-linear model of each run's predicted / measured step time.
+
+    The ratio is the maximum of offset + slopes · parameter values over the run's tangents.
+    """
 
     def __init__(self, rows: Sequence[LinearizedStep]) -> None:
         """Stack the tangents of all measured runs into slope and offset arrays."""
@@ -142,11 +145,11 @@ class Surrogate:
         self._weights = _compute_run_weights(rows)
 
     def fit(self, held_out_source: str = "", disabled: Sequence[str] = ()) -> dict[str, float]:
-        """Return the MAP parameter values under a Cauchy loss on log errors.
+        """Return the most probable parameter values, given priors and a Cauchy loss on errors.
 
         Args:
-            held_out_source: A source whose rows are excluded.
-            disabled: Parameters that are switched off instead of fitted.
+            held_out_source: An organisation whose runs are excluded.
+            disabled: Parameters that are set to their `off` value instead of fitted.
         """
         definitions = [layer_parameters()[name] for name in self.names]
         is_free = np.array([name not in disabled for name in self.names])

@@ -129,9 +129,10 @@ def calibrate(
 
 
 def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:
-    """Fit a calibrated profile's links to nccl-tests logs, then refit its runs.
+    """Fit a calibrated profile's links to nccl-tests logs, then refit it to its stored runs.
 
-    Without the refit, a slow network would count in both links and parameters.
+    Without the refit, a slow network would count twice: in the new link constants and in the
+    parameters fitted earlier.
     """
     with TemporaryDirectory() as folder:
         links_path, merged_path = Path(folder, "links.toml"), Path(folder, "merged.toml")

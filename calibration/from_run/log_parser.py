@@ -226,7 +226,10 @@ def parse_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
 def _measure_from_intervals(
     intervals: Sequence[_LogInterval], library: str, plan: ResolvedPlan
 ) -> RunMeasurement:
-    """Measure the step time at the plan's batch size, or else at the last logged one."""
+    """Measure the step time from the log intervals with the plan's global batch size.
+
+    If none has it, use the last logged batch size.
+    """
     batches = {
         interval.global_batch.value: interval.global_batch
         for interval in intervals

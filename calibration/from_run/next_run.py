@@ -57,7 +57,10 @@ def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
 def suggest_next_run(
     target: ResolvedPlan, values: ParameterValues, runs: CalibratedRuns
 ) -> NextRun | None:
-    """Return the best small version of `target` to measure, or None if none helps."""
+    """Return the smaller run whose measurement most narrows `target`'s prediction interval.
+
+    Return None if no run narrows it by 3 %.
+    """
     _, target_sensitivities = compute_sensitivities(target, values)
     current_width, best = narrowing_factor(target, target_sensitivities, runs), None
     for overrides, plan in _iter_small_runs(target, values):
@@ -74,7 +77,10 @@ def suggest_next_run(
 def _iter_small_runs(
     target: ResolvedPlan, values: ParameterValues
 ) -> Iterator[tuple[PlanOverrides, ResolvedPlan]]:
-    """Yield smaller jobs that fit in memory. Few micro-batches expose communication."""
+    """Yield versions of `target` on fewer nodes that may fit in memory.
+
+    Each size is also tried with few micro-batches, which exposes communication time.
+    """
     gpus_per_replica = target.world_size // target.parallelism.data
     nodes, num_sizes_tried = -(-gpus_per_replica // target.cluster.devices_per_node), 0
     while nodes < target.cluster.nodes and num_sizes_tried < _NUM_NODE_COUNTS:

@@ -1,8 +1,8 @@
-"""Bayesian update of the software and site parameters from a few step times.
+"""Bayesian update of the software and cluster parameters from a few step times.
 
-Each log parameter has a normal prior around its default, with the between-site standard deviation
-of its layer. Run errors follow a Student-t distribution, so one outlier does not dominate.
-Gauss-Newton steps on full predictions find the mode.
+The log of each parameter has a normal prior around its default, whose standard deviation is the
+variation between clusters (`between`). Errors follow a Student-t distribution, so one outlier does
+not dominate. Gauss-Newton steps find the posterior mode.
 """
 
 from __future__ import annotations

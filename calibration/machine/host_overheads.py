@@ -87,7 +87,7 @@ def measure_overheads(format_profile: Callable[[ProfileConstants], str]) -> dict
     """Measure the slowdown from CPU contention and the host time per kernel and collective.
 
     Args:
-        format_profile: Returns the profile so far with the given extra constants.
+        format_profile: Returns this machine's profile as TOML, with the given constants added.
 
     Raises:
         RankError: A rank failed.

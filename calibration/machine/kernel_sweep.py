@@ -138,7 +138,7 @@ class KernelSweep:
         extra_calls: Iterable[OperatorCall] = (),
         calls_per_round: int = _CALLS_PER_ROUND,
     ) -> None:
-        """Benchmark operators and extra calls in rounds of `calls_per_round`."""
+        """Time the operators and `extra_calls`, `calls_per_round` at a time, until the deadline."""
         start, num_before = time.monotonic(), len(self.measurements)
         dtype_bytes = float(self.tensor_options.dtype.itemsize)
         calls = (

@@ -85,12 +85,13 @@ def device_links(cluster: TomlTable) -> TomlTable:
 def fit_link_tables(
     rows: Sequence[CollectiveTiming], cluster: TomlTable, profile_text: str, log: LogFn
 ) -> TomlTable:
-    """Fit the constants of the link that one rank group used.
+    """Fit the link that one group of ranks used, and return its `[links]` profile entries.
 
     Args:
-        rows: The timings of one group.
+        rows: The group's collective timings.
         cluster: From `assumed_cluster`.
-        profile_text: The profile so far. Fit intra-node before inter-node links.
+        profile_text: This machine's profile as TOML. For a multi-node group it must already have
+            the intra-node link.
         log: Receives the errors of the fit.
     """
     num_nodes = rows[0].nodes

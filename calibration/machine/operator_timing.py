@@ -23,13 +23,13 @@ _STANDALONE_PREFIXES = ("product ", "bias ")  # kernels benchmarked on their own
 
 
 class TimedKernel(NamedTuple):
-    """One timed kernel.
+    """The benchmark result of one kernel.
 
     Fields:
         function: The name of what it computes.
-        point: Its dimensions and time.
+        point: Its dimensions and device time.
         host_time: Its launch time [s].
-        spread: The relative spread of the repetitions.
+        spread: Half the interquartile range of its timings, over their median.
     """
 
     function: str

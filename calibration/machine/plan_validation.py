@@ -50,7 +50,7 @@ PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
 
 
 class ValidationOutcome(NamedTuple):
-    """A validated plan's results entry, and its score file row if its step time is usable."""
+    """The result of running a plan, and its `scores.toml` row if its time was predicted."""
 
     result: TomlTable
     score: TomlTable | None = None
@@ -83,9 +83,10 @@ def shares_gpus(plan: Plan, device: str) -> bool:
 def validate_plan(
     name: str, plan: Plan, device: DeviceName, profile: Path | None
 ) -> ValidationOutcome:
-    """Run a plan with all its ranks on this machine, replacing its `[cluster]`.
+    """Run a plan with all its ranks on this machine and compare it with its prediction.
 
-    Without this machine's `profile`, only the communication table is compared.
+    `profile`, this machine's calibration, replaces the plan's `[cluster]`. Without it, or if ranks
+    share GPUs, only communication volumes are compared.
     """
     num_ranks = plan.world_size
     if profile is not None:

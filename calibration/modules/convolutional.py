@@ -48,7 +48,8 @@ class LocallyConnectedModule(nn.Module):
     """A locally connected layer, as a batched matmul over the output positions.
 
     Fields:
-        output_size: Height and width of this rank's patch. Further rows of the weight are padding.
+        output_size: Height and width of this rank's part of the output. Weights for further
+            positions are padding.
     """
 
     def __init__(self, operator: LocallyConnected, tensor_options: TensorOptions) -> None:

@@ -29,7 +29,7 @@ class ColumnSlice(NamedTuple):
     """The output columns of a fused QKV or gate-up GEMM that belong to one projection.
 
     Q, K and V alternate by KV head, and gate and up in blocks, so that a TP shard has some of each.
-    The module has `start:end` of every `period` columns.
+    The projection has `start:end` of every `period` columns.
     """
 
     start: int
@@ -50,7 +50,7 @@ class LoraAdapter(NamedTuple):
     columns: ColumnSlice | None
 
     def add(self, output: Tensor, update: Tensor) -> Tensor:
-        """Return the base operator's output plus the scaled update x A B."""
+        """Return the base operator's `output` plus the adapter's scaled `update`."""
         if self.columns is not None:
             start, end, period = self.columns
             blocks = torch.unflatten(update, -1, (-1, end - start))

@@ -109,9 +109,9 @@ class DropoutModule(nn.Module):
 class BalancedRouter(nn.Module):
     """Top-k routing that is perfectly balanced, as the prediction assumes.
 
-    Copy j of token i goes to expert (i k + j) mod E, whatever its scores. A softmax over those
-    experts' scores gives the weights, so the router still gets gradients. The assignment depends
-    only on the token's position, so no parallel layout changes it.
+    Copy j of the token at position i goes to expert (i · top_k + j) mod num_experts, whatever the
+    scores or the parallel layout. A softmax over those experts' scores gives the weights, so the
+    router still gets gradients.
     """
 
     def __init__(self, function: Routing) -> None:

@@ -56,8 +56,8 @@ def fit_log(
         report: Receives the assumed cluster of each log and the errors of the fit.
 
     Returns:
-        The median errors on held-out sizes of a fit to every second size, and of the device's
-        built-in profile.
+        Two median errors on every second message size: that of a fit to the other sizes, and that
+            of the device's built-in profile.
 
     Raises:
         PlanError: A log has no results, or its cluster is unknown or invalid.

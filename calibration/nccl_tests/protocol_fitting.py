@@ -53,7 +53,7 @@ def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> Fl
 
 
 def bottleneck_link(plan: CollectivePlan) -> Link:
-    """Return the network for a multi-node collective, else the intra-node link."""
+    """Return the network for a multi-node collective, or the intra-node link for one node."""
     cluster = plan.build_cluster()
     return cluster.network if cluster.num_nodes > 1 else cluster.fabric
 
@@ -99,8 +99,8 @@ class _ProtocolFitter(NamedTuple):
     def with_inferred_nics(self, largest: CollectiveSample, latency: Seconds) -> _ProtocolFitter:
         """Return a fitter with the fewest NICs that explain the largest message's time.
 
-        All NICs are kept unless that message is clearly slower than expected and not latency-bound,
-        since the bottleneck may be elsewhere.
+        All NICs are kept if that message is about as fast as predicted, or takes less than twice
+        `latency`.
         """
         cluster = largest.plan.build_cluster()
         if cluster.num_nodes == 1:

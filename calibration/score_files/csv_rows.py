@@ -175,9 +175,10 @@ class _RowBuilder:
     is_oom: bool = False
 
     def add_cell(self, column_map: _ColumnMap, cell: str) -> None:
-        """Add one cell. An empty cell keeps the base plan's value.
+        """Store one cell as a measurement, a row field or a plan override, as its column maps.
 
-        A row that ran must have the file's main quantity; the others are optional.
+        An empty override keeps the base plan's value. Unless the run was out of memory, the
+        measurement named by `meta.quantity` must not be empty.
         """
         prefix, _, name = column_map.key.partition(".")
         if prefix == "measured":

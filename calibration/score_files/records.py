@@ -59,10 +59,10 @@ class Baseline:
     """The accuracy of another predictor on these measurements.
 
     Fields:
-        mape: Its reported mean absolute error, or None if it is computed here.
+        mape: Its reported mean absolute relative error, or None if `compute` is set.
         num_rows: The number of rows behind `mape`, if stated.
         source: Where `mape` was reported.
-        compute: `constant-mfu`, or empty.
+        compute: `constant-mfu` to evaluate a predictor that assumes one MFU, or empty.
     """
 
     name: str
@@ -74,17 +74,17 @@ class Baseline:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class ScoreFile:
-    """A file of published measurements.
+    """A file of published measurements and the plans that describe their runs.
 
     Fields:
-        plan: The base plan's tables, shared by all rows.
-        quantity: The main quantity, if stated.
-        notes: Explanations of the worst rows, by row ID.
+        plan: The TOML sections of the base plan, which each row overrides.
+        quantity: The measured quantity that rows are scored by, if stated.
+        notes: Explanations of the largest errors, by row ID.
         text: The file's TOML source.
         organisation: Who measured. Cross-validation holds out all its files together.
-        seen: What was tuned with these rows visible, including held-out ones: the model's `form`,
-            the plans' `settings`, or `nothing`.
-        chosen: Describes that tuning, and what the fitted rows determined.
+        seen: What was tuned while these rows' errors were known: `form` (the simulator's formulas),
+            `settings` (of the plans) or `nothing`.
+        chosen: That tuning, in prose.
         composed: If nonempty, why the times are sums of separately measured parts. Such a file is
             excluded from all averages.
     """

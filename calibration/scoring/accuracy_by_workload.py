@@ -31,7 +31,8 @@ class RunAccuracy(NamedTuple):
     Fields:
         error: predicted / measured step time - 1.
         baseline_error: The error of assuming `BASELINE_MFU`.
-        is_inside: Whether the interval of the other sources contains it.
+        is_inside: Whether the measured time is in the prediction interval computed from other
+            organisations' runs.
         interval_width: Relative to the prediction.
     """
 
@@ -47,10 +48,11 @@ class RegimeAccuracy(NamedTuple):
     """Step-time error and interval coverage over one class of transformer workloads.
 
     Fields:
-        sources, rows: Their counts.
-        error, baseline: Median over tables of the MAPE, ours and at constant MFU.
-        coverage: Mean over sources of the fraction of rows inside the interval.
-        width: Mean over sources of the interval's width.
+        sources, rows: The numbers of organisations and of runs.
+        error: Median over published tables of the simulator's MAPE.
+        baseline: The same for a predictor that assumes `BASELINE_MFU`.
+        coverage, width: The fraction of runs inside their prediction interval, and its relative
+            width, averaged over organisations.
         calibrated: `error` after calibration, or None if no run was tested.
     """
 

@@ -19,10 +19,10 @@ class CalibratedError(NamedTuple):
     """The step-time errors (predicted / measured - 1) of a run before and after calibration.
 
     Fields:
-        before: The error without calibration, with the run's organisation held out of the fit.
-        rescaled: The error after scaling by the calibration runs' mean ratio.
-        error: The error after calibration.
-        low, high: The calibrated prediction interval, from the other organisations' errors.
+        before: Uncalibrated, with the run's organisation held out of the fit.
+        rescaled: After only multiplying by the calibration runs' mean measured / predicted time.
+        error: After calibration.
+        low, high: The calibrated prediction interval, as measured / predicted - 1.
     """
 
     table: str

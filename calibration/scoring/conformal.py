@@ -26,12 +26,13 @@ def central_interval(
 ) -> tuple[float, float]:
     """Return the equal-tailed error interval for a measurement by a new organisation.
 
-    The quantile is that of split conformal prediction, (1 + level) / 2 · (1 + 1 / n), where
-    n = (Σ w)² / Σ w² is the effective number of rows. This treats a source's rows as independent.
-    If sources vary twice as much as their rows, twelve sources give 87 % coverage instead of 90 %.
+    Each end is the split conformal quantile (1 + level) / 2 · (1 + 1 / n). Here n = (Σ w)² / Σ w²
+    is the effective number of errors, and the weights w sum to one per organisation. Errors are
+    treated as independent: if organisations vary twice as much as their runs, twelve of them give
+    87 % coverage instead of 90 %.
 
     Args:
-        error_groups: The errors of each source; at least one source.
+        error_groups: The errors of each organisation; at least one.
         level: The target coverage.
     """
     groups = [np.asarray(errors, dtype=float) for errors in error_groups]
@@ -60,12 +61,12 @@ def exclude_source(errors_by_source: ErrorsBySource, held_out: str) -> list[Sequ
 def shortest_interval(
     errors_by_source: ErrorsBySource, pool: ErrorsBySource
 ) -> tuple[float, float]:
-    """Return the shortest error interval that holds `COVERAGE_LEVEL` of the errors' weight.
+    """Return the shortest interval that holds `COVERAGE_LEVEL` of the weighted errors.
 
     Args:
-        errors_by_source: The possibly skewed errors of one class of predictions.
-        pool: The errors of a wider class. They fill the total weight up to twelve sources, so that
-            a small class does not get too narrow an interval.
+        errors_by_source: Prediction errors by organisation; each organisation has weight 1.
+        pool: Errors of a wider class of predictions. With fewer than twelve organisations they
+            supply the missing weight, so that the interval is not too narrow.
     """
     pool_weight = max(_MIN_SOURCES - len(errors_by_source), 0) / len(pool)
     groups = [(1.0, source_errors) for source_errors in errors_by_source.values()]
@@ -86,7 +87,7 @@ def shortest_interval(
 def compute_error_interval(
     errors_by_source: ErrorsBySource, pool: ErrorsBySource
 ) -> tuple[float, float]:
-    """Return the shortest error interval given pooled errors, else the equal-tailed one."""
+    """Return the shortest error interval, or the equal-tailed one if `pool` is empty."""
     if pool:
         return shortest_interval(errors_by_source, pool)
     return central_interval(errors_by_source.values())

@@ -78,7 +78,7 @@ def _bounds_without_source(kind: IntervalKind, source: str) -> tuple[float, floa
 def pooled_errors(
     kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
 ) -> ErrorsBySource:
-    """Pool the errors of all transformer workload classes by organisation; else return {}."""
+    """Return all transformer errors by organisation, or {} if `kind` is not in `REGIMES`."""
     pool: dict[str, list[float]] = defaultdict(list)
     for regime in REGIMES if kind in REGIMES else ():
         for source, source_errors in errors.get(regime, {}).items():

@@ -6,9 +6,9 @@ writes `prediction/intervals/published.json` in about two CPU minutes, and print
 `docs/accuracy.md`. `fitting.joint` runs it too. Afterwards, run `python -m tests.plans` to update
 the reports that show intervals.
 
-A transformer row is predicted with its source held out, and counts towards its regime. Other
-held-out rows are predicted as written. Some of them are also predicted with less information:
-without the measured single-device step, and with the `generic` profile of an unmeasured device.
+A transformer run is predicted with parameters fitted without its organisation. Other runs count
+only if no constant was fitted to them. Some are also predicted with less information (ablated):
+without their measured single-device step time, and with the `generic` profile.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Score out-of-memory predictions and the peak memory interval against measurements.
 
-The interval spans the 5 % to 95 % quantiles of measured / predicted peaks. Rows of one source are
-correlated, so a source counts as at most `_MAX_ROWS_PER_SOURCE` rows. With equal weights, a source
-with a single row could set either end.
+The interval spans the 5 % to 95 % quantiles of measured / predicted peaks. One organisation's runs
+are correlated, so together they count as at most `_MAX_ROWS_PER_SOURCE` runs.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ class MemoryScore:
     """Counts of runs whose OOM outcome and peak memory were predicted rightly or wrongly.
 
     Fields:
-        ran: Rows that ran.
-        ran_above_capacity: Those whose predicted peak exceeds the capacity.
-        ran_called_oom: Those whose entire interval exceeds the capacity.
-        oom: Rows that ran out of memory.
-        oom_called_safe: Those whose entire interval fits.
-        peaks: Rows with a measured peak.
-        peaks_inside: Those inside the prediction interval.
-        left_out_coverage: Mean leave-one-source-out coverage; None with too few sources.
+        ran: Runs that fit in memory.
+        ran_above_capacity: Of these, the ones predicted to exceed device memory.
+        ran_called_oom: Of these, the ones whose whole prediction interval exceeds it.
+        oom: Runs that ran out of memory.
+        oom_called_safe: Of these, the ones whose whole interval fits.
+        peaks, peaks_inside: Measured peaks in total, and inside the interval.
+        left_out_coverage: Mean fraction of an organisation's peaks inside the others' interval;
+            None with too few organisations.
     """
 
     ran: int

@@ -3,9 +3,9 @@
     report = score_files(["calibration/published"])
     print(report.text())
 
-Errors are signed fractions, predicted / measured - 1. Headline statistics use only held-out rows;
-fitted rows are reported separately. Rows with an invalid plan are counted and listed. A file whose
-organisation was in the joint fit is predicted with the parameters fitted without it.
+Errors are predicted / measured - 1. Rows that constants were fitted to, and rows with an invalid
+plan, are reported separately. If an organisation's runs were used to fit the shared parameters, its
+files are predicted with parameters fitted without them.
 """
 
 from __future__ import annotations

@@ -127,8 +127,8 @@ class CommCpuCost(NamedTuple):
     Fields:
         rate: The link rate, with its unit.
         size: The message size in NCCL's convention, with its unit.
-        cpu_time: The core time that the concurrent GEMMs lost [s].
-        drift: The relative change of the GEMM rate between the two sleeps.
+        cpu_time: The core time that background GEMMs lost to the collective [s].
+        drift: The relative change in GEMM throughput from before to after it.
     """
 
     rate: str

@@ -1,7 +1,7 @@
 """Record the loss curve of a real run.
 
-Workers snapshot their parameters after each period, and servers after each update. Kernels are
-replaced by sleeps, during which real gradients are computed.
+Workers snapshot their parameters after each synchronization cycle, and servers after each update.
+Workers compute real gradients and sleep to reach the plan's step time.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
 ) -> list[LossPoint]:
     """Run a plan for real and return its loss over time.
 
-    `num_steps` counts steps per worker, or global batches if the scheme hands out work items.
-    `seed` determines the initial parameters and the step time jitter.
+    `num_steps` counts steps per worker, or global batches if the plan sets
+    `synchronization.portions`. `seed` determines the initial parameters and the step time jitter.
     """
     plan = resolve_plan(plan)
     is_async, step_count = plan.synchronization.spec.has_independent_workers, int(num_steps)

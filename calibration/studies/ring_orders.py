@@ -1,9 +1,8 @@
 """Predict and measure the slowdown of a ring all-reduce with a bad rank order.
 
-On a wheel with equal links, order does not matter: each host sends and receives once per round, and
-traffic off the rim has its own spokes. The study therefore covers the plain wheel (factor 1), a
-wheel with all but two spokes slowed down, and a ring topology, where a bad order puts several
-messages on every link.
+A bad order makes non-adjacent hosts neighbours. On a ring topology that puts several messages on
+each link. On a wheel (a ring with spokes to a hub) it costs nothing while all links are equal, so
+wheels with slowed spokes are tested too.
 """
 
 from __future__ import annotations

@@ -52,10 +52,10 @@ class StudyRow:
 
     Fields:
         predicted_time: The event engine's step time [s].
-        extra_predictions: By file key. `unshared_s` assumes a link between every pair of hosts, and
-            `alone_s` no contention between ops.
+        extra_predictions: Other predictions by name, such as the step time with a link between all
+            hosts (`unshared_s`) or without contention between ops (`alone_s`).
         measurement: None until the plan has run.
-        stored_keys: All keys of the row as read from its file, to be written back.
+        stored_keys: The row as read from the results file, to be written back.
     """
 
     sampled_plan: SampledPlan

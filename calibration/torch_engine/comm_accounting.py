@@ -16,7 +16,7 @@ from rehearsal.simulator.primitives.workload import Axis, Pattern
 def record_message(
     pattern: Pattern, axis: Axis, group_size: int, num_bytes: int | Fraction
 ) -> None:
-    """Count one collective in the active `Recorder`, if this step is being recorded."""
+    """Count one collective in the active `Recorder`; do nothing if there is none."""
     if (recorder := _active_recorder()) is not None:
         recorder.record_message(pattern, axis, group_size, num_bytes)
 

@@ -121,8 +121,8 @@ class ImageFolderDataset:
 
     Fields:
         shape: Shape of one sample: (channels, height, width) or (features,).
-        files: `(relative path, class index)` of all samples or, after sampling, of the run's
-            samples in reading order.
+        files: `(relative path, class index)` of each sample. `load_dataset` keeps only those that
+            the run reads, in reading order.
     """
 
     path: Path

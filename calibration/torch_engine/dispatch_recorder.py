@@ -69,10 +69,10 @@ class Recorder(TorchDispatchMode):
     """A dispatch mode that counts a rank's collectives, FLOPs and live tensor memory.
 
     Fields:
-        axis_by_group_name: Known process groups; a call in any other is an error.
-        transport_group_names: Groups whose sends implement larger logical messages.
-        server_group_names: Groups in which this worker pushes and pulls.
-        transport_bytes: Bytes sent in the transport groups.
+        axis_by_group_name: Parallelism axis of each process group.
+        transport_group_names: Groups whose sends implement a custom collective. They add to
+            `transport_bytes`, not to `comm_stats`.
+        server_group_names: Groups that connect this worker to parameter servers.
         flop: FLOPs of GEMMs and convolutions, by torch's formulas.
     """
 
@@ -240,7 +240,7 @@ class RecordingSender(Protocol):
     """An object that reports its sends to a `Recorder`, which cannot intercept them.
 
     Fields:
-        recorder: Set only during the recorded step.
+        recorder: None except in the step whose communication is being counted.
     """
 
     recorder: Recorder | None

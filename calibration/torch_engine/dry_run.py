@@ -61,9 +61,9 @@ class DryRun:
 
     Fields:
         predicted, measured: Communication tables, summed over all ranks.
-        model_state_memory: For each pipeline rank, during the optimizer step.
-        peak_memory: Peak tensor memory of each pipeline rank.
-        changes: ResolvedPlan keys replaced in both the run and the prediction.
+        model_state_memory: Bytes of parameters, gradients and optimizer state, by pipeline rank.
+        peak_memory: Peak tensor memory, by pipeline rank.
+        changes: Plan keys overridden in both the run and the prediction.
     """
 
     name: str

@@ -147,7 +147,7 @@ def run_fake_step(task: TrainingTask, rank: int) -> FakeStepResult:
 
 
 def _init_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
-    """Step once, because the optimizer's state would not exist in a first step."""
+    """Take an optimizer step on zero gradients, so that its lazy state is allocated."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             parameter.grad = torch.zeros_like(parameter, dtype=parameter.grad_dtype)

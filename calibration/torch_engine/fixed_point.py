@@ -1,9 +1,9 @@
 """Fixed-point training with stochastic rounding, emulated in fp32.
 
-Weights, optimizer state, activations and gradients are multiples of 2^-fraction, and
-saturate at the ends of the word's range. An operator accumulates in fp32, which stands
-for the hardware's wide accumulator, and its result is rounded once. There are no master
-weights: an update below the resolution survives only through stochastic rounding.
+Weights, optimizer state, activations and gradients are multiples of 2^-`fraction_bits`, clamped to
+the range of the integer type. An operator accumulates in fp32, in place of the hardware's wide
+accumulator, and its result is rounded once. There are no master weights, so smaller updates survive
+only through stochastic rounding.
 
 Source: Gupta et al., Deep learning with limited numerical precision, arXiv:1502.02551.
 """

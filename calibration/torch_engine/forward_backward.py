@@ -85,8 +85,9 @@ def build_forward_backward_fn(
     """Build the function that runs all micro-batches of a step on this rank.
 
     Args:
-        loss_fn: Loss of one micro-batch, or the runner of layers split by output feature.
-        grad_ready_callbacks: By stage, called when its gradients are complete.
+        loss_fn: Computes a micro-batch's loss. A `SampleSliceRunner` also runs the layers that are
+            sharded by output feature.
+        grad_ready_callbacks: By stage index, called when the stage's gradients are complete.
     """
     parallelism = task.plan.parallelism
     if parallelism.num_stages == 1:

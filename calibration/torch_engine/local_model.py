@@ -145,7 +145,7 @@ class LocalModel:
 
     Fields:
         model: The simulator's description of the full model.
-        shard_dims: For each sharded parameter, by name.
+        shard_dims: `(mesh axis, tensor dimension)` pairs of each sharded parameter, by name.
         tied_embedding_name: Name of the tied embedding, if another rank has a copy.
         expert_parameters: Weights that expert parallelism shards.
         neuron_sharded_layers: Final dense layers whose output features are sharded across
@@ -266,9 +266,9 @@ def encodes_gradients(plan: ResolvedPlan) -> bool:
 def uses_ddp(task: TrainingTask) -> bool:
     """Return whether torch's DDP all-reduces the gradients, rather than `GradientBuckets`.
 
-    DDP misses the gradients of a split backward pass, keeps its buckets in the dtype
-    of the parameters, and reads tensors that have no values in a dry run. It also
-    rebuilds its buckets, which would invalidate the errors that compression keeps.
+    DDP cannot be used with a backward pass split into input and weight gradients, with gradients
+    wider than the parameters, or on a dry run's fake tensors. It also rebuilds its buckets, which
+    would invalidate the error feedback of gradient compression.
     """
     plan = task.plan
     grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]

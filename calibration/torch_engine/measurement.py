@@ -42,26 +42,26 @@ class RunMeasurement:
     """The measurements of one real run.
 
     Fields:
-        step_times: Duration of each timed step on the slowest rank. For asynchronous and
-            local-update schemes, one value per period: the time in which the workers together
-            complete one step per worker.
+        step_times: Duration of each timed step on the slowest rank. With independent workers, one
+            value per `period` steps: the time in which they together complete one step per worker.
         warm_up: Number of untimed steps at the start.
         samples, tokens: Size of the global batch.
-        comm_table: Communication of one step, or of one period.
+        comm_table: Communication of `period` steps.
         flop: FLOPs of all ranks in one step. None if no kernels ran.
         parameters: Parameter count, summed over all ranks.
         memory_peak_bytes: Maximum over ranks of the allocator's peak (GPU) or of the live tensors
             (CPU). None if no kernels ran.
         memory_reserved_bytes: The allocator's peak including its cache. None on CPU.
         environment: Device name, backend and library versions on rank 0.
-        breakdown: Breakdown of the median step. None if it was not profiled.
-        spans: Timeline of one step, by rank.
+        breakdown: The median step time by activity. None if no step was profiled.
+        spans: Compute and communication intervals of one profiled step, by rank.
         period: Steps between parameter exchanges.
         failed_workers: Workers that died while the others continued.
         worker_steps_per_s: Throughput of each worker until the first one finishes.
-        staleness: Histogram of the server updates between a pull and its push.
+        staleness: Histogram of how many parameter-server updates happen between a worker's pull and
+            its push.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
-        changes: ResolvedPlan keys that the backend replaced.
+        changes: Plan keys that were overridden for this run.
     """
 
     step_times: tuple[Seconds, ...]
@@ -199,7 +199,7 @@ def _worker_step_rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, .
     """Return each worker's steps per second while all workers are still running.
 
     Args:
-        times: Step time in each period, by worker. All workers start together.
+        times: Each worker's consecutive step times. All workers start together.
     """
     first_finish = min(map(sum, times))
     return tuple(
@@ -219,9 +219,9 @@ def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
 def _compute_breakdown(
     spans_by_rank: Sequence[ProfiledSpans], step_time: Seconds
 ) -> MeasuredBreakdown:
-    """Split the step time into compute, exposed communication and the rest, as profiled.
+    """Split `step_time` into compute, exposed communication and the rest.
 
-    Only the proportions are used, because profiling slows that step down.
+    `spans_by_rank` gives only the proportions, because profiling slows a step down.
     """
     fraction_sums = [0.0, 0.0]
     for spans in spans_by_rank:

@@ -24,8 +24,8 @@ class LossScaler:
     """Dynamic loss scaling, which keeps small fp16 gradients from underflowing.
 
     Fields:
-        scale: The current factor. GradScaler starts at 2^16 and skips steps until the scale fits,
-            which would be most of a short run.
+        scale: Multiplier of the loss. It starts below GradScaler's 2^16, whose initial overflows
+            would skip most steps of a short run.
         has_overflow: Whether this step's gradients are not finite on some rank.
     """
 

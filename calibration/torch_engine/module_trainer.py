@@ -204,7 +204,7 @@ class ModuleTrainer:
 def _register_shared_on_root(traced: _TracedModule) -> set[nn.Parameter]:
     """Register block parameters that other layers also use on FSDP's root module.
 
-    They are gathered only while their unit runs, and DiT, for one, calls its first
+    FSDP gathers a block's parameters only while that block runs. DiT, for example, calls its first
     block's timestep embedding again after the last block.
     """
     module = traced.module

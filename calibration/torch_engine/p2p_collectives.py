@@ -62,11 +62,10 @@ class P2PRound(NamedTuple):
 
 
 class RankRounds(NamedTuple):
-    """The point-to-point rounds that one rank executes in a collective.
+    """The batches of sends and receives that one rank executes in a collective.
 
     Fields:
-        steps: The algorithm's steps for all ranks.
-        rounds: This rank's rounds.
+        steps: The algorithm's steps for all ranks, from which `rounds` is derived.
     """
 
     steps: tuple[CollectiveStep, ...]

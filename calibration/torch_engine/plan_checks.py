@@ -86,8 +86,9 @@ def _module_issues(plan: ResolvedPlan, module: str | None) -> Iterator[PlanIssue
 def is_routing_balanced(plan: ResolvedPlan) -> bool:
     """Return whether every rank routes equally many tokens to each expert.
 
-    In a real run, copy j of token i goes to expert (i k + j) mod E, so the balance depends on which
-    sequence positions a rank holds.
+    A real run sends each token to the experts `(token * top_k + choice) % num_experts`, where
+    `token` is its sequence position and `choice < top_k`. The balance thus depends on which
+    positions a rank holds.
     """
     model = plan.built_model
     routings = {
@@ -134,8 +135,8 @@ def check_runnable(plan: ResolvedPlan, *, is_timed: bool = False) -> None:
     """Raise `PlanError` listing each feature of the plan that real runs do not support.
 
     Args:
-        plan: Resolved after `apply_backend_overrides`.
-        is_timed: Whether steps sleep for their predicted duration.
+        plan: A plan to which `apply_backend_overrides` has been applied.
+        is_timed: Whether steps sleep for their predicted duration (`--compute timed`).
     """
     issues = list(_plan_issues(plan))
     if plan.cluster.has_uneven_nodes and not is_timed:

@@ -43,8 +43,8 @@ class ProcessGroups:
 
     Fields:
         rank: This process's rank within its mesh.
-        transport_group_names: Groups whose sends implement larger logical messages.
-        server_group_names: Groups in which workers push to and pull from servers.
+        transport_group_names: Groups whose sends are recorded as bytes, not as collectives.
+        server_group_names: Groups that connect workers to parameter servers.
         first_global_rank: Global rank of this mesh's rank 0.
         num_meshes: Number of identical meshes on consecutive ranks.
     """

@@ -196,15 +196,15 @@ class RunOptions:
     Fields:
         steps: Number of timed steps.
         warm_up: Untimed steps at the start. DDP needs two to rebuild its buckets.
-        network: This machine's network, or an emulation of the plan's topology.
-        compute: Whether kernels run, or ranks sleep for their predicted duration.
+        network: `host` uses this machine's network; `emulated` emulates the plan's topology.
+        compute: `real` runs the kernels; `timed` sleeps for their predicted duration.
         backend: Defaults to NCCL on GPUs and Gloo on CPUs.
-        timeout: Timeout of a rank that waits for another rank [s].
+        timeout: How long a rank waits for another [s].
         is_profiled: Whether an extra step runs under the profiler.
         data: File or directory of samples. Defaults to synthetic data.
-        checkpoint: File to which asynchronous and local-update schemes save.
+        checkpoint: File to save checkpoints to; only for schemes with independent workers.
         resume: Checkpoint file to resume from.
-        module: `FILE.py:FUNCTION` that builds the module of a captured model.
+        module: `FILE.py:FUNCTION` that builds the user's own `nn.Module`.
     """
 
     steps: int = 5
@@ -226,7 +226,7 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
     """Execute a plan on torch.distributed processes and return its measurements.
 
     Under torchrun or srun, every rank calls this function and gets the result, but only rank 0 gets
-    the spans.
+    the profiler timeline (`spans`).
 
     Raises:
         MissingOptional: torch is not installed.
@@ -239,7 +239,7 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
 
 
 def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
-    """Return the plan with unsupported keys overridden; unchanged for a message replay."""
+    """Return the plan with unsupported keys overridden, unless no model is trained."""
     return plan if replays_messages(plan, options) else apply_backend_overrides(plan)
 
 

@@ -376,7 +376,7 @@ class Trainer:
         )
 
     def _per_slice_parameters(self) -> list[nn.Parameter]:
-        """Return the feature-sharded parameters that are updated after each slice of a batch."""
+        """Return the parameters that `SampleSliceRunner` updates after each batch slice."""
         rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
         layers = self.local_model.neuron_sharded_layers
         if rule is None or layers is None or rule.updates != "each-portion":
@@ -418,7 +418,8 @@ class Trainer:
     def _uses_loss_scaling(self) -> bool:
         """Return whether the plan is fp16 and can check for overflow before the update.
 
-        Parameter servers, post-validation and per-slice updates use them too early.
+        Parameter servers, `post_validation` and per-slice updates apply gradients before the global
+        gradient norm is known.
         """
         plan = self.plan
         updates_per_slice = bool(self._per_slice_parameters())

@@ -43,7 +43,6 @@ class TrainingTask:
     """A plan with everything that a rank needs to run it.
 
     Fields:
-        schedule: The pipeline schedule that was simulated.
         stage_layer_ranges: Start and end layer of every virtual stage.
         warm_up, steps: Numbers of untimed and timed steps.
         samples: Dataset on disk. None means synthetic data.
@@ -53,11 +52,12 @@ class TrainingTask:
         all_reduce_specs: Algorithm and rank order for each gradient message size. If empty, the
             backend chooses.
         periods: Each worker's steps between parameter exchanges, if they differ.
-        target_step_times: Step times that each worker cycles through by sleeping [s].
+        target_step_times: By worker, the durations to which its steps are padded by sleeping,
+            repeated cyclically [s].
         dropout: Dropout probability. Masks depend on the parallel layout, so only runs without
             dropout can be compared with a single process.
         is_dry_run: Whether tensors are fake, so that their values must not be read.
-        boundaries: Inputs of all virtual stages and the last output, in a dry run.
+        boundaries: In a dry run, shapes and dtypes of each stage's inputs and of the final output.
     """
 
     plan: ResolvedPlan
@@ -82,7 +82,7 @@ class TrainingTask:
 
 
 def total_num_steps(warm_up: int, steps: int) -> int:
-    """Return the warm-up plus timed steps, plus one recorded and one profiled step."""
+    """Return the warm-up and timed steps, plus one each for `Recorder` and profiler."""
     return warm_up + 1 + steps + 1
 
 
@@ -140,20 +140,21 @@ class RankReport:
     """The communication, FLOPs, memory, step times and losses that one rank measured.
 
     Fields:
-        comm_stats: Communication of one step.
-        transport_bytes: Bytes of the sends that implement one step's pushes and pulls.
-        flop: This rank's FLOPs in one step.
+        comm_stats, flop: This rank's communication and FLOPs in one step.
+        transport_bytes: Bytes of the sends that implement one step's parameter-server pushes and
+            pulls.
         parameters: Local parameter count.
         memory_peak: Peak bytes of live tensors in one step.
         times: Duration of each timed step [s].
         allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
         environment: Device name, backend and library versions.
-        spans: Timeline of one untimed step.
+        spans: Profiler timeline of one untimed step.
         losses: Mean loss of each step; empty on ranks that compute no loss.
-        gradient_norm: Global norm in the last step, without the experts and neuron shards of other
-            ranks.
+        gradient_norm: Global norm in the last step, without other ranks' shards of experts and of
+            layers split by output feature.
         trained_parameters: Final parameters, by their names in the full model.
-        staleness: On a server, a histogram of the updates between a pull and its push.
+        staleness: On a parameter server, a histogram of the number of updates between a worker's
+            pull and its push.
         num_dropped: Gradients that a server dropped.
     """
 

@@ -143,9 +143,10 @@ class RunComparison:
 
 
 def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
-    """Return the predicted collectives of one step, or of one period of local updates.
+    """Return the predicted collectives of one step, or of one period of local steps.
 
-    In the latter case, traffic inside a worker is predicted per worker and step.
+    For a period, `ledger` covers one step of one worker, so it is multiplied by the number of steps
+    and added to the parameter exchanges.
     """
     predicted_run = predicted.run
     if predicted_run is None or not predicted_run.plan.synchronization.spec.has_independent_workers:

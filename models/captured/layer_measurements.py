@@ -25,16 +25,17 @@ class LayerMeasurements:
     """The peak memory and gradient sizes measured for one layer of a traced PyTorch model.
 
     Fields:
-        is_block: Code outside blocks is never checkpointed, and belongs to the root FSDP unit.
+        is_block: False for code that is never checkpointed and belongs to the root FSDP unit.
         has_backward: Whether any gradient flows through the layer.
         input_bytes: Saved under activation checkpointing.
-        peaks: Candidates for the peak memory [B]. `forward` is on top of what earlier layers saved.
-            The others are on top of what this and earlier layers saved: `backward` has no weight
-            gradients, `accumulating` holds each until it is added to `.grad`, and `allocating`
-            keeps it as `.grad`.
+        peaks: Byte counts whose maximum is the peak memory, on top of the activations saved by
+            earlier layers (for `forward`) or by this and earlier layers (for the three backward
+            cases). `backward` omits weight gradients, `accumulating` holds each until it is added
+            to `.grad`, and `allocating` keeps it as `.grad`.
         gradients: In the order in which they become ready.
         tp_divisible_sizes: Counts that the TP size must divide, by name.
-        reused_layer: Index of the layer that owns the parameters, if the block ran before.
+        reused_layer: For a module that is called again, the index of the layer that owns its
+            parameters.
     """
 
     is_block: bool

@@ -1,8 +1,8 @@
 """The operators of a model that was traced from PyTorch code.
 
 Linear layers, attention, experts and embeddings subclass the built-in operators, so that tensor,
-context and expert parallelism apply to them. They omit the kernels that the capture recorded as
-separate calls.
+context and expert parallelism apply to them. Kernels that were traced as separate calls, such as
+token copies, are left to `CapturedCalls`.
 """
 
 from __future__ import annotations

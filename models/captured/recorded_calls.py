@@ -1,8 +1,8 @@
-"""The work of a recorded PyTorch operator, from its name and its operands' shapes.
+"""The work of a traced PyTorch operator, from its name and its operands' shapes.
 
-GEMMs, convolutions and attention have FLOP. All other operators cost their memory traffic. That is
-a valid cost model for pointwise operators, reductions, norms, pooling, copies and lookups. The rest
-are reported as unmodelled.
+GEMMs, convolutions and attention have FLOP. All other operators cost their memory traffic. Those
+not known to be memory-bound (unlike pointwise operators, reductions, norms, pooling, copies and
+lookups) are also reported as unmodelled.
 
 Limits: a GEMM runs at the rate of the plan's precision, whatever its own dtype.
 """

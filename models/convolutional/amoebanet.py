@@ -1,11 +1,10 @@
 """AmoebaNet-D for ImageNet, as torchgpipe implements it after GPipe.
 
-AmoebaNet-D (L, D) has a stem of one convolution and two reduction cells, and then three groups of
-L / 3 normal cells with a reduction cell between them.
+It has a stem of one convolution and two reduction cells, which halve the resolution. Three equal
+groups of normal cells follow, with a reduction cell between them.
 
-A cell reads the outputs of the two preceding cells. `output_elements` counts both, since torchgpipe
-sends both. A ReLU precedes each convolution and is not in place, so the convolution saves its
-output.
+A cell reads the outputs of the two preceding cells, so `output_elements` counts both. A ReLU
+precedes each convolution and is not in place, so the convolution saves its output.
 
 Source: Real et al., arXiv:1802.01548; kakaobrain/torchgpipe benchmarks/models/amoebanet, whose 3x3
 "max" pooling is an average and whose normal cell concatenates states 0, 3, 4 and 6. Tests compare
@@ -121,10 +120,10 @@ def _build_shift(name: str, feature_map: FeatureMapShape) -> Elementwise:
 
 
 class Genotype(NamedTuple):
-    """The wiring of an AmoebaNet cell: which operation reads which hidden state.
+    """The wiring of an AmoebaNet cell: which operation reads which feature map.
 
-    States 0 and 1 are the two projected inputs. Each pair of steps adds a state, the sum of their
-    results.
+    The feature maps are called states. States 0 and 1 are the cell's inputs. Each pair of `steps`
+    is summed into the next state.
 
     Fields:
         steps: `(input state, operation)`, in pairs.

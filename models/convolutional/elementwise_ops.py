@@ -143,7 +143,7 @@ def build_average_pool(
 ) -> Elementwise:
     """Build an average pooling, which reads the input and writes the output.
 
-    Backward needs no saved tensor; `saves_input` is for the preceding ReLU.
+    Set `saves_input` if a preceding ReLU needs that tensor for its backward.
     """
     bytes_accessed = 2.0 * (input_shape.elements + output_shape.elements)
     return Elementwise(
@@ -170,7 +170,7 @@ def build_auxiliary_gradient_sum(feature_map: FeatureMapShape) -> Elementwise:
 def build_dropout(name: str, feature_map: FeatureMapShape, *, saves_input: bool) -> Elementwise:
     """Build a dropout, which reads and writes once and saves a one-byte mask.
 
-    `saves_input` is for the preceding ReLU.
+    Set `saves_input` if a preceding ReLU needs that tensor for its backward.
     """
     elements = feature_map.elements
     return Elementwise(

@@ -224,7 +224,8 @@ class GoogLeNetModule(NamedTuple):
     """The channels and pooling of one GoogLeNet module, as in table 1 of Szegedy et al.
 
     Fields:
-        channels: Of the 1x1; of the 1x1 reduction and the 3x3, twice; and of the pool projection.
+        channels: Output channels of the six convolutions: 1x1; 1x1 and 3x3; 1x1 and 3x3; 1x1 after
+            pooling.
         pool_size: Window of the stride-2 pooling that follows; 0 for none.
         has_auxiliary: Whether an auxiliary classifier reads the output.
     """

@@ -39,7 +39,7 @@ _KERNEL_SIZE = 3
 
 
 def unet(num_convs: int, channels: int) -> Model:
-    """Build U-Net (B, C) = (`num_convs`, `channels`) for 192 x 192 images."""
+    """Build a U-Net with `num_convs` convolutions per cell and `channels` at the top level."""
     layers: list[Layer] = []
     feature_map, skips = IMAGE_SHAPE, list[FeatureMapShape]()
     for level in range(_DEPTH):
@@ -135,9 +135,9 @@ def _build_conv_block(
 
 
 def _build_downsampling(feature_map: FeatureMapShape, live_skip_elements: int) -> Iterator[Layer]:
-    """Yield the layer that stashes a skip connection, and the pooling after it.
+    """Yield the layer where a skip connection branches off, and the pooling after it.
 
-    Stashing is free in forward. Backward adds the gradients from the decoder and the pooling.
+    That layer is free in forward. Backward adds the gradients from the decoder and the pooling.
     """
     gradient_sum_bytes = 6.0 * feature_map.elements
     stash = Elementwise("skip", 0.0, gradient_sum_bytes, launches=(0, 1), function=Identity())

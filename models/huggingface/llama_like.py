@@ -33,11 +33,11 @@ class LlamaVariant(NamedTuple):
 
     Fields:
         traits: Overrides of `TransformerTraits` fields.
-        defaults: Defaults of its configuration class.
-        dense_ffn_key: Key of the dense blocks' FFN size, if they have their own.
-        full_attention_period: Interval between full-attention blocks; 0 if all are full.
+        defaults: Defaults of its Hugging Face configuration class.
+        dense_ffn_key: Config key of the dense blocks' FFN size, if they have their own.
+        full_attention_period: Every n-th block has full attention; 0 if all do.
         moe_fields: `MoeShape` fields that no config key sets.
-        required_keys: Keys whose default is the dimension of one particular model.
+        required_keys: Config keys that must be set, because their default fits only one model.
     """
 
     traits: Mapping[str, Any] = {}
@@ -212,7 +212,7 @@ def parse_attention_pattern(
 ) -> tuple[TransformerShape, list[list[BlockOverrides]]]:
     """Return the shape with its sliding window, and per-block attention overrides.
 
-    Blocks that differ only in their window stay one kind, whose attention has the mean cost.
+    Blocks that differ only in their window get no overrides: all get the mean attention cost.
     """
     layer_types = parse_layer_types(config, shape.layers, variant.full_attention_period)
     sparse_key = config.resolve_key("index_topk", "index_n_heads", "sparse_attention_config")

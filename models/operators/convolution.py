@@ -68,7 +68,7 @@ class Convolution:
 
     @property
     def stride(self) -> int:
-        """The smallest stride s that satisfies (o - 1) s <= i + 2 p - k < o s."""
+        """The smallest stride that gives the output height from the input, padding and kernel."""
         height, width = self.output_size
         pixels = self.input_elements / self.channels_in
         input_height = round(math.sqrt(pixels * height / width))

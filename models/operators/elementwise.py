@@ -19,14 +19,12 @@ class Elementwise:
     Fields:
         forward_bytes, backward_bytes: Memory traffic of each pass.
         activation_bytes: Saved for backward.
-        mask_bytes: A mask or indices that forward writes and backward reads. They do not scale with
-            the dtype.
-        launches: Kernels in forward and in backward. A pass without kernels is free.
+        mask_bytes: A mask or indices that forward writes and backward reads, whatever the dtype.
+        launches: Number of kernels in forward and in backward. With 0, that pass takes no time.
         scales_with_dtype: False for tensors that are always fp32, such as logits.
-        cast_elements: Output elements that only GEMMs read, and that fused casts therefore write in
-            the quantized format.
-        sliding_window: The input window of each output position, for spatial sharding; None for
-            pointwise operators.
+        cast_elements: Output elements that only GEMMs read. They are written already quantized if
+            `shard.has_fused_casts`.
+        sliding_window: The input window of each output position; None for pointwise operators.
         function: What the operator computes; None if it has no torch implementation.
         temporary_bytes: Allocated only during backward.
     """

@@ -123,7 +123,8 @@ class EmbeddingAllToAll(ParameterFree):
     Gradients travel in the opposite direction.
 
     Fields:
-        elements: Looked up by the GPU with the most tables, for one sample per replica.
+        elements: Embedding elements that the GPU with the most tables sends if each data-parallel
+            rank has one sample.
     """
 
     name: str

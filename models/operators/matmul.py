@@ -19,13 +19,11 @@ class Linear:
         owns_weight: False if the weight is tied to another layer's.
         needs_input_gradient: False if the input is the training sample.
         saves_input: False if another operator saves the same input.
-        casts_input: Whether the layer casts its input even with fused casts, because attention
-            produced it. The cast copy is saved in addition to attention's output.
-        casts_gradient: Whether it casts its output gradient even with fused casts. False if an
-            activation function does that.
-        is_frozen: A frozen layer has no weight gradient and does not save its input.
-        split_sizes: Output features of the projections that this one concatenates, such as Q, K and
-            V.
+        casts_input: Whether the layer must cast its input to FP8 itself, because attention produced
+            it. The copy is saved in addition to attention's output.
+        casts_gradient: False if an activation function can write this layer's output gradient in
+            FP8. Both flags apply if `shard.has_fused_casts`.
+        split_sizes: Output features of each concatenated projection, such as Q, K and V.
         is_unfused: Whether each of those projections runs its own GEMM.
     """
 
@@ -95,10 +93,10 @@ class Linear:
         return (*kernels, memory_kernel(f"{self.name} sum I", bytes_accessed))
 
     def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernels of dA = Xᵀ dY and of the bias gradient.
+        """Return the kernels that compute the weight and bias gradients.
 
-        With fused casts, the kernel that casts dY also reduces it for the bias. A row-parallel
-        layer instead reduces its shard before the all-gather.
+        If `shard.has_fused_casts`, the FP8 cast of the output gradient also computes the bias
+        gradient, except in a row-parallel layer, which sums its shard before the all-gather.
         """
         if self.is_frozen:
             return ()
@@ -136,9 +134,8 @@ def _build_linear_kernels(
     """Return a linear layer's GEMMs, preceded by any casts of their operands.
 
     Args:
-        gemm_shapes: `(rows, columns, inner)` of each GEMM. They share their left operand, except in
-            the
-            input-gradient pass.
+        gemm_shapes: `(rows, columns, inner)` of each GEMM. They share their left operand, unless
+            `direction` is `input`.
         is_gathered: Whether the left operand was all-gathered over the TP group.
     """
     gemms = tuple(

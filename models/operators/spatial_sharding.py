@@ -77,7 +77,8 @@ class SlidingWindow(NamedTuple):
 
     Fields:
         channels: Values read at each input position.
-        num_passes: Dependent passes of the window, which split the channels evenly.
+        num_passes: Times the window slides over the map in sequence, each time reading an equal
+            share of `channels`.
     """
 
     window: Window

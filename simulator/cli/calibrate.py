@@ -185,7 +185,7 @@ def _calibrate_from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out
 
 
 def _save_calibration(calibration: Any, out: Path, base_profile: str | None) -> None:
-    """Print a calibration and write its profile file, which incorporates `base_profile`."""
+    """Print a calibration and save it, backing up `out` unless that is `base_profile`."""
     print_result(calibration.text())
     with report_write(out):
         if out.resolve() != Path(base_profile or "").resolve():

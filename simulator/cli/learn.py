@@ -148,7 +148,7 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
 
 
 def _scheme_variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
-    """Return one variant of `plan` per `--scheme` option, or else `plan` itself."""
+    """Return one variant of `plan` per `--scheme` option; `[plan]` if there is none."""
     import shlex
 
     from rehearsal.simulator.planning.text.overrides import parse_override

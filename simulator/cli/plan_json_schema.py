@@ -57,7 +57,7 @@ def _add_plan_kinds(schema: dict[str, Any], *plan_classes: type[PlanFile]) -> No
 
 
 def _add_aliases(definitions: dict[str, Any]) -> None:
-    """Let the JSON Schema accept each plan key under exactly one of its aliases."""
+    """Let the JSON Schema accept each plan key under its name or one alias, but not both."""
     for key, aliases in ALIASES.items():
         section_name, _, name = key.rpartition(".")
         section = definitions[SECTIONS[section_name].__name__]

@@ -49,7 +49,7 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
 
 
 def _score_files(files: Sequence[Path] | Path, rows: bool) -> Any:
-    """Compare predictions with the measured runs in one or several score files."""
+    """Compare predictions with the measured runs listed in one or several TOML files."""
     # Imported by name, because `calibration` is a layer above `simulator`.
     scoring = import_module("rehearsal.calibration.scoring.score")
     return scoring.score_files([files] if isinstance(files, Path) else files, rows=rows)
@@ -83,7 +83,7 @@ def _score_bundled_files(rows: bool, on: str | None) -> Any:
 
 
 def _format_medians(report: Any) -> str:
-    """Format the median prediction error of each score file, and where the files are."""
+    """Format the median prediction error for each file of measured runs."""
     from rehearsal.simulator.output.reporting.table_formatting import align_columns
 
     heading = ("file", "median", "rows", "measurements")
@@ -105,7 +105,7 @@ def _format_medians(report: Any) -> str:
 
 
 def _summary_cells(file: Any) -> tuple[str, str, str, str]:
-    """Return the name, median error, row count and title of a scored file."""
+    """Return the name, median error, row count and title of a file of measured runs."""
     errors = file.errors
     median, num_rows = (f"{errors.median:.1%}", errors.rows) if errors else ("-", 0)
     return Path(file.file.path).stem, median, str(num_rows), file.file.title

@@ -1,9 +1,8 @@
 """The discrete-event engine, which simulates the op graph on a SimPy clock.
 
-An op starts once its predecessors have ended and its host has launched it, and ends one event
-later. Times are read from the clock instead of being computed ahead, so shared resources can act
-between start and end. A routed message ends when the network delivers it. Kernels slow down while
-their rank communicates or others use their cores.
+An op starts once its predecessors have ended and its host has launched it. Its end time can still
+change while it runs. A message on a simulated network ends when it arrives, and kernels slow down
+while their rank communicates or shares its CPU cores.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ SendFn = Callable[[], Any]  # starts a message and returns the event of its arri
 def simulate_events(graph: OpGraph) -> OpTimes:
     """Simulate an op graph and return each op's ready and end time; -1 if deadlocked.
 
-    If the kernels and messages of each rank are serialized, the step is first simulated without
-    overlap slowdown. That result is exact unless some overlap after all.
+    If each rank's kernels and messages wait for each other, a faster simulation without overlap
+    slowdown runs first. Its result is returned if no kernel overlaps a message.
     """
     overlap = graph.overlap
     if overlap is not None and overlap.is_serialized and overlap.shared_cores == inf:
@@ -81,8 +80,8 @@ class StepSimulation:
         """Prepare to simulate a step.
 
         Args:
-            send_fns: Functions that send the message of each routed op. The graph's times for these
-                ops only determine when the send starts.
+            send_fns: By op index, the function that sends the op's message over the simulated
+                network. It is called when the op would otherwise end.
             on_complete: Called when the last op has ended.
         """
         self.clock = clock

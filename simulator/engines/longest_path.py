@@ -1,12 +1,10 @@
-"""The analytical engine, which computes the exact longest path without a clock.
+"""The analytical engine, which computes op times as longest paths in the op graph.
 
-Ops are visited in a topological order that respects each rank's launch order. No resources are
-shared, so any such order gives the same result and can be reused for other timings.
+If no message slows a kernel, one pass over the ops in topological order suffices, and that order is
+reused for other timings.
 
-With overlap slowdown, ops must be finished in time order, which needs a heap and takes three times
-as long. If the ops of each rank are serialized, the engine thus first checks whether any kernel
-overlaps a message at all. The heap also handles graphs in which an op waits for one that its host
-launches later.
+Otherwise ops are finished in time order with a heap, which takes three times as long. The heap also
+handles graphs in which an op waits for one that its host launches later.
 """
 
 from __future__ import annotations
@@ -28,11 +26,10 @@ TimeInterval = tuple[Seconds, Seconds]
 class MessageIntervals:
     """The time intervals in which each rank communicates, and the kernel delay they cause.
 
-    A kernel's end is first computed from the messages known at its start, and is final once no
-    other message has started before it. Work w that starts at t and is slowed by x = κ · compute
-    fraction ends at
+    A kernel's end is first computed from the messages known at its start, and recomputed if another
+    starts before that end. With x = slowdown · compute_fraction, an op is delayed by
 
-        t + w + x / (1 + x) · (time of [t, end] within the rank's intervals)
+        x / (1 + x) · (its running time within the rank's intervals)
 
     Fields:
         changed_ranks: Ranks with a new message since the last call of `overlap_delay`.

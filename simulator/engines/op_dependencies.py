@@ -23,14 +23,13 @@ class Dependencies(NamedTuple):
     """The predecessors, successors and ranks of each op, with stream order as edges.
 
     Fields:
-        successors: Ops that wait for each op. Stream order needs no edges as long as each op of a
-            rank waits for the previous one, as with synchronous sends.
+        successors: Ops that wait for each op. Stream-order edges are omitted where they are
+            redundant.
         ops_by_rank: The ops of each rank in launch order.
         is_compute: Whether each op is on the compute stream.
-        is_serialized: Whether, wherever a rank switches between kernel and message, the second op
-            waits for the first.
-        message_bursts: Consecutive messages that need not wait for each other. Listed only if
-            `is_serialized`.
+        is_serialized: Whether each message waits for a kernel launched just before it on its rank,
+            and vice versa.
+        message_bursts: Runs of consecutive messages of a rank; empty unless `is_serialized`.
         topological_order: See `OpGraph`.
     """
 

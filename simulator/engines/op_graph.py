@@ -1,18 +1,16 @@
-"""The op graph: op dependencies and durations as flat lists, which both engines read.
+"""The op graph: op dependencies and durations as flat lists, which the engines read.
 
-Both engines solve the same recurrence. For op i on the ranks R(i):
+The analytical engine and the event engine both compute, for each op:
 
-    ready_i = latest end of its predecessors (stream order and its dependencies)
-    host_i  = latest host free time over R(i), and ready_i if the op blocks the host
-    end_i   = max(ready_i + device_time_i, host_i + end_if_idle_i)
+    ready      = latest end of its predecessors, including stream order
+    host_start = when all its hosts are free; at least ready if it blocks them
+    end        = max(ready + device_time, host_start + end_if_idle)
 
-Each host in R(i) is then free host_time_i later. That counts from host_i if the op blocks it, and
-otherwise from its own free time: it does not wait for other ranks.
+Launching occupies each host for `host_time`. A host waits for other ranks only if the op blocks it.
 
-With an `OverlapModel`, kernels start at max(ready_i, host_i) and run at 1 / (1 + κ) of their rate
-while any message on another stream of their rank is in flight. If devices are threads that share C
-cores, of which messages use D, then k > C - D running kernels slow down further to (C - D) / k.
-Only the event engine models shared resources.
+With an `OverlapModel`, kernels run at 1 / (1 + slowdown) of their rate while a message of their
+rank is in flight. In the event engine, ranks that are CPU threads also share evenly the cores that
+messages leave free.
 """
 
 from __future__ import annotations
@@ -37,14 +35,13 @@ class OverlapModel(NamedTuple):
     one op are assumed to be evenly mixed, so the op is slowed in proportion to its kernels.
 
     Limits: kernels do not slow messages. In a launch-bound op, the gaps between kernels absorb the
-    slowdown. A folded op carries less detail than its parts, so folding changes results by a
-    fraction of a percent.
+    slowdown. Merging several ops into one changes results by a fraction of a percent.
 
     Fields:
-        slowdown: κ.
+        slowdown: Relative increase of kernel time while a message is in flight.
         compute_fraction: Fraction of each op's device time that overlap slows.
-        is_message: Whether each op slows the kernels of its ranks. Pushes and pulls do not, because
-            they run on copy engines.
+        is_message: Whether each op slows the kernels of its ranks. Parameter-server transfers run
+            on copy engines and do not.
         shared_cores: CPU cores that all ranks share; infinite for dedicated devices.
         is_serialized, message_bursts: See `Dependencies`.
     """
@@ -117,7 +114,7 @@ def build_op_graph(
 ) -> OpGraph:
     """Build a workload's op dependency graph with durations; stream order becomes edges.
 
-    `slowdown` is the overlap slowdown κ of kernels.
+    `slowdown` is the relative increase of kernel time during communication.
     """
     workload_order = get_workload_order(workload)
     dependencies = workload_order.dependencies

@@ -44,7 +44,7 @@ class NetworkTenant:
     """A job that uses the shared network: its op graph and the traffic of its ops.
 
     Fields:
-        is_exact: If false, only the links with the worst collisions are simulated.
+        is_exact: If false, only the most congested links are simulated.
     """
 
     graph: OpGraph

@@ -85,10 +85,11 @@ def dispatch_dtype_bytes(precision: str) -> Bytes | None:
 
 
 def num_cast_reads(kernels: str | None) -> int:
-    """Return how many times the FP8 cast reads a GEMM operand.
+    """Return how many times the cast to FP8 reads a GEMM operand from memory.
 
-    torch.compile computes the amax in the kernel that produces the operand. Transformer Engine and
-    Flax also cast there, with a delayed scale (google/flax, `fp8_ops.py`; the others from memory).
+    Eager kernels read it twice: for its largest magnitude (amax) and for the cast. torch.compile
+    computes the amax in the kernel that produces the operand. Transformer Engine and Flax also cast
+    there (google/flax, `fp8_ops.py`; the others from memory).
     """
     return {"engine": 0, "xla": 0, "compiled": 1}.get(kernels or "", 2)
 

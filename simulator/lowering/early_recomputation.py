@@ -1,9 +1,9 @@
 """GPipe-style activation recomputation: start it early, or skip it for one micro-batch.
 
-Recomputation has no dependency on other ranks, so a stage can run it while it waits for its output
-gradient. One micro-batch may keep its activations. In GPipe, which runs the backward passes in
-reverse order, that is the last one. The schedules here keep the forward order, so it is the first
-one. Time and memory are the same.
+Recomputation does not depend on other ranks, so a stage can run it while it waits for its output
+gradient. One micro-batch may also keep its activations and skip recomputation. GPipe picks the last
+one, because it runs backward passes in reverse order. The schedules here run them in forward order
+and pick the first, with the same time and memory.
 
 Limits: backward passes that overlap with gradient reduction use ordinary recomputation. With a
 split backward pass, the activations of the saved micro-batch are counted until the input-gradient

@@ -1,9 +1,9 @@
 """Expand (unfold) a workload with one rank per pipeline stage to one rank per GPU.
 
-Lowering emits one rank per pipeline stage, because the tensor- and data-parallel ranks of a stage
-run in lockstep. Unfolding expands them, and turns inline messages into ops that all ranks of a
-process group start together. It is needed when noise, stragglers or failures break the symmetry.
-Otherwise it must not change any result.
+The tensor- and data-parallel ranks of a stage run in lockstep, so the original (folded) workload
+simulates only one of them. Noise, stragglers and failures break that symmetry and need every rank.
+Unfolding also turns each message between kernels into an op that all ranks of its process group
+start together. It must not change the results of a symmetric run.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Split messages out of kernel sequences into separate ops, for network routing.
 
 On shared links it matters which rank sends, and when. Each message op gets a kernel sequence that
-is unique to its ranks, so it can have its own timing and route. The simulated ranks do not change.
+is unique to its ranks, so it can have its own timing and route.
 
-Repeats, such as the identical layers of a pass, are either unrolled or merged. Merging turns n ×
-(kernels, message) into n × kernels followed by n × message. These two ops replace 2 n ops and keep
-the same GPU and link utilization.
+A `Repeat` with messages, such as n identical layers, is either unrolled into 2 n ops or merged into
+two: one runs the kernels n times, the next sends the message n times. Merging keeps the GPU and
+link utilization the same.
 """
 
 from __future__ import annotations

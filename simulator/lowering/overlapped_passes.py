@@ -72,8 +72,8 @@ class PassChunker:
     """Splits a forward or backward pass into chunks that each end with communication.
 
     Fields:
-        kernels, messages: Contents of the open chunk.
-        deferred_kernels: Weight gradients to overlap with the next messages.
+        kernels, messages: Contents of the chunk being built.
+        deferred_kernels: Weight-gradient kernels to overlap with the next messages.
     """
 
     phase: Phase

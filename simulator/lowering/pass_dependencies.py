@@ -1,8 +1,8 @@
 """Dependencies between the passes of a schedule, independent of the model.
 
-Most passes are compute-only: they compute and send their output to the next stage. A run of them is
-emitted as one entry. Its ops are the same for all models, so they are expanded only when the op
-table is not cached.
+Most passes only compute and send their output to an adjacent stage. Consecutive ones are stored as
+one `ComputeOnlyPasses`. Their dependencies are the same for all models, so they are expanded to ops
+only if the `OpTable` is not cached.
 """
 
 from __future__ import annotations
@@ -96,9 +96,9 @@ class PassGraph:
 
 
 class OpIndices(dict[Hashable, int]):
-    """Maps op keys to op indices.
+    """Maps the dependency key of each op to its index in the workload.
 
-    `end_by_pass` holds the index after each compute-only pass and its send.
+    `end_by_pass` maps a compute-only pass to one past the index of its last op.
     """
 
     def __init__(self) -> None:

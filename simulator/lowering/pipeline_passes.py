@@ -39,9 +39,8 @@ class StepContext(NamedTuple):
     """The plan, stages, schedule and caches needed to emit the ops of one training step.
 
     Fields:
-        allows_compute_only: True if there are neither overlapped pairs nor model-parallel dense
-            layers.
-        send_cache: Send messages by rank pair, direction and boundary layer.
+        allows_compute_only: Whether passes may be emitted in bulk as `ComputeOnlyPasses`.
+        send_cache: Send messages by rank pair, direction and the layer before the stage boundary.
     """
 
     plan: ResolvedPlan

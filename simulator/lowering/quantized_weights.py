@@ -1,7 +1,7 @@
 """Block-scaled weight copies that Transformer Engine caches during a step.
 
-Blocks run along the GEMM's reduction dimension, so the forward and the backward pass each need
-their own copy. torchao quantizes at every use and caches nothing.
+The weights that share a scale lie along the GEMM's reduction dimension. It differs between the
+forward and the backward pass, so each needs its own copy. torchao caches nothing.
 
 Limits: the copies are spread evenly over all parameters. Parameters stored only in low precision
 (`--fp8-param-gather`) are not modelled.

@@ -15,7 +15,7 @@ def balance_stages(
 ) -> tuple[int, ...]:
     """Return the blocks per stage that minimize the time of the slowest stage.
 
-    Dynamic programming finds the best contiguous partition:
+    Dynamic programming finds T(k, j), that minimum for the first j blocks on k stages:
 
         T(k, j) = min over i < j of max(T(k - 1, i), time of blocks i … j - 1)
 

@@ -61,10 +61,10 @@ _PASS_NAMES: dict[PassKind, str] = {
 
 
 def build_profiled_pass(plan: ResolvedPlan, stage: PipelineStage, kind: PassKind) -> KernelSequence:
-    """Build a pass from the profiled times in the plan's `stage_times`.
+    """Build a forward or backward pass from the profiled times in `plan.stage_times`.
 
-    A rank's time is split evenly across its virtual stages. The plan does not say which rank is the
-    slowest, so the middle one is assumed.
+    A rank's time is split evenly across its virtual stages. The slowdown factor
+    `stage_times.slowest` is applied to the middle rank, because the plan names no rank.
     """
     stage_times = plan.stage_times
     assert stage_times is not None
@@ -90,9 +90,9 @@ class LoweredStage:
     Fields:
         ranks: Pipeline ranks that hold the stage, each for its own micro-batches.
         sequences: The kernels of one micro-batch, by pass kind.
-        forward_prologue: Items before the first layer's forward pass.
-        backward_prologue: Items before the last layer's backward pass.
-        layer_passes: `(passes, count)` for each run of identical layers.
+        forward_prologue, backward_prologue: Work that starts the pass, such as all-gathering a
+            received tensor.
+        layer_passes: `(passes, count)` for each group of consecutive identical layers.
         num_params, grad_bytes: Per tensor-parallel rank.
         num_expert_params: The expert-parallel subset of `num_params`.
         dense_chunks: The model-parallel dense layers after the stage, if any.

@@ -69,14 +69,13 @@ def build_cluster_graph(
 ) -> ClusterGraph | RoutedNetwork | None:
     """Build the topology graph of all GPUs, or return None if the plan sets no topology.
 
-    The endpoints are GPUs, numbered node by node. If each node has one GPU, or the topology is
-    rail-optimized, the inter-node network is the whole graph. Any unused hosts follow the plan's
-    own.
+    The endpoints are GPUs, numbered node by node. With one GPU per node or a rail-optimized
+    topology, the inter-node network is the whole graph.
 
     Args:
         bandwidths: Defaults to the data sheet values.
         seed: Seed of the path hash for ECMP routing.
-        include_unused_hosts: Whether hosts without a worker also send traffic.
+        include_unused_hosts: Whether to include, after the plan's nodes, the network's other hosts.
 
     Raises:
         GraphError: If the plan describes no valid graph.
@@ -212,7 +211,7 @@ def _max_ports_per_host(network: Network) -> int:
 
 
 def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: int) -> NodeGraph:
-    """Build the intra-node graph; each network cable adds a port's bandwidth."""
+    """Build the intra-node graph, with the NIC bandwidth multiplied by `num_ports`."""
     section = cluster.node or NodeSection()
     num_nics = cluster.network.adapters_per_node if cluster.network else 0
     topology_file = cluster.read_topology_file() if cluster.node else None

@@ -12,10 +12,9 @@ from rehearsal.simulator.planning.tables.section_registry import (
 def resolve_gradient_precision(
     training: TrainingSection, batch: BatchSection, parallelism: ParallelismSection
 ) -> TrainingSection:
-    """Use fp32 gradients in bf16 training only if they are accumulated or reduced.
+    """Default to fp32 gradients with gradient accumulation, DP or CP, and to bf16 otherwise.
 
-    Accumulation needs more precision than a single backward pass. Plans that name a library keep
-    that library's default.
+    Applies only to bf16 plans with `framework = "megatron"` that name no library.
     """
     is_unset = "gradient_precision" not in training.model_fields_set
     is_megatron = training.framework == "megatron" and training.library is None

@@ -1,7 +1,7 @@
 """Choose a micro-batch size for plans that do not set one.
 
 Limits: a pipeline gets at least four micro-batches per rank, which keeps the bubble below a quarter
-of the compute time. Other counts are not tried for speed.
+of the compute time. Sizes are not compared by step time.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
 
 
 def with_moe_dispatcher(sections: dict[str, Any]) -> dict[str, Any]:
-    """Set `expert_neighbours` for DeepEP, which sends a token once to each node."""
+    """With DeepEP, default `expert_neighbours` to the expert-parallel ranks per node."""
     training, parallelism, cluster = map(sections.get, ("training", "parallelism", "cluster"))
     if (
         not isinstance(training, TrainingSection)

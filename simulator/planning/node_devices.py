@@ -99,11 +99,13 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
 
 
 def with_smallest_devices(worker_plan: Plan, cluster: ClusterSection) -> Plan:
-    """Give each node of a model replica the smallest-memory GPU found at its position.
+    """Return a worker's plan with the GPU types that limit its memory in a mixed cluster.
+
+    Node i gets the type with the least memory among the i-th nodes of all workers.
 
     Args:
-        worker_plan: The plan of one worker (model replica), on identical nodes.
-        cluster: The cluster of all workers, which occupy consecutive nodes.
+        worker_plan: The plan of one worker (model replica).
+        cluster: The cluster of all workers, on consecutive nodes.
     """
     names, nodes_per_worker = node_device_names(cluster), worker_plan.cluster.nodes
     memory_by_device = {name: build_device(cluster, name).memory for name in set(names)}

@@ -1,8 +1,8 @@
 """Select the calibration profile of a plan.
 
-A profile file that holds only link fits changes only the plan's links. Kernel times still come from
-the profile of the plan's device, whichever device profile the file names as its base. The same
-applies to a profile that was calibrated on runs of another device.
+A profile file may extend the built-in profile of another device than the plan's. If it adds only
+link measurements, or a calibration on another device, these are applied on top of the profile of
+the plan's own device.
 """
 
 from __future__ import annotations

@@ -25,13 +25,12 @@ from rehearsal.topologies.profile import Profile
 class ResolvedPlan:
     """A plan with defaults chosen and its model, cluster and calibration profile built.
 
-    `resolve_plan` creates one. It is not a `Plan`, so mypy rejects a plan that skipped this step.
-    The sections and derived values have the same names as on `Plan`.
+    `resolve_plan` creates one. Its sections and derived values are named as on `Plan`.
 
     Fields:
-        source: The plan with the chosen values, which still count as unset. `source.replace`
-            drops them, so its result must be resolved again.
-        profile: The calibration constants, with the hardware, software and site layers applied.
+        source: The `Plan` with the chosen defaults filled in. `source.replace` discards those
+            defaults, so its result must be resolved again.
+        profile: The calibration constants for the plan's hardware, software and site.
         explicit_profile: The profile that the caller passed in place of the plan's own. It also
             applies to plans derived from this one, such as a worker's.
     """

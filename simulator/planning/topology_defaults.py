@@ -93,7 +93,9 @@ def smallest_fat_tree_radix(num_nodes: int) -> int:
 
 
 def balanced_dragonfly(num_nodes: int) -> dict[str, int]:
-    """Return the smallest full dragonfly with a = 2 p = 2 h that fits the nodes.
+    """Return the parameters of the smallest balanced dragonfly that fits the nodes.
+
+    It has g groups of a routers, each with p hosts and h global links; a = 2 p = 2 h.
 
     Source: Kim et al., Technology-driven, highly-scalable dragonfly topology, ISCA
         2008, from memory.

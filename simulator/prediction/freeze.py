@@ -18,9 +18,9 @@ def freeze_plan(
 ) -> ResolvedPlan:
     """Build a plan's model, cluster and calibration profile without choosing any defaults.
 
-    This is only right for a plan whose choices were made elsewhere: a search candidate, or a
-    variant that must keep those of a resolved plan. A user's plan needs `resolve_plan`.
-    `tests/test_architecture.py` lists the modules that may call this.
+    Use it only if micro-batch size, ZeRO stage and recomputation are already decided, as for a
+    search candidate. A user's plan needs `resolve_plan`. `tests/test_architecture.py` lists the
+    modules that may call this.
 
     Args:
         profile: Replaces the plan's own profile.

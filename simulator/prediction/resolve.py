@@ -1,17 +1,16 @@
 """Choose the micro-batch size, ZeRO stage and recomputation that a plan leaves unset.
 
-A plan without `batch.micro` gets the fastest candidate that fits without the verdict "OOM RISK". If
-there is none, it gets the fastest that fits at all. The candidates are:
+A plan without `batch.micro` gets the fastest candidate that fits in memory with a margin for the
+prediction error or, failing that, the fastest that fits at all. The candidates are:
 
-* Every micro-batch size. The largest is not always the fastest: it means a larger
-  pipeline bubble, for example.
-* Without a library, replicated model states or sharded ones: ZeRO-3 within each node
+* Every micro-batch size. The largest may be slower, as it enlarges the pipeline bubble.
+* Without `training.library`, replicated or sharded model states: ZeRO-3 within each node
   (HSDP) or across all replicas, or ZeRO-1 with a pipeline, as in Megatron-LM.
-* With a library, no recomputation or full recomputation.
+* With `training.library`, no recomputation or full recomputation.
 
-The candidates do not depend on the GPU, so more memory cannot make a safe step slower. Small jobs
-are the exception. A job that fits in 16 GiB at its largest micro-batch keeps that size. One that
-does so at its smallest is sharded or recomputed only if it would otherwise run out of memory.
+The candidates do not depend on the GPU, so more memory cannot lead to a slower safe choice. Small
+jobs are the exception. One that fits in 16 GiB at its largest micro-batch keeps that size. One that
+does so at its smallest is sharded or recomputed only to avoid OOM.
 
 If `batch.micro` is set, only recomputation is automatic. On GPUs without FP8, libraries recompute
 all blocks if the job would otherwise not fit, as published runs did.

@@ -1,9 +1,9 @@
 """Reject valid plans that would take too long to simulate, before starting.
 
-Most of a prediction is independent of the job's size, because identical layers, replicas and
-micro-batches are simulated once. This module estimates the cost of the rest from the plan alone,
-and other modules check what only they know. Each rate is the lowest that was measured, report
-included, with CPython 3.11 on a server core. A rejected plan is therefore certain to be slow.
+Identical layers, replicas and micro-batches are mostly simulated once. This module estimates, from
+the plan alone, the CPU time and memory of the work that does grow with the job. Each cost constant
+is the lowest measured with CPython 3.11 on a server core, report included, so a rejected plan is
+certain to be slow.
 """
 
 from __future__ import annotations

@@ -231,7 +231,7 @@ def _iter_explicit_keys(section: Any, path: tuple[str | int, ...] = ()) -> Itera
 def _is_quick_to_predict(plan: ResolvedPlan) -> bool:
     """Return whether a prediction takes about a tenth of a second or less.
 
-    Sizes decide instead of a clock, so a plan always gets the same notes.
+    It judges by the plan's size instead of timing a run, so the answer is deterministic.
     """
     parallelism, num_blocks = plan.parallelism, plan.built_model.num_blocks
     passes_per_microbatch = parallelism.num_stages

@@ -1,12 +1,12 @@
 """Select the algorithm and protocol of a collective and estimate its time.
 
-A library predicts the time of each algorithm and protocol and runs the fastest. With `auto`, NVIDIA
-GPUs follow NCCL's tuning model and AMD GPUs follow RCCL's. The selection is timed with the
-profile's link fits if they cover it, and otherwise with NCCL's estimate. MPI uses a lookup table.
-Other devices run the fastest algorithm by the link fits.
+With `auto`, NVIDIA GPUs run what NCCL's tuner predicts to be fastest, and AMD GPUs follow RCCL's
+tuner. The choice is timed with the calibrated link latency and bandwidth if they cover it, and
+otherwise with NCCL's estimate. MPI selects from a lookup table. Other devices run whichever
+algorithm is fastest on the calibrated links.
 
-Sizes are in bytes, in NCCL's convention for the pattern. Times may be NumPy arrays with one entry
-per profile of a calibration fit.
+Sizes are in bytes, in NCCL's convention for the pattern. During calibration, times may be NumPy
+arrays with one entry per candidate profile.
 """
 
 from __future__ import annotations
@@ -150,9 +150,9 @@ def select_algorithm_on_topology(
 ) -> str:
     """Return the algorithm that a collective uses on an explicit network topology.
 
-    A library sees nodes and NICs but not the links between them, so behind switches it selects what
-    it would on a non-blocking network. No library targets hosts that forward traffic. There `auto`
-    selects a ring, which sends only to neighbours, or a binomial tree if that is faster.
+    With switches, the choice is the same as on a non-blocking network, because libraries such as
+    NCCL cannot see the links between nodes. Without switches, hosts forward traffic, and `auto`
+    selects the faster of a ring and a binomial tree.
 
     Raises:
         ValueError: No allowed algorithm supports the group.
@@ -185,9 +185,9 @@ def selected_algorithm_time(
 def _candidate_estimates(
     pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
 ) -> list[CollectiveEstimate]:
-    """Return a collective's time by each allowed algorithm; for `auto`, by NCCL's choice.
+    """Return a collective's estimates for the named algorithm, or the library's choice.
 
-    A platform that offers none of NCCL's algorithms runs another library.
+    If none of NCCL's algorithms applies, return closed-form estimates of all allowed ones.
     """
     if allowed.algorithm == AUTO_ALGORITHM and group.backend:
         num_ranks, num_nodes = group.num_ranks, group.num_nodes
@@ -322,8 +322,9 @@ def _tree_nic_time(size: Bytes, group: CommGroup) -> Seconds:
 def _is_calibrated(algorithm: str, protocol: str, group: CommGroup) -> bool:
     """Return whether the link was calibrated for this collective algorithm and protocol.
 
-    A protocol that lists algorithms was fitted on those, and any other on rings. A link with one
-    protocol was measured with large messages only, and a link with several at all sizes.
+    A protocol's calibration covers the algorithms that it lists, or the ring if it lists none. If
+    several ring protocols were calibrated, the measurements span all message sizes and cover any
+    protocol.
     """
     if not group.protocol_params:
         return algorithm == "ring" and protocol == "simple"

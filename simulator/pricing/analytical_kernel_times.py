@@ -78,8 +78,8 @@ class DeviceRates:
     def uses_cuda_cores(self) -> bool:
         """Whether GEMMs in the plan's dtype run without tensor cores.
 
-        Tensor cores reach 8 times the fp32 peak on data-centre GPUs and twice on GeForce. Packed
-        fp16 without tensor cores also reaches twice, so a listed tf32 peak decides.
+        Twice the fp32 peak can mean GeForce tensor cores or packed fp16 on CUDA cores. It counts as
+        tensor cores only if the device lists a tf32 peak.
         """
         peaks = self.device.peak
         packing = 1 if "tf32" in peaks else _HALF2_PACKING
@@ -101,8 +101,8 @@ class DeviceRates:
     def exp_rate(self) -> PerSecond:
         """The exponentials per second of all special function units.
 
-        An SM has 16 such units. It has 64 fp32 lanes up to the A100 and 128 since, each doing 2
-        FLOP per cycle. A device without an fp32 peak is assumed to hide them.
+        The rate follows from the fp32 peak: an SM has 16 such units, and 64 fp32 lanes (128 after
+        the A100) that each do 2 FLOP per cycle. It is infinite if the device lists no fp32 peak.
 
         Source: NVIDIA, CUDA C++ Programming Guide, throughput of native arithmetic.
         """

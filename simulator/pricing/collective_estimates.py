@@ -70,10 +70,10 @@ _MAX_PAIRWISE_RANKS = 256  # larger groups use the closed form
 
 
 class _RoundLoad(NamedTuple):
-    """The busiest ports' traffic in one round of a collective, as fractions of the buffer.
+    """The heaviest traffic in one round of a collective, as fractions of the buffer.
 
     Fields:
-        port: All traffic of the busiest rank.
+        port: Intra-node and inter-node traffic of the busiest rank.
         nic, node: Inter-node traffic of the busiest NIC and the busiest node.
         root: Inter-node traffic of the busiest rank; 0 if all ranks send equally.
     """
@@ -87,14 +87,13 @@ class _RoundLoad(NamedTuple):
 def nic_bound_time(
     algorithm: CollectiveAlgorithm, size: Bytes, group: CommGroup, options: CollectiveOptions
 ) -> Seconds:
-    """Return the bandwidth term of a collective whose ranks share their node's NICs.
+    """Return a collective's transfer time, without latency, when its ranks share NICs.
 
-    T = S · Σ over rounds of max(port / fabric, NIC / its rate, node / all NICs, root / its fraction
-    of a NIC that the roots of other groups also use)
+    T = `size` · Σ over rounds of max(load / bandwidth), over the four loads in `_RoundLoad`
 
-    The closed forms give every rank the bandwidth of a ring, which leaves each node once. Most
-    other algorithms send from all ranks of a node at once. The result is 0 if the closed form
-    already accounts for that.
+    The cost formulas assume a ring, in which one rank per node sends to another node. In most other
+    algorithms all ranks of a node do so at once. Returns 0 if the algorithm's formula already
+    accounts for that.
 
     Limits: ranks fill nodes in order, and rounds do not overlap. The uneven rounds of a pairwise
     all-to-all do not contend with other groups for a single NIC.
@@ -277,9 +276,9 @@ def uses_gloo(cluster: Cluster) -> bool:
 def default_algorithm(pattern: CollectivePattern, cluster: Cluster, profile: Profile) -> str:
     """Return the algorithm that a collective uses unless the plan names one.
 
-    This is `auto` if the library's selection is modelled. Otherwise it is a ring, as in NCCL before
-    Volta, in gloo, and along each axis of a TPU torus. Gloo broadcasts full buffers down a binomial
-    tree, and NCCL along a chain.
+    Gloo broadcasts down a binomial tree, and NCCL broadcasts and reduces along a chain. Other
+    collectives use `auto` if the library's selection is modelled or no ring algorithm exists. The
+    rest use a ring, as in NCCL before Volta, in gloo and on TPUs.
 
     Source: pytorch/gloo 3bc68391, gloo/broadcast.cc; NVIDIA/nccl v2.30.7 (73cf1122),
         src/device/broadcast.h.

@@ -1,7 +1,7 @@
 """The cost model, which estimates the time of kernels and messages on a cluster.
 
-A `CostModel` holds a plan's device, links and profile. It times every kernel and message with the
-closed-form formulas and composes the results in order. Both engines use these timings.
+A `CostModel` holds a training plan's cluster and calibration profile. It times each kernel and
+message, and combines these times into the timing of a sequence.
 """
 
 from __future__ import annotations

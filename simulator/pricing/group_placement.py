@@ -45,10 +45,10 @@ class ProtocolParams:
     """The latencies and bandwidth of a process group under one protocol, such as LL128.
 
     Fields:
-        algorithms: Algorithms that it serves; empty for all that need no reducing switch.
-        base_latency: Fixed time of a collective, in addition to its steps.
-        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
-        cross_switch_efficiency: Fraction of the bandwidth that is left between switches.
+        algorithms: Supported algorithms; empty for all that do not reduce in the switch.
+        base_latency: Fixed startup time of a collective.
+        bandwidth: The group's bandwidth on the slowest link of its ring.
+        cross_switch_efficiency: Fraction of `bandwidth` available between switches.
         local_copy_ratio: Time to copy a rank's own shard, relative to sending it.
     """
 
@@ -110,12 +110,12 @@ class NicBandwidths(NamedTuple):
     """The bandwidths that a node's NICs give one process group, per direction.
 
     Fields:
-        per_node: For all of the group's ranks on the node.
+        per_node: Total for the group's ranks on the node.
         per_rank: For one rank, through its own NICs.
-        num_nics: The group's fraction of the node's NICs.
-        fabric: For one rank within the node, which includes its traffic to the NICs.
+        num_nics: The group's share of the node's NICs; may be fractional.
+        fabric: For a rank's intra-node link, which also carries its traffic to the NICs.
         p2p: For one point-to-point message, while all groups send theirs.
-        lockstep: For one rank, while the same rank of every group sends.
+        lockstep: For one rank, while the same rank of every other group sends too.
     """
 
     per_node: BytesPerSecond
@@ -131,11 +131,11 @@ class CommGroup:
     """A process group with the latencies and bandwidth of its default protocol.
 
     Fields:
-        base_latency: Fixed time of a collective, in addition to its steps.
-        hop_latency: Latency of one step, averaged over the ring's hops.
-        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
-        nccl_topology: What NCCL sees of the group; None if another library runs.
-        protocol_params: One entry per protocol; empty if the fields above suffice.
+        base_latency: Fixed startup time of a collective.
+        hop_latency: Latency between neighbouring ranks, averaged over the ring.
+        bandwidth: The group's bandwidth on the slowest link of its ring.
+        nccl_topology: Input of NCCL's algorithm selection; None for other libraries.
+        protocol_params: One entry per protocol; empty if only the default is modelled.
         backend: MPI library that runs the collectives; empty for the device's library.
         nics: None if the group stays in a node, or if `bandwidth` already accounts for all ranks
             sending at once.
@@ -287,8 +287,8 @@ def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> 
 def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
     """Scale the hop latency of a TPU torus, whose rings run on all axes at once.
 
-    Bidirectional rings on a axes take Σ|Xᵢ| / 2 hops, or a n^(1/a) / 2 if the axes are equal. That
-    latency is spread over the n - 1 steps of a single ring.
+    For n ranks on d equally long axes, bidirectional rings take d · n^(1/d) / 2 hops. That latency
+    is spread over the n - 1 steps of a single ring.
 
     Source: jax-ml/scaling-book, sharding.md @0819a7d.
     """
@@ -373,8 +373,8 @@ def compute_node_spread(
 ) -> NodeSpread:
     """Return how the worst-placed process group of a mesh axis is spread over nodes.
 
-    A block of ranks that neither fills whole nodes nor divides one straddles a node boundary
-    somewhere. A node may then have such a block at both ends.
+    Interleaved groups occupy `group_size * stride` consecutive ranks. If such ranges do not align
+    with nodes, two of them may cross a node's boundaries, which doubles `num_flows`.
     """
     tp, pp, ranks_per_stage = dims.tensor, dims.pipeline, dims.ranks_per_stage
     if axis == "model" and not dims.is_pp_before_dp:

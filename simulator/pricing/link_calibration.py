@@ -23,9 +23,9 @@ _GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without th
 def get_link_fit(link: Link, profile: Profile) -> LinkFit:
     """Return a link's calibrated latencies and efficiency, or those of its data sheet.
 
-    A data sheet gives the wire latency. The library's overhead between nodes is taken from a fitted
-    link of the same kind, or else from NCCL's model. If a plan overrides the latency, the fit's
-    times shift by the difference.
+    An uncalibrated RDMA link borrows the latencies of a calibrated one, because data sheets omit
+    the library's overhead. If a plan overrides the link's latency, the calibrated latencies shift
+    by the difference.
     """
     calibrated_fit = profile.links.get(_fit_name(link, profile))
     if (
@@ -50,7 +50,7 @@ def get_link_fit(link: Link, profile: Profile) -> LinkFit:
 
 
 def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
-    """Reduce a link's benchmarked efficiency to what the site achieves in training."""
+    """Reduce a link's benchmarked efficiency to what the cluster achieves in training."""
     slowdown = profile.fabric_slowdown
     if link.kind in RDMA_KINDS:
         # A site's losses were fitted on fast networks; a slow one nears its line rate.
@@ -104,7 +104,7 @@ def nic_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
 def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
 
-    Such a fit also replaces the catalogue's limit for NCCL over TCP.
+    If the calibration states a NIC count, the link's `collective_rate` limit is also lifted.
     """
     fit = profile.links.get(cluster.network.name)
     if fit is None or fit.nics == inf:
@@ -121,9 +121,8 @@ def host_bandwidth_limit(
 ) -> BytesPerSecond:
     """Return the rate at which a node can send or receive, however fast its links.
 
-    Over TCP, collectives with several GPUs per node stay below the line rate, and those with one
-    GPU per node do not (NVIDIA/nccl#209). NCCL has threads per NIC, so each NIC is assumed to reach
-    the rate of the single NIC in published runs.
+    Over TCP, collectives on nodes with several GPUs stay below the line rate (NVIDIA/nccl#209).
+    NCCL has threads per NIC, so this limit, `collective_rate`, is assumed to apply to each NIC.
 
     Args:
         is_collective: False for point-to-point messages and parameter servers.
@@ -176,8 +175,8 @@ def usable_link_fraction(link: Link, num_ranks: Count) -> Ratio:
 def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:
     """Shift a link's calibrated latencies by the plan's override of the link latency.
 
-    On a stream, the messages of a collective are pipelined without waiting for their arrival. The
-    latency is then paid at the start instead of in every step.
+    If `fitted.waits` is nonzero, a collective pipelines its messages and pays the link latency only
+    that many times, instead of in every step.
     """
     if not link.latency_offset and not fitted.waits:
         return fitted

@@ -1,10 +1,10 @@
-"""Scale kernel times to the single-device step time that a plan reports.
+"""Scale kernel times to match a single-device step time that the user measured.
 
-The measured time is distributed over layers and passes in proportion to their estimates. Only the
-total must be right, and only the scaling is left to predict.
+All estimated kernel times are multiplied by one factor, so that only the cost of adding devices is
+left to predict.
 
-Limits: host time in the measured step scales with the kernels. The device's initial parameter pull
-from its host is subtracted; its push is assumed to be overlapped.
+Limits: host overhead in the measured step counts as kernel time. With a parameter server, the
+initial parameter pull is subtracted, and the gradient push is assumed to overlap with compute.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def _initial_pull_time(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
 def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
     """Return the device time of the measured step's micro-batches and optimizer.
 
-    T = m Σ over layers (forward + backward) + optimizer
+    T = micro-batches · Σ over layers (forward + backward) + optimizer
     """
     plan_shard = build_shard_spec(plan)
     shard = ShardSpec(

@@ -1,19 +1,17 @@
 """Time to push gradients to parameter servers and to pull parameters from them.
 
-Each node first reduces its own gradients: on the host, or on the devices with each variable on one
-device or sharded over all. Nodes then send to the servers, which run on the nodes' hosts or on
-dedicated hosts. A variable is fully reduced before it is forwarded.
+Each node first sums its devices' gradients, on the host or on the devices. It then sends the sum to
+the servers, which run on the nodes' hosts or on dedicated hosts.
 
-With tensor or pipeline parallelism a node holds several model shards and reduces only across
-replicas of the same shard. Every shard goes to all servers, because each variable is split among
-them.
+With tensor or pipeline parallelism, a node sums only across replicas of the same model shard. Every
+shard goes to all servers, because each parameter tensor is split among them.
 
-Gradients are uncompressed during an intra-node reduction and wherever they are summed. A host that
-holds its node's sum compresses it.
+Gradients are always summed uncompressed. A host that holds its node's sum compresses it before
+sending.
 
-Limits: messages are not pipelined, so one's reduction does not overlap another's copies. All
-workers of all stages push at once, and servers wait for all of them. While a rank sends its data,
-every other rank sends as much, or all of its own if that is less.
+Limits: a tensor is fully summed before it is forwarded, and one message's reduction does not
+overlap another's copies. All workers push at once, and servers wait for all of them. While a rank
+sends S bytes, every other rank sends min(S, its own bytes).
 """
 
 from __future__ import annotations
@@ -53,15 +51,16 @@ class ParameterServers:
     """The parameter servers of a plan.
 
     Fields:
-        reduce_location: Where a node reduces the gradients of its devices.
+        reduce_location: Where a node sums the gradients of its devices.
         shard_fractions: Fraction of all parameters on each server.
-        effective_servers: All parameters divided by those of the most loaded server.
-        effective_reducers: The same for the devices that reduce within a node.
+        effective_servers: Total parameter count divided by the most loaded server's; the number of
+            servers if they are balanced.
+        effective_reducers: The same ratio for the devices that sum within a node.
         compression_ratio: Gradient bytes divided by pushed bytes.
         bytes_by_stage: Bytes of each PP rank for `push` and `pull`; empty without PP.
         compression_traffic: Host memory traffic of compression per gradient byte.
         is_dedicated: Whether the servers have their own hosts.
-        reduce_bandwidth: Memory bandwidth of a server while it reduces.
+        reduce_bandwidth: Memory bandwidth of a server while it sums.
     """
 
     reduce_location: ReduceLocation

@@ -1,13 +1,13 @@
-"""The timing of an op, in a max-plus form that composes device and host time.
+"""The timing of a kernel sequence on the device and on the host that launches it.
 
 The host launches kernels in order. The device runs each kernel once it is launched and the previous
-one has finished. For a sequence of kernels this reduces to
+one has finished. With the fields of `OpTiming`, this reduces to
 
     device end = max(device ready + device_time, host start + end_if_idle)
     host end = host start + host_time
 
-Two consecutive sequences have the same form, so a whole stage is timed exactly without simulating
-its kernels. Fields may be NumPy arrays with one entry per profile of a fit.
+Two timings combine into one, so a whole pipeline stage is timed exactly without simulating its
+kernels. During calibration, fields may be NumPy arrays with one entry per candidate profile.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class OpTiming:
 
     Fields:
         device_time: Sum of the device times of all items.
-        end_if_idle: End on an initially idle device, relative to the host's start.
+        end_if_idle: Time from the first launch to the last item's end, if the device starts idle.
         host_time: Host time to launch all items.
         compute_time: The kernels' part of `device_time`.
         comm_time: The rest: messages, and the slowdown of kernels that overlap them.
@@ -84,8 +84,8 @@ class OpTiming:
     def repeat(self, count: Count) -> OpTiming:
         """Return the timing of `count` ≥ 1 consecutive repetitions.
 
-        Each further repetition delays the end by max(device_time, host_time), because the same one
-        of device and host lags after every repetition.
+        Each further repetition adds max(device_time, host_time), because the slower of device and
+        host sets the pace.
         """
         return OpTiming(
             count * self.device_time,

@@ -1,7 +1,8 @@
-"""Build a plan's calibration profile from hardware, software, site and user constants.
+"""Build a plan's calibration profile from four layers of constants.
 
-These four layers were fitted on transformers on accelerators. Other models, CPUs, and profiles with
-their own GEMM timings keep their constants, which a few parameters can scale.
+The layers describe the hardware, the software stack, the site (the user's data centre) and user
+overrides. They were fitted on transformers on accelerators. Other models, CPUs, and profiles with
+their own GEMM timings use a fixed profile, of which a few fields can be scaled.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def build_layered_profile(
 ) -> Profile:
     """Return a plan's calibration profile with hardware, software and site constants.
 
-    `parameter_values` overrides the calibration parameters. Equal arguments share one object.
+    `values` overrides calibration parameters, such as `site.compute`. The result is cached.
     """
     profile = select_profile(plan, device)
     if not uses_profile_layers(plan, model, device, profile):
@@ -142,7 +143,10 @@ def _compose_profile(
     software_stack: _SoftwareStack | None,
     *overrides: tuple[str, float],
 ) -> Profile:
-    """Apply hardware, software and site constants to a profile; only scale if no stack."""
+    """Apply hardware, software and site constants to a calibration profile.
+
+    If `software_stack` is None, only `scale_profile` is applied.
+    """
     profile: Profile = profile_key.value
     if software_stack is None:
         return scale_profile(replace(profile, parameters={}), profile.parameters)

@@ -1,29 +1,23 @@
 """The device mesh: which ranks form each process group.
 
 Ranks are numbered in Megatron-Core's order: TP innermost, then CP, DP and PP. Within a pipeline
-stage, every group is an evenly strided `GroupLayout`:
+stage, the groups of each axis are evenly strided; `ParallelDims.group_layout` gives their size and
+stride.
 
-=============  ==========  ======  ==========================================
-axis           size        stride  purpose
-=============  ==========  ======  ==========================================
-tensor         t           1       tensor parallelism
-context        c           t       context parallelism
-expert         e           t       expert parallelism
-expert-inside  g           t       two-level all-to-all, within a group
-expert-across  e / g       t · g   two-level all-to-all, between groups
-data           d · c       t       replicas of the dense parameters
-expert-data    d · c / e   t · e   replicas of the same experts
-shard          s           t       ZeRO or FSDP sharding
-expert-shard   s / e       t · e   ZeRO or FSDP sharding of the same experts
-replicate      d · c / s   t · s   replicas of the same shard (HSDP)
-stage          t · c · d   1       FP8 amax reduction
-=============  ==========  ======  ==========================================
+Axes:
+    tensor, context, expert: The TP, CP and EP groups.
+    expert-inside, expert-across: The two levels of an EP all-to-all, within and between groups of
+    `dispatch_group_size` ranks.
+    data, expert-data: Replicas of the dense parameters, and of the same experts.
+    shard, expert-shard: The ZeRO or FSDP groups that shard the dense parameters, and the same
+    experts.
+    replicate: Replicas of the same shard (HSDP).
+    stage: All ranks of a stage, for the FP8 amax reduction.
 
 Across stages, `pipeline` connects two stages, `embedding` the first and the last, and `model` the
 TP ranks of all stages.
 
-If TP does not shard the experts, e · t consecutive ranks form the EP group. `expert` and
-`expert-inside` then have stride 1, and `expert-across` has stride g.
+If TP does not shard the experts, EP size x TP size consecutive ranks form the EP group.
 
 Ranks map to devices in order, except with Megatron-LM's `--use-tp-pp-dp-mapping`. See
 `ParallelDims.device_layout`.
@@ -72,12 +66,12 @@ class ParallelDims:
 
     @property
     def replicas(self) -> Count:
-        """Number of ranks that hold the same dense parameters, d · c."""
+        """Number of ranks that hold the same dense parameters: DP size x CP size."""
         return self.data * self.context
 
     @property
     def ranks_per_stage(self) -> Count:
-        """Number of ranks in one pipeline stage, t · c · d."""
+        """Number of ranks in one pipeline stage: the product of the TP, CP and DP sizes."""
         return self.tensor * self.replicas
 
     def index_in_stage(self, sim_rank: SimulatedRank) -> int:

@@ -78,12 +78,13 @@ class Message:
     Fields:
         name: Shown in traces.
         axis: The process group, as defined in `mesh`.
-        num_bytes: NCCL's size. All-reduce, broadcast and reduce: the buffer per rank.
-            All-gather: the full output. Reduce-scatter: the full input. All-to-all: the largest
-            buffer of any rank. Neighbour exchange: what each rank sends to the next in a ring, or
-            the total of `sends`. Push and pull: a worker's parameters.
-        pair: PP ranks of the sender and receiver, or of both participants on the pipeline axis. For
-            a push or pull, twice the rank that owns the parameters.
+        num_bytes: As NCCL counts it: the buffer per rank for all-reduce, broadcast and reduce, the
+            full tensor for all-gather and reduce-scatter, and the largest buffer of any rank for
+            all-to-all. For a neighbour exchange, what each rank sends to the next in a ring, or the
+            total of `sends`. For a push to or pull from a parameter server, one worker's
+            parameters.
+        pair: PP ranks of the two participants. For a push or pull, both are the rank that owns the
+            parameters.
         time: A measured duration that replaces the estimate [s].
         sends: The concurrent transfers of a neighbour exchange.
         is_compressed: Whether it carries compressed gradients.
@@ -104,8 +105,8 @@ class Repeat:
     """Kernels and messages that run `count` times in a row, such as a stage's equal blocks.
 
     Fields:
-        phase: Overrides the sequence's phase for host overhead. Recomputation, for example, is
-            issued as a forward pass.
+        phase: The phase whose host overhead applies, such as `forward` for recomputation; None
+            keeps that of the enclosing sequence.
     """
 
     items: tuple[SequenceItem, ...]

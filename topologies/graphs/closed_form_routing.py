@@ -1,11 +1,11 @@
 """Shortest paths of regular topologies, computed from host indices without a search.
 
-Each class knows how its topology numbers the cables. For every multipath policy it gives the same
-routes as the breadth-first search, and the tests compare the two.
+Each class knows how its topology numbers the cables, and gives the same routes as the breadth-first
+search under every multipath policy.
 
-Bundles: if traffic is split evenly over all shortest paths, healthy spines are interchangeable, so
-the links from one switch to all of them always carry equal loads. One link can represent such a
-bundle. A route across a k-ary fat-tree then has 6 links instead of 2 + k + k² / 2. A spine with a
+A bundle is a set of links that always carry equal loads, such as those from one switch to all
+healthy spines when traffic is split evenly over the shortest paths. Listing one representative per
+bundle shortens a route across a k-ary fat-tree from 2 + k + k² / 2 links to 6. A spine with a
 failed or degraded cable is in no bundle.
 """
 
@@ -27,7 +27,7 @@ class RouteBlock(NamedTuple):
     """A batch of routes with the same number of links and the same traffic fraction on each.
 
     Fields:
-        pair: Index of each pair.
+        pair: Index of each host pair in the `RouteRequest`.
         link: One row of links per pair.
         fraction: Fraction of a pair's bytes on each column of `link`.
     """
@@ -42,10 +42,10 @@ class RouteRequest(NamedTuple):
 
     Fields:
         sender, receiver: Host indices, which may be equal.
-        spread: How traffic uses the shortest paths.
+        spread: Use `one` shortest path, `split` evenly over all, or take a `hashed` one (ECMP).
         seed: Seed of the ECMP hash.
-        faulty: Failed and degraded links, to list only the representative of each bundle. None
-            lists all links.
+        faulty: Failed and degraded links. If not None, routes list only one of each set of equally
+            loaded parallel links.
     """
 
     sender: IntArray

@@ -59,7 +59,7 @@ def build_node_from_topology(
         max_nvlinks: NVLinks per device.
 
     Raises:
-        NodeFileError: A device in the file has more NVLinks.
+        NodeFileError: A device in the file has more than `max_nvlinks` NVLinks.
     """
     topology = _with_num_nics(topology, num_nics)
     num_endpoints = topology.num_devices + topology.num_nics

@@ -30,8 +30,9 @@ class NodeGraph:
     """The devices, NICs and links of one node.
 
     Fields:
-        network: Its hosts are the devices, then the NICs.
-        num_fabric_links: The first links of `network` form the device fabric, which routes prefer.
+        network: The link graph, whose hosts are the devices followed by the NICs.
+        num_fabric_links: How many of the first links of `network` form the device fabric (such as
+            NVLink), which routes prefer to PCIe.
         failed: Links that are down.
     """
 

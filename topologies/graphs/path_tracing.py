@@ -54,8 +54,8 @@ def walk_routes(
     """Follow all pairs' shortest paths and return `(pair, link, traffic fraction)` per hop.
 
     Args:
-        row: Row of each pair's destination in `distances`.
-        state: Start state of each pair.
+        row: Row of each host pair's destination in `distances`.
+        state: Vertex of `graph` at which each pair starts.
     """
     steps: list[RouteStep] = []
     pair, traffic_fraction = np.arange(len(row)), np.ones(len(row))
@@ -132,13 +132,13 @@ def choose_by_hash(
     num_paths: FloatArray,
     hash_inputs: tuple[int | IntArray, ...],
 ) -> IntArray:
-    """Pick one edge of each group by an ECMP hash.
+    """Pick each flow's next edge among its candidates by an ECMP hash.
 
     A switch picks each next hop equally often. A host weights each NIC by its number of paths, so
-    on average it uses them as split routing does.
+    on average all paths are used evenly.
 
     Args:
-        group_index: Group of each edge, ascending from 0.
+        group_index: The flow that each candidate edge belongs to, ascending from 0.
         is_nic: Whether the edge leads from a host to a switch.
         num_paths: Paths that continue from each edge.
     """
@@ -157,10 +157,10 @@ class _TwoHopPaths(NamedTuple):
 
 
 class _NextHopCandidates(NamedTuple):
-    """The edges that each pair can take next, grouped by pair.
+    """The edges that each host pair can take next, grouped by pair.
 
     Fields:
-        state: Source state of each edge.
+        state: Vertex of the `StateGraph` that each edge leaves.
         remaining_latency: Minimum latency of the path after each edge [s].
         num_paths: Number of paths that continue from each edge.
     """
@@ -177,7 +177,7 @@ def route_short_pairs(
 ) -> tuple[BoolArray, list[RouteStep]]:
     """Return a mask of the host pairs at most two hops apart, and the hops of their routes.
 
-    `start` and `end` are the first and last state of each pair, and must differ.
+    `start` and `end` are each pair's first and last vertex in `graph`, and must differ.
     """
     is_short = np.zeros(len(start), bool)
     pair, edge = graph.edges_between(start, end)

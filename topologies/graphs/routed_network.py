@@ -81,7 +81,7 @@ class RoutedNetwork:
 
         Args:
             pairs: Rows of (sender, receiver).
-            bundled: List only the links that represent bundles.
+            bundled: Of equally loaded parallel links, list only their `representative`.
 
         Raises:
             PartitionError: Failed links separate a pair.
@@ -182,9 +182,8 @@ def _propagate_flows(
     """Return the link loads of flows that split evenly over their shortest paths.
 
     Args:
-        destinations: States at which flows end.
-        key: For each flow, its index into `destinations` times the number of states, plus its
-            current state.
+        destinations: Vertices of `graph` at which flows end.
+        key: For each flow, index into `destinations` · `graph.num_states` + start vertex.
     """
     distances = compute_distances(graph, destinations)
     hops, num_paths = distances.hops.ravel(), distances.num_paths.ravel()

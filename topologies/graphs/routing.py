@@ -201,12 +201,12 @@ def bundle_representatives(
 
 
 class _LinkBundles(NamedTuple):
-    """The groups of parallel links that always carry equal loads in a regular topology.
+    """The groups ("bundles") of parallel links that always carry equal loads.
 
     Fields:
         faulty: Failed and degraded links.
-        representative: Representative of each link.
-        size: Number of links that each link represents.
+        representative: For each link, the link that stands for its bundle.
+        size: Number of links that each link stands for.
         latency: Latency of each representative, summed over its bundle [s].
     """
 
@@ -259,9 +259,9 @@ def _route_on_surviving_paths(
 ) -> tuple[BoolArray, Routes]:
     """Return a mask of the host pairs that keep a path despite failures, and their routes.
 
-    Each pair's original paths get separate states that all end in state 0, so one search serves all
-    pairs. A bundle's representative is weighted by the bundle's fraction of the traffic that leaves
-    its node in the healthy network.
+    One search serves all pairs: each pair's original paths get their own vertices, and all end in
+    vertex 0. A link that stands for a bundle of parallel links is weighted by the bundle's fraction
+    of the traffic that leaves its node in the healthy network.
     """
     sender, receiver = request.sender, request.receiver
     healthy_routes = _compute_closed_form_routes(network, request._replace(spread="split"), bundles)
@@ -344,7 +344,7 @@ class _UnreachableError(Exception):
 def _find_route_steps(
     graph: StateGraph, start: IntArray, end: IntArray, selection: PathSelection
 ) -> list[RouteStep]:
-    """Return the hops of the shortest paths from each `start` state to its `end` state."""
+    """Return the hops of the shortest paths from each `start` vertex to its `end` vertex."""
     remote = np.flatnonzero(start != end)
     is_short, short_steps = route_short_pairs(
         graph, start[remote], end[remote], selection.for_pairs(remote)

@@ -79,7 +79,7 @@ class ReducedGraph(NamedTuple):
     search on a much smaller graph.
 
     Fields:
-        state: State of each node, or of its switch if the node was removed.
+        state: Vertex in `graph` of each node, or of its switch if the node was removed.
         uplink, downlink: Links from and to each removed node. -1 for other nodes.
     """
 
@@ -91,7 +91,7 @@ class ReducedGraph(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PathDistances:
-    """Shortest-path data, with one row per destination and one column per state.
+    """Shortest-path data, with one row per destination and one column per graph vertex.
 
     Fields:
         hops: Hop count, or `UNREACHED` if there is no path.
@@ -109,8 +109,8 @@ def build_state_graph(
 ) -> StateGraph:
     """Build the graph that routing searches, leaving out the network's `failed` links.
 
-    With `up_down`, a path never ascends after its first descent. State n is node n while ascending,
-    and state n + num_nodes is the same node while descending.
+    With `up_down`, a path never climbs to a higher switch tier once it has descended. Node n has
+    two vertices for that: n while ascending, and n + num_nodes while descending.
     """
     is_healthy = np.ones(network.num_links, bool)
     is_healthy[list(failed)] = False
@@ -135,7 +135,7 @@ def build_reduced_graph(
 ) -> ReducedGraph:
     """Build the routing search graph, merging each single-cable host into its switch.
 
-    Up/down routing keeps all hosts, because paths reach a switch in either of two states.
+    With `up_down` no host is merged, because a switch has two vertices: ascending and descending.
     """
     graph = build_state_graph(network, up_down=up_down, failed=failed)
     state = np.arange(graph.num_states)
@@ -211,9 +211,9 @@ def compute_distances(
     """Compute the hops, latency and number of shortest paths to each destination.
 
     Args:
-        destinations: Target states, one per row of the result.
-        origins: The (rows, states) that are needed. Defaults to all. States that are on no path
-            from them may stay unreached.
+        destinations: Target vertices of `graph`, one per row of the result.
+        origins: The (rows, start vertices) whose distances are needed. Defaults to all. Vertices on
+            no path from them may stay `UNREACHED`.
     """
     shape = (len(destinations), graph.num_states)
     hops = np.full(shape, UNREACHED, np.int64)

@@ -172,7 +172,8 @@ def _peak_16_bit(device: Device) -> FlopPerSecond:
 def _sustained_efficiency(device: Device, rates: KernelRates) -> Ratio:
     """Return the fraction of peak that long GEMMs sustain at the device's power limit.
 
-    Dynamic power grows with the cube of the clock, as voltage follows frequency.
+    The value of the most similar measured device is scaled by the cube root of the ratio of their
+    watts per peak FLOP/s, because power grows with the cube of the clock.
     """
     reference = _nearest_with_section("gemm", _reference_devices(device, rates), rates)
     assert reference is not None

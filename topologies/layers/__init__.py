@@ -34,7 +34,7 @@ class LayerParameter:
         spread: Log standard deviation of the prior. 0 if the parameter is not fitted.
         between: Log standard deviation between sites, which is the prior for calibrating one site.
         off: The value that disables the effect.
-        needs: What a job must have for the parameter to matter.
+        needs: Whether it matters only with several `gpus`, several `nodes`, or MoE `experts`.
         reason: Justification of the prior.
     """
 
@@ -53,8 +53,8 @@ class SoftwareVersion(NamedTuple):
     """The attention kernel and cuBLAS age that a library or calibration profile implies.
 
     Fields:
-        attention_kernel: The attention kernel it calls. None if unspecified.
-        is_older: Whether it predates the cuBLAS that the hardware layer was timed with.
+        attention_kernel: None if unspecified.
+        is_older: Whether the software predates the cuBLAS used in the kernel microbenchmarks.
     """
 
     attention_kernel: AttentionKernel | None = None

@@ -85,13 +85,12 @@ class NvlinkGroup(NamedTuple):
 
 
 def find_nvlink_groups(topology: NodeTopology, max_nvlinks: int) -> list[NvlinkGroup]:
-    """Find the NVLink groups of a node and whether each has a switch.
+    """Find the groups of NVLink-connected devices and whether each has an NVSwitch.
 
-    A switch is inferred if direct connections would need more than the `max_nvlinks` that a device
-    has.
+    A switch is inferred if direct connections would need more than `max_nvlinks` per device.
 
     Raises:
-        NodeFileError: Devices have more links, and no switch explains them.
+        NodeFileError: A device has more than `max_nvlinks`, and no switch explains them.
     """
     groups = []
     for members in connected_components(topology.num_devices, topology.nvlinks):

@@ -145,12 +145,11 @@ class BenchmarkScore(NamedTuple):
     """Median absolute kernel-time errors on the held-out shapes of one benchmark.
 
     Fields:
-        label: The kind of kernel.
-        error: With the fitted coefficients.
+        error: With the fitted rates.
         bias: The median signed error.
-        in_step: Without the burst above the power limit, as in a training step.
-        inherited: With only the coefficients of other devices.
-        unfitted: On all rows, before fitting to this table.
+        in_step: With the GPU power-throttled from the start, as in a training step.
+        inherited: With only the rates fitted on other devices.
+        unfitted: On all shapes, before fitting to this benchmark.
     """
 
     label: str

@@ -93,7 +93,7 @@ def device_rates(
 
 
 def burst_kernel_time(kernel: KernelWork, rates: DeviceRates, burst: float) -> Any:
-    """Return a kernel's time on a cool GPU, which loses `burst` seconds less to throttling."""
+    """Return a kernel's time with up to `burst` seconds of its throttling delay removed."""
     unthrottled_profile = replace(rates.profile, sustained_efficiency=1.0, attention_sustained=0.0)
     unthrottled_time = analytical_kernel_time(kernel, replace(rates, profile=unthrottled_profile))
     return np.maximum(unthrottled_time, analytical_kernel_time(kernel, rates) - burst)

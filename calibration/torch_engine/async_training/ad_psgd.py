@@ -37,7 +37,7 @@ class AdPsgdExchange:
     """Averages one worker's weights with random neighbors in background threads (AD-PSGD).
 
     Fields:
-        recorder: Set only during the recorded step.
+        recorder: Counts the sends of one measured step; None at other times.
     """
 
     def __init__(

@@ -2,8 +2,8 @@
 
 A checkpoint is a NumPy .npz archive with every parameter by name, the `format` version and the
 `steps` per worker. Optimizer state is flattened over all parameters, as in `states/adam/exp_avg`;
-the outer optimizer's is under `states/outer/`. Format 1 has no optimizer state, which then
-restarts.
+that of DiLoCo's outer optimizer is under `states/outer/`. Resuming from format 1, which lacks
+optimizer state, resets the optimizers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Pairwise connections between workers and servers, or between neighbours.
+"""Pairwise connections between workers and parameter servers, or between neighbours.
 
-Each pair has its own process groups, so a process that dies breaks only its own connections. A
-worker precedes each push or pull with a request of three integers, and a server acknowledges each
-applied push. Neither counts as communication.
+Each pair has its own process groups, so a process that dies breaks only its own connections.
+Tensors travel on `data_group`. Requests (three integers before each push or pull) and
+acknowledgements travel on `control_group`, and are not counted as communication.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class GossipExchange:
         self._rounds = gossip_rounds(sync.exchange, neighbor_graph)
 
     def __call__(self, steps: int) -> None:
-        """Average the parameters with this round's neighbours."""
+        """Average the parameters with the neighbours scheduled for step number `steps`."""
         senders = self._rounds[(steps - 1) % len(self._rounds)]
         rank, group = self._group.rank(), self._group
         local_weights = flatten_parameters(self._parameters)

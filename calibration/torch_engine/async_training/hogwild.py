@@ -37,10 +37,10 @@ class SharedWeights:
         optimizer: torch.optim.Optimizer,
         thread_group: dist.ProcessGroup | None = None,
     ) -> None:
-        """Move the parameters to shared memory; all threads must call this together.
+        """Move the parameters to shared memory; all ranks of the group must call this.
 
         Args:
-            thread_group: Defaults to all processes.
+            thread_group: The processes that share the weights. Defaults to all.
         """
         self._thread_group = thread_group
         self._rank = dist.get_rank(thread_group)

@@ -1,8 +1,9 @@
 """Periodic parameter averaging: local SGD and DiLoCo.
 
-Each fragment of the model has global weights, identical on all workers. They take an outer step
-along the mean of the workers' deltas, and every worker continues from the result. Under local SGD,
-that step is plain averaging.
+All workers keep the same copy of the weights after the last exchange, `global_weights`. Every
+`period` steps, they average their differences (deltas) from it. An outer optimizer steps
+`global_weights` with that mean as the gradient, and workers continue from the result. Under local
+SGD, this equals plain averaging.
 
 Source: Douillard et al., arXiv:2311.08105, for DiLoCo's outer step; arXiv:2501.18512 (from memory)
 for mixing in local progress after an overlapped all-reduce.

@@ -71,16 +71,16 @@ from rehearsal.simulator.planning.tables.section_registry import Synchronization
 class SandblasterCoordinator:
     """Assigns pieces of a batch (work items) to workers, and tracks which are finished.
 
-    A work item is reassigned if its replica dies before its gradients arrive.
+    A work item is reassigned if its worker dies before its gradients arrive.
 
-    Limits: a replica that dies while pushing to several servers leaves them inconsistent.
+    Limits: a worker that dies while pushing to several servers leaves them inconsistent.
 
     Fields:
         batch: Index of the current batch.
     """
 
     def __init__(self, num_items: int, num_backups: int) -> None:
-        """Start the first batch; `num_backups` extra replicas may compute each item."""
+        """Start the first batch; `num_backups` extra workers may compute each item."""
         self.batch = 0
         self._num_items, self._max_assignments = num_items, num_items * (1 + num_backups)
         self._num_assignments = 0

@@ -98,10 +98,10 @@ class ParameterServerClient:
         return min(self._query_all_servers(WAIT_FOR_STEP, step))
 
     def take_work_item(self, batch: int, *, is_last: bool = False) -> int | None:
-        """Ask the coordinator for a batch's next piece to compute; None if none is left.
+        """Ask the first server for a batch's next piece to compute; None if none is left.
 
         Args:
-            is_last: Wait until the batch is complete, in case an item is reassigned.
+            is_last: If none is left, block until the batch completes or a piece is reassigned.
         """
         work_item = self._query_coordinator(TAKE_WORK_ITEM, batch, is_last)
         return None if work_item < 0 else work_item

@@ -122,7 +122,7 @@ def _create_local_groups(
 ) -> ProcessGroups:
     """Create the TP, PP and DP groups within each worker; all processes must call this.
 
-    Threads do not communicate, so each is a mesh of one.
+    Each HOGWILD! thread is a process with its own single-rank mesh.
     """
     num_devices = task.plan.world_size
     local_rank = groups.rank % num_devices

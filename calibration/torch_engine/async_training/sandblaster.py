@@ -1,7 +1,7 @@
 """Workers of Sandblaster L-BFGS (DistBelief), which split each batch into work items.
 
-The first server also coordinates the work items. A replica learns that an item was a duplicate only
-after computing it.
+The first parameter server assigns the items. It may give one to several workers, and uses only the
+first result.
 """
 
 from __future__ import annotations

@@ -24,11 +24,11 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
 class ReplicationConnections(NamedTuple):
-    """A server's connections to other servers.
+    """A parameter server's connections for backing up shards.
 
     Fields:
-        secondaries: To the servers that hold a replica of this server's shard.
-        primaries: To the servers whose shards this one replicates, by server index.
+        secondaries: Connections to the servers that back up this server's shard.
+        primaries: Connections to the servers that this one backs up, by server index.
     """
 
     secondaries: Sequence[PeerConnection] = ()

@@ -26,8 +26,8 @@ class WorkerGroups(NamedTuple):
     """Process groups of one device of a model-parallel worker.
 
     Fields:
-        control: The worker's devices, on Gloo.
-        intra_worker: The worker's devices, for parameters.
+        control: Gloo group of the worker's devices, for metadata.
+        intra_worker: The same devices, for sending parameters.
         inter_worker: The devices that hold the same shards in all workers.
     """
 
@@ -49,7 +49,7 @@ class OwnedParameters(list[nn.Parameter]):
     def __init__(
         self, parameters: Mapping[str, nn.Parameter], model: Model, groups: WorkerGroups
     ) -> None:
-        """Choose one owning device per parameter shard, together with the worker's other ones."""
+        """Choose an owning device per shard; all of the worker's devices must call this."""
         self._group, self.num_devices = groups.intra_worker, groups.intra_worker.size()
         self.inter_worker_group = groups.inter_worker
         offsets, rank = _parameter_offsets(model), groups.intra_worker.rank()

@@ -91,10 +91,10 @@ class StaleSynchronousPolicy(UpdatePolicy):
 
 
 class QuorumPolicy(UpdatePolicy):
-    """A server policy that updates once enough workers have pushed; they wait until then.
+    """A server policy that updates once `pushes_per_update` workers (a quorum) pushed.
 
-    Inactive workers count towards the quorum. Otherwise two servers that saw different last workers
-    could deadlock at the end of a run.
+    A worker that has pushed cannot pull until that update. Workers that have finished or are at the
+    barrier count towards the quorum, or servers could deadlock at the end of a run.
     """
 
     def __init__(

@@ -74,7 +74,7 @@ _OverlappedExchange = PeriodicAverager | LayerwiseAverager | DecentralizedElasti
 class AsyncWorker(Trainer):
     """One worker's model, optimizer, data and parameter exchange.
 
-    A whole period, with its steps and exchanges, is run, recorded and timed as a unit.
+    A period (`cycle_steps` local steps and their exchanges) is run and timed as a unit.
 
     Fields:
         global_task: The task with the plan of all workers.

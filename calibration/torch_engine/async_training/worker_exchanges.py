@@ -117,10 +117,10 @@ class DownpourExchange:
 
 
 class ElasticAveragingExchange:
-    """EASGD: a worker and the center variable move towards each other.
+    """EASGD: a worker's weights and the servers' (the center) move towards each other.
 
-    Both move by the same elastic difference. The worker applies it after the step that overlaps
-    with the push. The center may be prefetched some steps earlier.
+    Both move by the moving rate times their difference. The worker pushes that amount, and applies
+    it locally one step later. It pulls the center `prefetch` steps in advance.
 
     Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, algorithm 1; its elasticity
         from memory.
@@ -161,8 +161,8 @@ class ElasticAveragingExchange:
 class StaleSynchronousExchange:
     """Pushes every gradient, and pulls when the local parameters are too stale.
 
-    Each push has weight 1 / p, so that one step of all p workers equals a synchronous step. Local
-    steps between pulls have the same weight.
+    Each push and each local update is scaled by `1 / num_workers`, so that one step of all workers
+    equals a synchronous step.
     """
 
     def __init__(

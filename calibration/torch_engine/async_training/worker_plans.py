@@ -26,7 +26,7 @@ _UNBALANCED_GRAPHS = ("wheel", "random")  # some workers send more often than ot
 def build_local_plan(global_plan: ResolvedPlan) -> ResolvedPlan:
     """Build the plan that each worker, or each of its threads, runs locally.
 
-    As in the prediction, a worker chooses its own automatic defaults.
+    Its `auto` values are resolved for that worker alone, as in the prediction.
     """
     return resolve_plan(_derive_local_plan(global_plan.source))
 

@@ -93,7 +93,7 @@ class MeasuredCollective:
     """The measured collectives of a `[collective]` plan, with their prediction.
 
     Fields:
-        predicted: Prediction for the size that ran, in whole elements per rank.
+        predicted: Prediction for the size that ran, which is rounded to whole elements per rank.
         environment: Device name, backend and library versions.
     """
 

@@ -30,8 +30,7 @@ class CollectiveTask(NamedTuple):
     """A collective plan with everything that a rank needs to run it.
 
     Fields:
-        options: Options of the operations' algorithms.
-        num_elements: Size of one call, in NCCL's convention.
+        num_elements: Elements of one call's input buffer; for gathers, of its output.
         num_calls: Calls of each operation in one iteration.
         warm_up, iterations: Numbers of untimed and timed iterations.
     """

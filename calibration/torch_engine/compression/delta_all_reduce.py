@@ -35,11 +35,11 @@ def start_payload_all_reduce(
 ) -> tuple[Tensor, PendingReduction]:
     """Start all-reducing weight deltas; return the result tensor and a handle to wait on.
 
-    It is recorded as one all-reduce of the payload, without scales and padding.
+    It is recorded as one all-reduce, not counting quantization scales and padding.
 
     Args:
-        payload: The wire format. None keeps the dtype of `values`.
-        devices_per_worker: Each device reduces its shard in a separate group.
+        payload: The dtype in which values are sent, such as `int8`. None keeps theirs.
+        devices_per_worker: Devices whose separate calls are recorded as one all-reduce.
         values: May be overwritten.
     """
     if payload in _INTEGER_PAYLOAD_BITS:

@@ -97,8 +97,8 @@ class PowerSgdReduction:
 class _BlockingGroup:
     """A process group whose all-reduces are complete when they return.
 
-    The hook's callbacks then run on the calling thread, as they do under NCCL. The recorder would
-    miss them on Gloo's threads.
+    The callbacks of DDP's communication hooks then run on the calling thread, as under NCCL.
+    `Recorder` would miss them on Gloo's threads.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:

@@ -120,10 +120,11 @@ class _PendingTensor(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SampleSliceRunner:
-    """Runs the column-parallel dense layers slice by slice, as the earlier layers' loss.
+    """Runs the column-parallel dense layers on slices of the batch, as a loss function.
 
     Fields:
-        scheme: Determines the samples of each slice.
+        scheme: A slice is one replica's samples (`in-turn`), all samples (`all-at-once`), or
+            otherwise an equal part of every replica's.
         loss_fn: The mean loss of the layers' output.
         optimizer: Steps the layers after each slice. None if they update once per step.
     """

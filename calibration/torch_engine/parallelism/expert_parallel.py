@@ -1,10 +1,10 @@
 """Expert parallelism: shard the experts, and send tokens to them and back.
 
-EP ranks shard the experts, and TP ranks the features within each expert. Dispatched rows are sorted
-by expert, so equal splits go to the EP ranks in order. Under sequence parallelism, a TP rank
-dispatches its own tokens and the TP group all-gathers the rows. Otherwise each TP rank has all
-tokens and a partial sum of every result. A rank sorts the received rows by expert again, and undoes
-that before returning the results.
+EP ranks shard the experts, and TP ranks the features within each expert. Routed tokens are sorted
+by expert and all-to-all'ed in equal splits. The receiver regroups them by expert, and undoes that
+before returning the results. With sequence parallelism, each TP rank dispatches its own tokens,
+which the TP group then all-gathers. Without it, each TP rank has all tokens and a partial sum of
+every result.
 
 Router weights are applied on the token's rank rather than at the expert. That is equivalent,
 because the last GEMM has no bias.

@@ -50,8 +50,8 @@ def apply_fsdp(chunk: StageModule, config: FsdpConfig) -> nn.Module:
     """Apply `fully_shard` to each layer of a model chunk and to the chunk; return the chunk.
 
     Layers with tied weights belong to the root unit, which stays gathered between forward and
-    backward. So does the last layer with parameters, whose backward pass comes next, except in a
-    pipeline, where other passes may come first.
+    backward. Without a pipeline, the last layer with parameters also stays gathered, because its
+    backward pass comes next.
     """
     mesh, policy, parallelism = config.mesh, config.policy, config.parallelism
     layers = [layer for layer in chunk.layers.values() if isinstance(layer, LayerModule)]

@@ -1,8 +1,8 @@
 """All-reduce a stage's gradient buckets as DDP would, where DDP cannot be used.
 
-A bucket is sent as soon as it is full. Under a split backward pass, torch writes weight
-gradients without calling hooks, so buckets are sent when the stage's last pass has
-ended, and overlap only with the passes of other stages.
+A bucket is sent as soon as it is full. But if the schedule computes weight gradients in a separate
+pass, torch calls no gradient hooks. Buckets are then sent after the stage's last pass, and overlap
+only with other stages.
 """
 
 from __future__ import annotations

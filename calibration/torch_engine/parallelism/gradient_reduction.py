@@ -74,7 +74,7 @@ def compute_gradient_norm(
     Args:
         gradients: The local gradients that no other rank of `groups` counts.
         groups: The groups across which one model replica is sharded.
-        device: Selects the backend, also on a rank without gradients.
+        device: Device of the zero that is all-reduced if `gradients` is empty.
     """
     squared_norms = [to_local_tensor(gradient).float().square().sum() for gradient in gradients]
     squared_norm_sum = (

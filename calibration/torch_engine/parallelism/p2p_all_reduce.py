@@ -1,11 +1,11 @@
 """All-reduce gradients with the algorithm and the rank order that the plan names.
 
-On a topology graph, the run must send exactly the messages that were simulated, so the backend's
-own all-reduce is replaced by point-to-point sends. They overlap with the backward pass on a
-background thread, or on a separate stream on a GPU.
+If the plan has an explicit network topology, the run must send exactly the simulated messages, so
+point-to-point sends replace the backend's all-reduce. They overlap with the backward pass on a
+background thread, or on a separate GPU stream.
 
-Limits: one all-reduce runs at a time. Multi-ring all-reduces are left to the backend. So are sizes
-that the plan lacks, such as DDP's before it rebuilds its buckets.
+Limits: one all-reduce runs at a time. The backend still handles multi-ring all-reduces, and message
+sizes that were not simulated, such as DDP's initial buckets.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class GradientTransport:
     """All-reduces gradients with point-to-point messages.
 
     Fields:
-        recorder: Set only during the recorded step.
+        recorder: Counts the all-reduces of one measured step; None at other times.
         intervals: Start and end of each all-reduce, by `time.perf_counter` [s].
     """
 

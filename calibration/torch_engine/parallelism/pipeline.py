@@ -1,9 +1,9 @@
 """Run the simulator's pipeline schedules on torch's pipeline runtime.
 
-A micro-batch takes a path through the ranks. DualPipe has two paths, one from each end, and a rank
-then holds a stage of each. Torch maps a stage index to a single rank, so stage s of path w gets the
-index w (S + 1) + s. The index between two paths is unused, because torch treats consecutive indices
-as neighbours.
+A path is the sequence of ranks that a micro-batch passes through. DualPipe has two, one from each
+end. Torch maps a stage index to a single rank, so each stage gets the index `path * (num_stages +
+1) + stage`. The `+ 1` leaves a gap between paths, because torch treats consecutive indices as
+neighbours.
 """
 
 from __future__ import annotations
@@ -186,8 +186,8 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
         modules: This rank's stages, by stage index.
         loss_fn: One micro-batch's contribution to the mean loss.
         grad_ready_callbacks: By stage, called when its gradients are complete.
-        boundaries: Inputs of all stages, then the last output. If empty, the stages infer and
-            exchange them in the first step.
+        boundaries: Shapes and dtypes of each stage's inputs and of the final output. If empty,
+            torch infers them in the first step.
     """
     paths = find_microbatch_paths(schedule)
     stages = [

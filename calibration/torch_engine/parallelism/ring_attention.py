@@ -1,10 +1,9 @@
 """Ring attention: keys and values pass from rank to rank, and no rank holds them all.
 
-Each step runs a fused attention kernel on one block while the next block is in flight,
-and merges the result by its log-sum-exp. No score matrix is stored. The backward pass
-starts from the last block of the forward pass and turns the ring the other way. A
-block's gradient follows it one step behind, and so arrives at its owner in the last
-step. Of c ranks, forward makes c - 1 exchanges and backward c.
+Each ring step runs a fused attention kernel on one rank's keys and values (a block) while the next
+block is in flight, and merges the result by its log-sum-exp. The backward pass visits the blocks in
+reverse. A block's gradient follows it one step behind, and reaches its owner in the last step.
+Forward makes `cp_size - 1` exchanges, and backward `cp_size`.
 
 Source: Liu et al., Ring Attention, arXiv:2310.01889, section 3 (from memory).
 """

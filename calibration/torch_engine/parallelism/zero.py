@@ -1,13 +1,12 @@
 """ZeRO stages 1 and 2.
 
-Under ZeRO-1, one rank holds the optimizer state of each parameter and updates it. ZeRO-2
-reduce-scatters gradient buckets, and updates one shard of each per rank. ZeRO-1 with an overlapped
-all-gather does the same once, after the last micro-batch.
+Under ZeRO-1, one rank holds the optimizer state of each parameter and updates it. `Zero2Optimizer`
+reduce-scatters gradient buckets, and each rank updates its shard of each. It also runs ZeRO-1 with
+`overlap_gather`, reducing only after the last micro-batch.
 
-A bucket closes with the layer that fills it. Full buckets are reduce-scattered in order, each after
-the previous one has finished, so at most two exist. Unsharded gradients are freed immediately. The
-updated shards are all-gathered together, or, with overlap, bucket by bucket before the layers that
-need them.
+Buckets hold whole layers. Each is reduce-scattered after the previous one has finished, and its
+unsharded gradients are freed. The updated shards are all-gathered after the step or, with overlap,
+bucket by bucket during the next forward pass.
 
 Source: Rajbhandari et al., arXiv:1910.02054, section 5.2.
 """
@@ -72,7 +71,7 @@ class Zero2Bucket:
         layers: The layers that own the parameters, in forward order.
         parameters: In the order in which their gradients become ready.
         shard: This rank's part of the flattened, padded parameters.
-        norm_mask: 1 where only this rank counts an element in the gradient norm.
+        norm_mask: 1 for the elements of `shard` that this rank counts in the gradient norm, else 0.
         grad_shard: The gradient of `shard` accumulated so far, if any.
     """
 

@@ -1,4 +1,4 @@
-"""Group tensors into push and pull messages, and route them from each process."""
+"""Group tensors into parameter-server messages, and choose where they are summed."""
 
 from __future__ import annotations
 
@@ -124,12 +124,13 @@ def _split_into_pull_groups(
 
 @dataclass(frozen=True, slots=True)
 class RouteBuilder:
-    """Builds the chain of reductions that one process's gradients take to the servers.
+    """Builds a process's route: the reductions that take its gradients to the servers.
 
     Fields:
         group: The group of all workers and servers.
         timeout: Per message [s].
-        device_by_tensor: The device that sums each tensor within a node. None if the host sums.
+        device_by_tensor: The device that sums each tensor within a node. None if the node's CPU
+            process sums them.
         server_by_tensor: The server that stores each whole tensor. None if tensors are sharded
             evenly.
     """
@@ -157,9 +158,10 @@ class RouteBuilder:
         return intra_node, self._inter_node_level(device)
 
     def host_routes(self) -> list[tuple[PushRoute, int | None]]:
-        """Return the reduction levels that end at this host process, with each source device.
+        """Return this host's routes to the servers, each with the device that feeds it.
 
-        There is one route for all tensors if hosts sum, or else one per device of a node.
+        If hosts sum the gradients, there is one route, with device None. If devices do, there is
+        one per device of a node.
         """
         processes, device_indices = self.processes, range(self.processes.devices_per_node)
         if self.device_by_tensor is not None:

@@ -1,8 +1,8 @@
 """Push gradients up and pull parameters down a hierarchy of reduction levels.
 
-Within a node, devices push to their host, or each variable to the device that owns it. Between
-nodes, the hosts or those devices push to the servers. Every level uses the simulator's `push` and
-`pull` algorithms.
+Within a node, gradients are summed on the host (its CPU process), or each tensor on the device that
+owns it. Those sums are then pushed across nodes to the servers. Every level uses the simulator's
+`push` and `pull` algorithms.
 """
 
 from __future__ import annotations
@@ -34,9 +34,11 @@ from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePatt
 class ReductionLevel(NamedTuple):
     """One stage of gradient reduction, within a node or across nodes, as a process sees it.
 
+    At each level, "workers" send gradients and "servers" sum them.
+
     Fields:
         communicator: Connects the workers, followed by any dedicated servers.
-        is_colocated: Whether the servers are the first workers.
+        is_colocated: Whether the first `num_servers` workers are also the servers.
         split_by_server: Returns the slices that each server sums.
     """
 

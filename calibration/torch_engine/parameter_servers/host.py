@@ -1,8 +1,8 @@
-"""The host process of a node, which sums its devices' gradients and may be a server.
+"""The CPU process of a node, which sums its devices' gradients and may be a server.
 
-It follows the workers' steps, bucket by bucket in backward order.
+In each step, it receives the workers' gradient buckets in backward order.
 
-Limits: it blocks during the workers' passes, for at most the ranks' timeout.
+Limits: it times out if the workers' passes take longer than the run's timeout.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from rehearsal.simulator.lowering.data_parallel.model_states import param_storag
 
 
 class _RouteEndpoint:
-    """The tensor slices that a host process receives, sends and owns on one push route."""
+    """The tensor slices that a host pushes, pulls and owns on one chain of reductions."""
 
     def __init__(
         self, route: PushRoute, pushes: list[TensorSlices], pulls: list[TensorSlices]

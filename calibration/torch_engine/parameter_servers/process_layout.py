@@ -1,8 +1,8 @@
 """The host and server processes that a plan needs in addition to its workers.
 
-Each node's host is a process, ranked after all workers. If devices sum the gradients, a host is
-needed only as a server, and a single node needs none: its devices store and update what they sum.
-Dedicated servers are further processes, ranked last.
+A host is a node's CPU process. Global ranks list workers, then hosts, then dedicated servers. If
+devices sum the gradients, hosts exist only to be servers. A single node then needs none, because
+each device updates the parameters that it sums.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The worker of synchronous parameter servers, which replaces a rank's optimizer.
 
 Gradients are pushed as their buckets fill. Parameters are pulled right after the push, or before
-the forward pass needs them. A rank that only sends posts its receives early. Other ranks continue
-after the backward pass, so reductions between devices are not overlapped.
+the forward pass needs them. A rank that also sums other ranks' gradients does so in `step`, so that
+work does not overlap with the backward pass.
 
 Limits: on a GPU, all messages pass through host memory.
 """
@@ -43,7 +43,7 @@ class ParameterServerWorker:
     """Pushes gradients and pulls parameters, behind the interface of an optimizer.
 
     Fields:
-        recorder: Set only during the recorded step.
+        recorder: Counts the messages of one measured step; None at other times.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
 """Find the root cause when several ranks fail, and build its error message.
 
-When one rank fails, its peers see closed connections or time out. Those errors are secondary. The
-root cause is a rank that was killed, else one that raised its own error, else one that the others
-waited for.
+When one rank fails, its peers see closed connections or time out. Those errors are secondary. In
+order of priority, the root cause is a rank that was killed, one that raised its own error, or one
+that the others timed out waiting for.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ def assign_gpus(worker_ranks: Sequence[int], world: LaunchedWorld | None = None)
     """Return the GPU of each worker.
 
     Args:
-        worker_ranks: Under a launcher, in the launcher's numbering.
-        world: A launched job, in which each rank queries only its own GPU.
+        worker_ranks: The workers' ranks, as torchrun or srun numbers them if `world` is set.
+        world: The torchrun or srun job. None uses this machine's GPUs.
 
     Raises:
         UnrunnableError: A worker has no GPU.

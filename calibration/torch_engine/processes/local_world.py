@@ -228,7 +228,7 @@ class LocalWorld:
                 survives. The result of a dead rank is a `WorkerExit`.
 
         Raises:
-            RankError: Another rank failed. All ranks are stopped.
+            RankError: A rank failed, other than as `expendable` allows. All ranks are stopped.
             UnrunnableError: A rank rejected its input. All ranks are stopped.
         """
         if not self._ranks:

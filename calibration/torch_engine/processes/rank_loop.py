@@ -41,7 +41,7 @@ class RankContext:
 
     Fields:
         report_progress: Heartbeat; its last message appears in the error on a hang.
-        local_rank: None if all ranks are on this machine.
+        local_rank: Rank within the node under torchrun or srun, and None otherwise.
     """
 
     rank: int

@@ -127,7 +127,7 @@ def validate_shrunk(
     Args:
         device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
             to CPUs.
-        profile: Defaults to `machine.toml` or the plan's own device.
+        profile: Calibration file. Defaults to `machine.toml` or the plan's `cluster.device`.
         warn: Called if the machine is busy.
 
     Raises:

@@ -1,8 +1,8 @@
 """Reduce a plan until it runs on this machine in seconds.
 
-The layout is the smallest with the same kinds of parallelism. The model keeps its architecture, and
-is the largest whose step fits a budget, so that kernels rather than Python dominate the time where
-possible.
+The result has the fewest ranks that keep each kind of parallelism. The model keeps its
+architecture, and is the largest within a FLOP and parameter budget, so that kernels rather than
+Python dominate the time where possible.
 """
 
 from __future__ import annotations
@@ -267,7 +267,7 @@ class _SmallPlanBuilder:
     profile: Path | None
 
     def build(self, full_plan: Any, overrides: KeyOverrides) -> tuple[Any, dict[str, str]]:
-        """Apply `overrides` and drop unsupported keys; return the plan and each key's reason."""
+        """Apply `overrides`, drop unsupported keys; return the plan and why each was dropped."""
         overrides = overrides | self._cluster_overrides(full_plan, overrides)
         reasons: dict[str, str] = {}
         # Removing a key can expose further issues, so retry until nothing is removable.

@@ -39,12 +39,12 @@ class CommCall(NamedTuple):
 
 
 class RankOp(NamedTuple):
-    """A run of kernels or a message of the simulated step, as one rank replays it.
+    """A sequence of kernels or a message of the simulated step, as one rank replays it.
 
     Fields:
         op_index: Its index in the workload, which also tags its messages.
         dependencies: Local ops and incoming sends that must finish first.
-        host_waits: Whether the host waits for the dependencies before launching it.
+        host_waits: Whether the CPU waits for the dependencies before launching it.
         launch_bound_time: Time from the start of its launch to its end on an idle device.
         call: Its message. None for kernels.
     """
@@ -61,11 +61,7 @@ class RankOp(NamedTuple):
 
 
 class IncomingSend(NamedTuple):
-    """A point-to-point message that another rank's op sends to this rank.
-
-    Fields:
-        op_index, stream: Those of the sender's op.
-    """
+    """A point-to-point message to this rank; `op_index` and `stream` are the sender's."""
 
     op_index: int
     stream: Stream

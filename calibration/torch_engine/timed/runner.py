@@ -123,8 +123,9 @@ def build_emulated_topology(cluster_section: ClusterSection) -> RoutedNetwork:
 def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
     """Return traffic shaping for back-to-back messages on links of `bandwidth` [B/s].
 
-    A full token bucket hides the latency of the next message: 20 kB, enough for TCP flows, take 3
-    ms at 50 Mbit/s. The burst is therefore limited to what a link carries in half a millisecond.
+    The shaper lets a burst through at once, which would hide the next message's transfer time (3 ms
+    for 20 kB at 50 Mbit/s). The burst is therefore limited to what a link carries in half a
+    millisecond.
     """
     return TrafficShaping(burst=max(_MIN_BURST_BYTES, round(bandwidth * _BURST_TIME)))
 

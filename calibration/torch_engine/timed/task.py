@@ -1,13 +1,12 @@
 """Replay one rank's kernels and messages, with a host thread and one thread per stream.
 
-This is the simulator's recurrence on a real clock: a kernel sequence ends at max(ready + device
-time, launch + launch-bound time). Host time is added rather than slept, because the OS scheduler
-would swamp its microseconds. A message starts when it is ready and launched, and ends when it has
-really arrived.
+As in the simulator, kernels end at `max(ready + device_time, launch_time + launch_bound_time)`,
+where `ready` is when their dependencies finish. `host_time` is added to later launch times rather
+than slept, because sleeps are too coarse for microseconds. A message starts when it is ready and
+launched, and ends when it has really arrived.
 
 Every stream has its own process group and connections, so messages of two streams share a link
-without waiting for each other. A stream sends one message at a time. Gloo's two threads per group
-stay idle, because none of its collectives are used.
+without waiting for each other. A stream sends one message at a time.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ def _attribute_changes(
 
 
 class _InseparableKeys(Exception):  # noqa: N818 - control flow, not an error
-    """The changed keys form no valid plan unless further keys change as well."""
+    """Raised if a subset of the differing plan keys cannot be changed without the others."""
 
     def __init__(self, changed_keys: frozenset[str], blamed_keys: frozenset[str]) -> None:
         super().__init__(changed_keys, blamed_keys)
@@ -188,7 +188,7 @@ class _InseparableKeys(Exception):  # noqa: N818 - control flow, not an error
 
 
 class _SubsetEvaluator:
-    """Predicts the first plan with subsets of the changes applied, with caching."""
+    """Predicts and caches the first plan with some keys set to the second plan's values."""
 
     def __init__(
         self,

@@ -202,8 +202,9 @@ class Difference:
 
     Fields:
         values: `(before, after)` by dotted key. None stands for an unset key.
-        contribution: The change in each metric, averaged over all orders of changes.
-        run: The same for the run totals. None if a plan has no run length.
+        contribution: These keys' Shapley value for step time, memory and their components.
+        run: Their Shapley value for training time, cost and energy. None if a plan has no `run`
+            section.
     """
 
     values: Mapping[str, tuple[Any, Any]]

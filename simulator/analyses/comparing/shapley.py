@@ -1,12 +1,12 @@
-"""Shapley values: the contribution of each change, independent of their order.
+"""Shapley values: split the effect of several changes to a plan among the changes.
 
-The effect of a change depends on the changes made before it. Its Shapley value is the mean effect
-over all orders:
+The Shapley value phi_i of change i is its mean effect over all orders of the n changes. With f(S)
+the metric after applying the subset S:
 
     phi_i = sum over S without i of |S|! (n - |S| - 1)! / n! * (f(S + i) - f(S))
 
-The values sum to f(all) - f(none). With many changes, orders are sampled at random, each paired
-with its reverse. The sampled values have the same sum.
+The values sum to f(all) - f(none), also above `MAX_EXACT_CHANGES`, where random orders and their
+reverses are sampled.
 
 Source: Shapley, A value for n-person games, 1953; sampled orders: Castro et al.,
 Polynomial calculation of the Shapley value based on sampling, 2009.

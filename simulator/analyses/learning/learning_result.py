@@ -27,15 +27,14 @@ _HEADINGS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class TrainingResult:
-    """The loss curves and best learning rate from training under one plan.
+    """The loss curves from training under one plan, one per learning rate.
 
     Fields:
-        settings: The swept values that were applied to the plan.
-        workers: Number of workers that compute gradients.
-        lr: The best learning rate that was tried.
+        settings: The swept values that were applied to the plan, by dotted key.
+        lr: The learning rate that reached the target loss first or, if none did, had the lowest
+            final loss.
         curve: The loss curve at `lr`.
-        lr_trials: Every learning rate that was tried, with its curve. A curve stops early once the
-            best one has reached the target.
+        lr_trials: Each learning rate with its curve. The others stop early once one has converged.
     """
 
     plan: Plan

@@ -1,6 +1,7 @@
-"""DiLoCo's outer optimizer: Nesterov momentum on the mean parameter change Δ.
+"""DiLoCo's outer optimizer: Nesterov momentum on the workers' mean parameter change.
 
-    v = μ v + Δ;  x = x - lr · (Δ + μ v)
+    velocity = momentum · velocity + pseudo_gradient
+    update = lr · (pseudo_gradient + momentum · velocity)
 
 Source: Douillard et al., arXiv:2311.08105; equals torch's SGD with `nesterov=True`.
 """

@@ -41,7 +41,7 @@ class TrainingTask:
     """A training problem with the simulated run, sampler and hyperparameters to train it with.
 
     Fields:
-        lr: Learning rate on the scale of plain SGD.
+        lr: Learning rate. Momentum, Adam and Adagrad multiply it by a constant of their own.
     """
 
     run: RunContext

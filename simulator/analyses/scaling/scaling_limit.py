@@ -33,14 +33,15 @@ TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeIncrease:
-    """The speedup and bottleneck when a scaling curve goes from one device count to a larger one.
+    """The speedup and bottleneck between two device counts of a scaling curve.
 
     Fields:
         gain: Throughput of `after` relative to `before`.
-        gain_per_doubling: The speedup normalized to twice the devices; 2 is linear.
-        bottleneck: The time component whose cost per sample grew most, such as `bubble_s`.
-        cost_before, cost_after: Its cost per sample [device-seconds].
-        loss_fraction: Its fraction of the total growth in cost; 0 if nothing grew.
+        gain_per_doubling: `gain` normalized to twice the devices; 2 is linear.
+        bottleneck: The step time component, such as `bubble_s`, whose device-seconds per sample
+            grew most.
+        cost_before, cost_after: The bottleneck's device-seconds per sample.
+        loss_fraction: Its share of the total growth in device-seconds per sample; 0 if none.
     """
 
     before: SweepPoint

@@ -383,7 +383,7 @@ class Scaling(Tabular):
 
 
 def _first_feasible_metrics(points: Iterable[SweepPoint]) -> PointMetrics | None:
-    """Return the metrics of the first point that fits in memory, else of any first prediction."""
+    """Return the first feasible point's metrics, or the first metrics if none is feasible."""
     predictions = [(point.measures, point.is_feasible) for point in points if point.measures]
     return next(
         (metrics for metrics, fits in predictions if fits),

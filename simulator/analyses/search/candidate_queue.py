@@ -1,10 +1,9 @@
 """Generate parallel layouts lazily, in order of their estimated step time.
 
-A large job has millions of layouts, too many to enumerate. A priority queue holds partial layouts,
-keyed by a lower bound on their step time, and expands the one at its head. Timing a layer is the
-expensive part, so the settings that affect it (a `LayerLayout`) are explored by local search from
-several seeds. The search continues from every layout that is nearly as fast as the head of the
-queue.
+A large job has millions of layouts. A priority queue holds partly chosen ones, keyed by a lower
+bound on their step time, and fills in the next settings of the one at its head. Timing a layer is
+expensive, so the settings that affect it (a `LayerLayout`) are explored by local search: from a few
+starting layouts on to the neighbours of every layout that is nearly as fast as the head.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ _MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until o
 
 
 class CandidateQueue:
-    """A best-first queue of parallel layouts whose estimated peak memory is within a limit.
+    """A fastest-first queue of parallel layouts whose estimated peak memory is in a limit.
 
     Args:
         memory_limit: Bytes per GPU.
-        pruned: Counter that is incremented for layouts above the limit.
+        pruned: Its "out of memory" entry counts the layouts above the limit.
     """
 
     def __init__(self, space: SearchSpace, memory_limit: Bytes, pruned: Counter[str]) -> None:

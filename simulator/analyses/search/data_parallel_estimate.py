@@ -216,9 +216,9 @@ class ShardingEstimate:
         *,
         has_tail: bool = True,
     ) -> Seconds:
-        """Return the time that collectives add to the compute that overlaps them.
+        """Return the time of collectives over `num_params` that `compute_time` does not hide.
 
-        If `has_tail` is set, one of the collectives cannot overlap with anything.
+        With `has_tail`, one collective cannot overlap with compute at all.
         """
         total_time = time_per_param * num_params
         tail_time = time_per_param * min(self._params_per_collective, num_params) * has_tail

@@ -51,8 +51,8 @@ class HardwareResult:
     """The layout search result for one hardware configuration.
 
     Fields:
-        search: None if the values give no valid plan.
-        error: Why the plan is invalid.
+        settings: The swept values, by dotted plan key.
+        search: None if `settings` make the plan invalid; `error` says why.
     """
 
     settings: Mapping[str, Any]
@@ -206,11 +206,10 @@ def search_hardware(
     budget: Seconds | None = None,
     **kwargs: Any,
 ) -> HardwareSearch:
-    """Find the best layout of `plan` for every combination of the values in `over`.
+    """Run the layout `search` on `plan` for every combination of the values in `over`.
 
     Args:
-        plan: As for `search`.
-        over: As for `scale`, such as `{"cluster.device": [...]}`.
+        over: Values by dotted plan key, such as `{"cluster.device": [...]}`.
         budget: Wall-clock time for all searches together [s].
         args, kwargs: Passed to `search`.
 

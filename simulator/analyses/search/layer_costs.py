@@ -59,10 +59,10 @@ class LayerCosts:
 
     Fields:
         prefix_sums: Row i sums the layers before layer i, with the columns of `CostColumn`.
-        block_start, block_end: The half-open range of layer indices of the blocks.
+        block_start, block_end: Half-open index range of the layers between embedding and head.
         output_bytes: Size of each layer's output activations.
-        block_working_bytes: Lower bound on the temporary memory of a block's backward pass.
-        head_working_bytes: The same for the head.
+        block_working_bytes, head_working_bytes: Recomputed activations plus activation gradients in
+            the backward pass of the median block and of the head.
     """
 
     prefix_sums: CostTable

@@ -129,7 +129,7 @@ def is_estimate(point: SweepPoint) -> bool:
 
 
 def _scaled_peak_memory(point: SweepPoint, request: SearchRequest) -> Bytes:
-    """Return peak memory, scaled to the plan's GPU type on heterogeneous nodes [B]."""
+    """Return the peak memory utilization times `request.capacity`; inf if infeasible [B]."""
     metrics = point.measures
     if metrics is None or not point.is_feasible:
         return inf

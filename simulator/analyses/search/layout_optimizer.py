@@ -1,8 +1,8 @@
-"""Find the fastest layout on a given number of nodes, with few predictions.
+"""Find the fastest parallel layout on a given number of nodes, with few simulations.
 
-The most promising candidate is predicted next, and each prediction corrects the estimates of
-similar candidates. When no candidate is expected to beat the best layout, all single changes to
-that layout become candidates too. The search ends when none of them is an improvement.
+Candidates have a cheap closed-form estimate of their step time. The lowest is predicted (simulated)
+next, and the result corrects the estimates of similar candidates. Once none is expected to beat the
+fastest layout, layouts that differ from it in one setting are tried, until none is faster.
 """
 
 from __future__ import annotations
@@ -68,7 +68,12 @@ class SearchLimit(NamedTuple):
 
 @dataclass(slots=True)
 class _PendingCandidate:
-    """An unpredicted layout, with the estimation error of the most similar predicted one."""
+    """A layout that has an estimated step time but has not been simulated yet.
+
+    Fields:
+        distance: Fields that differ from the most similar simulated layout.
+        correction: That layout's ratio of simulated to estimated step time.
+    """
 
     layout: Layout
     estimate: LayoutEstimate
@@ -118,7 +123,7 @@ class LayoutOptimizer:
         self._on_predict: Callable[[Layout], None] = lambda _: None
 
     def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
-        """Find the best layout, then alternatives, then faster layouts close to OOM."""
+        """Find the fastest layout, then alternatives, then faster layouts close to OOM."""
         self._limit, self._on_predict = limit, on_predict
         self._find_best()
         self._candidates.stop_local_search()
@@ -254,10 +259,10 @@ class LayoutOptimizer:
         return pool_entry
 
     def _try_single_changes(self, best: Layout) -> None:
-        """Add the neighbours of the best layout, and predict the promising ones.
+        """Add layouts that differ from `best` in one setting; predict those that may beat it.
 
-        The overlap of data-parallel collectives is the least accurate part of an estimate. A
-        neighbour is promising if it would win with most of that time hidden.
+        Most of a layout's data-parallel time is assumed hidden, because its overlap is the least
+        accurate part of an estimate.
         """
         estimator, layouts = self._candidates.estimator, []
         for changed in self._space.single_changes(best):

@@ -78,10 +78,10 @@ _FIRST_CHANGE_WORK: Count = 8_000  # see `LayoutEvaluator.work_done`
 def suggest_first_change(
     request: SearchRequest, user_point: SweepPoint, best: SweepPoint, predictions: PointEvaluator
 ) -> SweepPoint | None:
-    """Return the user's plan with the one setting of the best layout that helps it most.
+    """Return the user's plan with the setting of `best` that improves the objective most.
 
-    If no single setting yields a quarter of the total gain, each is also paired with the ZeRO
-    stage, which frees memory, and with the micro-batch size. Returns None if nothing helps.
+    If no single setting saves a quarter of the step time that `best` saves, each is also paired
+    with the ZeRO stage and with the micro-batch size. Returns None if no change is an improvement.
     """
     user_layout, best_layout = Layout.from_point(user_point), Layout.from_point(best)
     differing_fields = [
@@ -339,9 +339,9 @@ def _search_node_counts(
 
 
 def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:
-    """Yield the request, then one whose estimates assume the automatic offload, if there is one.
+    """Yield the request, then one with activation offloading if the plan may turn it on.
 
-    A single pass cannot cover both, because estimates do not know which layouts will offload.
+    Estimates do not know which layouts will offload, so each case needs its own search.
     """
     yield request
     plan = request.plan
@@ -354,7 +354,7 @@ def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iter
 def _simulate_best(
     request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
 ) -> None:
-    """Simulate the top-ranked layout in full until the top one is no longer an estimate."""
+    """Re-predict the top-ranked layout with the event engine while its time is an estimate."""
     evaluator = LayoutEvaluator(request, predictions)
     while time.monotonic() < deadline:
         allowed = _allowed_points(request, state.points.values())

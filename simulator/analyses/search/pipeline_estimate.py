@@ -1,10 +1,9 @@
 """Closed-form time and activation memory of a pipeline with unequal stages.
 
-Rank r runs m micro-batches of a_r seconds each. It also waits for the first one to
+Rank r runs m micro-batches of a_r seconds each. Its fill_time_r is spent waiting for earlier ranks
+to start the first one and finish the last:
 
-arrive, and the step goes on until the last one is back on rank 0:
-
-    T = max over r of (m · a_r + the part of earlier ranks' work that stays exposed)
+    time = max over r of (m · a_r + fill_time_r)
 
 This is exact for equal stages and free transfers, and tends to be low otherwise.
 
@@ -64,7 +63,8 @@ class PipelineEstimate(NamedTuple):
 
     Fields:
         time: From the first forward pass to the last backward pass.
-        hidden_time: Time that paired passes have already saved in `time`.
+        hidden_time: Saved by overlapping forward with backward passes; already deducted from
+            `time`.
         forward_time, backward_time: For one micro-batch on the busiest rank.
         ranks: The ranks that may have the peak memory, rank 0 first.
     """

@@ -34,8 +34,8 @@ class SearchRequest:
         nodes: Node counts to try.
         pinned: Fields of a `Layout` that keep the plan's value.
         margin: Fraction of GPU memory to leave free.
-        limits: Upper limits on the totals of the run, by name.
-        library: The library that must be able to launch each layout, if any.
+        limits: Maximum `days` [s], `money` [$] or `energy` [J] of the training run.
+        library: The training library that must support each layout, if any.
         budget: Wall-clock time after which the search stops.
     """
 

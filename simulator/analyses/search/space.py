@@ -66,9 +66,8 @@ def candidate_context_methods(request: SearchRequest) -> list[str | None]:
 def candidate_recompute_modules(request: SearchRequest) -> list[tuple[str, ...] | None]:
     """Return the values of `recompute_modules` to try; None is the default.
 
-    The candidates are the plan's value, the modules that are cheap to recompute, and those plus the
-    feed-forward block. A search that is not restricted to a library skips the last two, because it
-    has per-operator recomputation modes instead.
+    The plan's value comes first. A search restricted to a library also tries the modules that are
+    cheap to recompute, with and without the feed-forward block.
     """
     model, user_modules = request.resolved.built_model, request.plan.parallelism.recompute_modules
     candidates: list[tuple[str, ...] | None] = (
@@ -208,7 +207,7 @@ class SearchSpace:
         return [getattr(self._user_layout, name)] if is_pinned else list(values)
 
     def seeds(self) -> Iterator[LayerLayout]:
-        """Yield diverse layouts to start the local search from, including the leanest in memory."""
+        """Yield diverse layouts to start local search from, including low-memory ones."""
         values_by_field, domain_size = self._values, self._domain_size
         tp_sizes = {
             values_by_field["tensor"][0],

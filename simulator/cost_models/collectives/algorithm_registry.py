@@ -1,9 +1,8 @@
 """The registry of collective algorithms, keyed by pattern and algorithm name.
 
-Message sizes follow NCCL's convention. They are the buffer per rank for all-reduce, broadcast,
-reduce and all-to-all, the total output for all-gather, and the total input for reduce-scatter. They
-are all blocks at the root for gather and scatter, a worker's parameters for push and pull, and one
-send for neighbour-exchange.
+Message sizes follow NCCL's convention. The size is one rank's buffer for all-reduce, broadcast,
+reduce and all-to-all, and the unsharded buffer for all-gather, reduce-scatter, gather and scatter.
+It is one worker's parameters for push and pull, and one message for neighbour-exchange.
 """
 
 from __future__ import annotations

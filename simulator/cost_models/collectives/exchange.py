@@ -1,6 +1,6 @@
 """Message schedules of all-to-all, direct and neighbour exchanges, and the barrier.
 
-In an all-to-all, block s · n + d goes from rank s to rank d.
+In an all-to-all of n ranks, the data that rank s sends to rank d has the block index s · n + d.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Message schedules of pipelined collectives: chains, double binary trees and SHARP.
 
-An edge with delay d carries chunk p in round p + d. Rounds are identical until an edge starts or
-stops sending, so a few repeated rounds cover many chunks. The bandwidth-delay product `grain`
-sets the chunk size.
+The buffer is split into chunks, whose size follows from the bandwidth-delay product `grain`. A
+sender-receiver pair (an edge) that starts d rounds late carries chunk p in round p + d. Consecutive
+rounds with the same active edges are stored as one repeated round.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Message schedules: the rounds of a collective and the data blocks that they carry."""
+"""Message schedules: the sends of a collective and the buffer slices (blocks) in each."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Message schedules of parameter servers: gradient pushes and parameter pulls.
 
-Workers are 0 … n - 1 and servers are n … n + k - 1. A colocated server j runs on worker j, which
-sends nothing to itself. Each server holds 1 / k of the parameters.
+The n workers have indices 0 … n - 1, and the k servers n … n + k - 1. If colocated, server j runs
+on worker j, which sends nothing to itself. Each server holds 1 / k of the parameters.
 """
 
 from __future__ import annotations

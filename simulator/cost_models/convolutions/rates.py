@@ -19,16 +19,16 @@ from rehearsal.topologies.units import (
 class ConvEfficiencies(NamedTuple):
     """Device-independent efficiencies of convolutions without tensor cores.
 
-    They were fitted on every third fp32 convolution of DeepBench on three devices jointly, with a
-    rate and a launch time per device. The command and its current result are in
-    `calibration/fits/shared/convolutions.toml`.
+    They were fitted to a third of DeepBench's fp32 convolutions on three devices; see
+    `calibration/fits/shared/convolutions.toml` for the command and its result.
 
     Fields:
-        small_tiles: Rate of tiles with a quarter of the area of 128 x 128, relative to it.
-        of_weights: Rate of wgrad GEMMs relative to the other directions.
-        of_strides: Relative rate of dgrad GEMMs of strided convolutions.
-        gathered: Memory bandwidth relative to kernels that copy feature maps.
-        fused: Rate of fused Winograd F(2x2, 3x3) relative to a GEMM.
+        small_tiles: FLOP rate of GEMM tiles with a quarter of the area of a 128 x 128 tile,
+            relative to that tile.
+        of_weights: FLOP rate of weight-gradient GEMMs relative to forward GEMMs.
+        of_strides: FLOP rate of input-gradient GEMMs with a stride above 1, relative to stride 1.
+        gathered: Memory bandwidth of a convolution relative to kernels that copy feature maps.
+        fused: FLOP rate of fused Winograd F(2x2, 3x3) relative to a GEMM.
     """
 
     small_tiles: Ratio = 0.82
@@ -84,7 +84,7 @@ class ConvEstimate(NamedTuple):
     """The estimated cost of a convolution with one algorithm.
 
     Fields:
-        variant: Such as F(4x4, 3x3); empty if the algorithm has only one.
+        variant: Winograd or FFT tile, such as F(4x4, 3x3); empty for other algorithms.
         time: Device time, including the fixed time of each kernel.
         flop: Executed GEMM FLOP, which may differ from the model FLOP.
     """

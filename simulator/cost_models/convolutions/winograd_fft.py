@@ -50,11 +50,11 @@ class ConvTransform(NamedTuple):
     """A Winograd or Fourier transform of a convolution.
 
     Fields:
-        num_points: Points per transformed tile.
+        num_points: Elements of a transformed tile; each needs one GEMM.
         num_tiles: Tiles per feature map.
-        num_transposes: Extra passes that bring the points into the GEMM's layout.
-        is_complex: Whether points are complex. A complex GEMM counts as a real one with twice the
-            columns and twice the inner dimension.
+        num_transposes: Extra passes over memory that bring the tiles into the GEMM's layout.
+        is_complex: Whether elements are complex, which doubles the GEMM's columns and inner
+            dimension.
     """
 
     algorithm: str

@@ -1,8 +1,9 @@
-"""Rounds and traffic of each all-reduce algorithm.
+"""Communication rounds and bytes sent by each all-reduce algorithm.
 
 In the formulas, S is the buffer `size` per rank, n ≥ 1 is `num_ranks`, g is `per_node` (which
-divides n) and m is `num_nodes`. The bandwidth-delay product `grain` sets the number k of
-pipeline chunks. See `collectives.py` for the cost model and its limits.
+divides n), m is `num_nodes`, and k is the number of pipeline chunks, set by the bandwidth-delay
+product `grain`. [x] is 1 if x holds, else 0. `collectives.py` defines steps, port and wire bytes,
+and the model's limits.
 """
 
 from __future__ import annotations

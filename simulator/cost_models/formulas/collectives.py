@@ -1,8 +1,7 @@
-"""The α-β cost model of collectives on an idle crossbar.
+"""The latency-bandwidth (α-β) cost model of collectives on an idle network.
 
-Every participant has one full-duplex link to a non-blocking switch. A round of sends takes α plus
-the time of its busiest link. Three numbers thus describe a collective: its rounds, the bytes of the
-busiest link summed over the rounds, and its total bytes.
+Every rank has one full-duplex link to a non-blocking switch. A collective runs in rounds of
+concurrent sends. Each round takes the message latency α plus the transfer time of its busiest link.
 
 Limits: rounds run in lockstep, and reduction is free. Contention between collectives is left to the
 network simulation.

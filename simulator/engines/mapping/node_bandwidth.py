@@ -51,9 +51,9 @@ def non_blocking_clusters(
 ) -> tuple[Cluster, Cluster] | None:
     """Return two clusters with non-blocking networks that bound the topology's times.
 
-    The ports of the first are as fast as a node's fastest link, and those of the second as fast as
-    all its links. The result is None if the plan defines its own intra-node PCIe links, which may
-    be faster than its fabric.
+    In the first, a node's network bandwidth is that of its fastest link in the topology. In the
+    second, it is the sum over its links. Returns None if the plan defines its own intra-node PCIe
+    links, which may be faster than the cluster's.
     """
     node_config = cluster_config.node
     if node_config is not None and node_config.pcie is not None and cluster.fabric.kind != "nvlink":
@@ -67,8 +67,8 @@ def lower_bound_estimate(
 ) -> CollectiveEstimate:
     """Return a lower bound on a collective's time on the network topology.
 
-    A ring uses the protocol that suits one link. Its messages may still split over several links,
-    unless NCCL's own estimate sets its time.
+    The time is that with all of a node's links. A ring selects its protocol for a single link, and
+    keeps the single-link time if that comes from NCCL's tuner.
 
     Args:
         estimate_on_cluster: Estimates the collective on cluster 0 or 1 of `non_blocking_clusters`.

@@ -1,12 +1,12 @@
-"""Choose the order of each device group: its rings, or its layout on a grid.
+"""Order the devices of each process group into rings, or into a grid.
 
-A good node order keeps the load on each link low. Several rings that leave each node through
-different devices use all its NICs.
+Nodes are ordered to minimize the load on the busiest link. Several rings that leave each node
+through different devices use all its NICs.
 
-On a mesh or torus, the rows and columns of a torus-2d all-reduce follow the network's dimensions,
-so that every message goes to a neighbour. A row or column may be a ring through several dimensions.
-Multi-ring uses snake orders. `shape` is the number of nodes per dimension, the last varying
-fastest, and is empty for other networks. The devices of a node count as one more dimension.
+On a mesh or torus, a torus-2d all-reduce follows the network's dimensions, so that every message
+goes to a neighbour, and multi-ring snakes through the grid row by row. `shape` is the number of
+nodes per dimension in row-major order, and is empty for other networks. The devices of a node count
+as one more dimension.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class RingPlanner:
 
     Fields:
         orders: The rings used so far, keyed by their nodes in rank order.
-        shared_orders: Best orders by group, shared with other plans on the same machine.
+        shared_orders: Cache of searched orders by group, shared by plans on the same cluster.
     """
 
     router: Router
@@ -171,7 +171,7 @@ def iter_grid_layouts(
 ) -> Iterator[GridLayout]:
     """Yield each way to map a torus's dimensions to a 2D all-reduce's rows and columns.
 
-    Nothing is yielded unless each group fills a box of at least two dimensions.
+    Nothing is yielded unless each group fills a subgrid of at least two dimensions.
     """
     boxes = _group_boxes(groups, shape, devices_per_node)
     box_shape = boxes[0].shape if boxes else ()

@@ -1,9 +1,9 @@
 """Estimate message times on a network topology by routing a sample of the messages.
 
-A message takes its time on a non-blocking network multiplied by the slowdown of its class. The
-slowdown comes from routing one message of the class with all groups that send it at once, so it
-includes oversubscription, hash collisions and degraded links. The workload then needs no op per
-message and simulates about as fast as without a topology.
+For each pattern, mesh axis and size range, one message is routed with all its groups sending at
+once. Its slowdown relative to a non-blocking network then scales all such messages. This captures
+oversubscription, ECMP hash collisions and degraded links, and simulates about as fast as without a
+topology.
 
 Limits: different messages do not contend for links. All pipeline stages get the slowdown of the
 slowest routed stage.

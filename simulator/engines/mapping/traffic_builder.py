@@ -1,10 +1,9 @@
 """Turn a plan's messages into traffic on the links of a network topology.
 
-A collective has the latency of the protocol that it uses on a non-blocking network and is never
-faster than there, because that estimate reflects what the library achieves on idle links. Behind
-switches, trees and chains are a steady flow on all their edges at once: NCCL pipelines their chunks
-and overlaps a tree's reduce with its broadcast. The non-blocking estimate includes the time to fill
-that pipeline.
+A collective's estimate on a non-blocking network sets its latency and its minimum time, because
+that is what the library achieves on idle links. On switched networks, trees and chains send on all
+their edges at once, because NCCL pipelines their chunks and overlaps a tree's reduce with its
+broadcast.
 
 Limits: all groups that one op represents start and end together. Links run at the rate of their
 default protocol. Multi-node trees and chains put only their inter-node messages on links.
@@ -172,12 +171,12 @@ class TrafficBuilder:
     Fields:
         dp_algorithm: Algorithm of the data-parallel all-reduce, or `auto`.
         library_algorithm: Returns the algorithm that the library selects for `auto`.
-        ideal_estimate: Estimates a collective with an algorithm on an ideal switch; returns None if
-            that is not a lower bound.
-        bundled: Whether to simulate one link per bundle of equally loaded links.
+        ideal_estimate: Estimates a collective on a non-blocking network; returns None if that is
+            not a lower bound.
+        bundled: Whether one link stands for each set of equally loaded links.
         options: Algorithm options, except those that follow from the placement.
-        traffic_by_collective: The first traffic of each kind of collective so far.
-        traffic_cache: Shared with other plans on the same machine.
+        traffic_by_collective: The first traffic built for each kind of collective, for reports.
+        traffic_cache: Shared by plans on the same cluster.
     """
 
     router: Router
@@ -198,7 +197,7 @@ class TrafficBuilder:
     def shares_links(self, placed_message: SentMessage, *, has_switched_nodes: bool) -> bool:
         """Return whether a message crosses links that other messages may use.
 
-        `has_switched_nodes` means that each node is a switch without contention.
+        If `has_switched_nodes`, links within a node count as free of contention.
         """
         if placed_message.message.pattern in {"push", "pull"}:
             return self.servers is not None and self.servers.cluster.num_nodes > 1
@@ -258,9 +257,9 @@ class TrafficBuilder:
     def _select_algorithm(self, message: Message) -> str:
         """Return the name of the algorithm that a collective uses on this topology.
 
-        Behind switches it is the same as on a non-blocking network. Otherwise the plan sets that of
-        the data-parallel all-reduce. If that is `auto`, the library also selects all-gathers and
-        reduce-scatters.
+        The library selects it if the network has switches or the plan asks for `auto`. Otherwise it
+        is the fixed algorithm if there is one, a chain for broadcast and reduce, and a ring for the
+        rest.
         """
         required_algorithm = fixed_algorithm(message, self.dp_algorithm)
         if has_switches(self.router) or (required_algorithm or self.dp_algorithm) == AUTO_ALGORITHM:

@@ -85,14 +85,13 @@ def coarsen_traffic(
     """Reduce each op's network traffic to one flow if the step has too many events.
 
     An MoE step has thousands of all-to-alls with thousands of messages each. Beyond `MAX_EVENTS`,
-    each collective is timed once on the idle network, which captures oversubscription, hash
-    collisions and degraded links. It then runs as one flow of that duration and contends by its
-    bytes on each link.
+    each collective is timed once on the idle network. It then runs as one flow of that duration,
+    which contends with others by its bytes on each link.
 
     Args:
         traffic: Traffic of one call, for each sequence whose message shares links.
-        microbatches: Counts of the simulated step and of the full step that is extrapolated from
-            it, so that both get the same level of detail.
+        microbatches: Number of micro-batches in `workload` and in the full training step. Events
+            are counted for the full step.
     """
     is_merged = any(messages[sequence].num_calls > 1 for sequence in traffic)
     if not is_merged and _count_events(traffic, workload, microbatches) <= MAX_EVENTS:

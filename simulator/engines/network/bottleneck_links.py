@@ -1,15 +1,15 @@
 """Find the links that can be a bottleneck, so that the others need no simulation.
 
-A flow's load on a link is its fraction / bandwidth, and a link is saturated when the sum of rate ·
-load reaches 1. If every flow loads a second link at least as much, that link saturates no later,
-and the fair rates are the same without the first. Most links of a cluster are redundant in this
-way, such as the NICs of symmetric devices or the uplinks of a leaf.
+A flow's load on a link is the fraction of its bytes that cross the link, divided by the bandwidth.
+If every flow loads link B at least as much as link A, then B saturates first, and dropping A leaves
+the fair rates unchanged. Most links of a cluster are redundant in this way.
 
-Some flows are sequential, such as the phases of one collective. Links that differ only in these
-flows merge into one link with each flow's highest load.
+Links that differ only in flows that never run at once, such as the phases of one collective, merge
+into one link with each flow's highest load.
 
-Hashed routing loads every link differently, so few links are redundant. An approximation then keeps
-only the worst collision of each pair of flows, and each flow's busiest link when all run at once.
+ECMP hashing loads every link differently, so few links are redundant. With `is_exact=False`, only
+the busiest link shared by each pair of flows is kept, plus each flow's busiest link when all run at
+once.
 """
 
 from __future__ import annotations
@@ -132,8 +132,8 @@ def _merge_sequential_links(
 ) -> tuple[_HopTable, IntArray]:
     """Merge links whose loads differ only among flows that never run at the same time.
 
-    `set_ends` has the end index of the concurrent flows, then that of each set. Returns the new
-    hops and the link into which each link was merged.
+    `set_ends[0]` is the end index of the concurrent flows, and each later entry that of a set of
+    sequential flows. Returns the new hops and the link into which each link was merged.
     """
     merged_into = links = np.arange(len(hashes))
     for set_start, set_end in pairwise(set_ends):

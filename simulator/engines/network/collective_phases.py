@@ -1,6 +1,7 @@
-"""Approximate a collective's round of messages and its repetitions by one fluid flow.
+"""Approximate a collective's repeated round of sends by one flow, called a phase.
 
-Such a flow is a phase. `bandwidth` is per link and `max_flow_rate` limits a single message.
+A flow moves bytes continuously over a set of links. `bandwidth` is per link, and `max_flow_rate`
+limits a single message.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ _MANY_MESSAGES, _LOOSE_TOLERANCE = 2_000, 1e-3  # large rounds accept looser bou
 
 @dataclass(frozen=True, eq=False)
 class FlowPhase:
-    """One phase of a collective, modelled as a single fluid flow over many links.
+    """One phase of a collective, modelled as a single continuous flow over many links.
 
     Fields:
         fraction: Bytes on each link relative to the busiest link.
-        size, weight, max_rate: Bytes, messages and rate limit on the busiest link.
-        latency: Total over all repetitions.
-        transfer_time: Uncontended time without the latency.
+        size, weight, max_rate: Bytes, number of messages and rate limit on the busiest link.
+        latency: Total over all repetitions of the round.
+        transfer_time: Time on an idle network, without the latency.
     """
 
     link: IntArray
@@ -127,12 +128,11 @@ def build_uniform_phase(
 def staggered_time(
     round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
 ) -> Seconds | None:
-    """Return the time of equal messages with unequal latencies, if bounds determine it.
+    """Return the time of a round whose messages have one size but different latencies.
 
-    A link finishes no sooner than its lowest latency plus bytes / bandwidth. No message is slower
-    than its fair rate with all active, so all finish by some link's highest latency plus bytes /
-    bandwidth. The bounds agree if the messages on the decisive link have equal hop counts, and are
-    close for large messages.
+    Each link finishes between its lowest and its highest message latency, plus bytes / bandwidth.
+    Returns None if the resulting bounds on the round's time disagree, if sizes differ, or if
+    `max_flow_rate` is finite.
     """
     offsets, link = round_.flows[:2]
     if not are_all_close(round_.size) or not len(link) or max_flow_rate < np.inf:
@@ -156,14 +156,10 @@ def build_lockstep_phase(
 ) -> FlowPhase | None:
     """Turn a collective's single repeated round into one flow; None if that is inexact.
 
-    If no message slows another, each always takes the same time, and all wait through their
-    neighbours for the slowest. So n repetitions take n times as long as that message, however far
-    the others run ahead.
-
-    The same holds with contention if all messages have one size and latency. The lowest rate r is
-    that on some saturated link. Each pair has at most one message in flight, so no link is busier
-    than when all send at once, and no message is slower than r. When the slowest finish a
-    repetition, all are thus ready and start the next one together.
+    Ranks wait for their neighbours, so n repetitions take n times as long as the slowest message.
+    That is exact in two cases. If no message slows another, each always takes the same time. If all
+    have one size and latency, none is slower than when all send at once, so all are ready when the
+    slowest finish.
     """
     if uniform_flow := build_uniform_phase(round_, bandwidth, max_flow_rate):
         return uniform_flow

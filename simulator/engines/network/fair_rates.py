@@ -1,16 +1,16 @@
 """Max-min fair rates of flows over links, by progressive filling.
 
-All rates rise in proportion to their weights until a link saturates. Its flows keep their rates,
-and the others continue. Link l would saturate at
+All rates rise in proportion to their weights until a link saturates. Its flows are then settled:
+they keep their rates while the others continue. A link's level is the rate per weight at which it
+would saturate:
 
-    level_l = (bandwidth_l - load of settled flows) / Σ weight · fraction of the others.
+    level = spare bandwidth / Σ over unsettled flows of weight · fraction
 
-Filling in order of levels takes one round per distinct level. But a link can saturate as soon as it
-is the lowest link of all its flows, which gives the same rates in fewer rounds. Such links are
-found by counting: as many flows have their lowest level there as cross it.
+Each iteration saturates every link that has the lowest level on the routes of all its flows. That
+gives the same rates as one level at a time, in fewer iterations.
 
-Flows with similar hop counts form a block with one column per flow and one row per hop, so that
-NumPy finds each flow's lowest link with whole-row operations.
+For vectorization, flows with similar hop counts form a block: a matrix with one column per flow and
+one row per hop.
 """
 
 from __future__ import annotations
@@ -138,9 +138,9 @@ class _LinkState:
     """The spare bandwidth and remaining flows of each link during progressive filling.
 
     Fields:
-        demand: Total demand of the unsettled flows; the same array as `num_unsettled` if all
-            demands are 1.
-        is_exact: Whether demands are integers, so the total can be updated incrementally.
+        demand: Sum of weight · fraction over the unsettled flows; aliases `num_unsettled` if every
+            term is 1.
+        is_exact: Whether the terms are integers, so that `demand` can be updated incrementally.
     """
 
     spare_bandwidth: FloatArray

@@ -29,7 +29,8 @@ _LOAD_DIGITS = 10  # links whose loads agree to this many digits are merged
 class RouteTableSolver:
     """Simulates thousands of messages on a few hundred routes known in advance.
 
-    All flows on one route have the same rate, so they end in virtual time, as in `ClassFlowSolver`.
+    All flows on one route have the same rate, so one byte counter per route tracks the progress of
+    all.
     """
 
     def __init__(self, clock: Clock, routes: Flows, bandwidth: FloatArray) -> None:

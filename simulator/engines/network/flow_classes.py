@@ -1,9 +1,8 @@
-"""Processor sharing in virtual time, for thousands of flows in a few classes.
+"""Simulate thousands of network flows that fall into a few classes with equal routes.
 
-Flows of one class cross the same links and always have the same rate. It is thus enough to track
-the bytes that one such flow would have sent since the start. A flow of size s that starts at b
-bytes ends at b + s, whatever happens in between. This takes one event per arrival, whereas
-`FluidNetwork` tracks every flow separately.
+Flows of one class always have the same rate. One counter per class, its virtual bytes, thus tracks
+what such a flow would have sent so far. A flow ends once the counter has grown by the flow's size.
+This takes one event per arrival, whereas `FluidNetwork` tracks every flow separately.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The active flows of the NumPy-based rate solver, as arrays in order of arrival.
 
-A flow's progress is stored as a point and a slope, so no rounding error accumulates between rate
-changes.
+A flow's progress is updated only when its rate changes, so rounding errors do not accumulate in
+between.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""The fluid network, in which flows share links at max-min fair rates.
+"""A fluid network model: continuous flows, not packets, share links at fair rates.
 
-A flow is a vector of bytes per link that progresses on all its links in proportion. It can be one
-message or a whole collective. Its rate is that on its busiest link. Rates change only when a flow
-starts or ends, and only for flows connected to it through shared links. All changes of one instant
-are solved together.
+A flow is one message or a whole collective. It has a number of bytes on each of its links and
+progresses on all in proportion. Its rate is that on its busiest link. When flows start or end,
+max-min fair rates are recomputed for the flows connected to them through shared links.
 
-Flows with little contention use `ScalarSolver`, and the rest use `VectorSolver`. No link is used by
-both: a new flow joins the solver that already has its links.
+Flows with little contention use `ScalarSolver`, and the rest use `VectorSolver`. A new flow joins
+the solver that already has its links.
 """
 
 from __future__ import annotations
@@ -45,8 +44,8 @@ class _PreparedFlow(NamedTuple):
 
     Fields:
         original: The caller's flow, kept alive because its id is the cache key.
-        flow: The flow on its binding links only.
-        route: The scalar form, if it has few links.
+        flow: The flow on only the links that can limit it.
+        route: The flow for `ScalarSolver`; None if it has no links or too many.
     """
 
     original: Flows
@@ -67,7 +66,7 @@ class FluidNetwork:
     ) -> None:
         """Start with idle links of positive `bandwidth` [B/s].
 
-        With `binding`, all other links are dropped from the flows and carry nothing.
+        If `binding` is given, only the possible bottlenecks that it lists are simulated.
         """
         self.clock = clock
         self.bandwidth: FloatArray = np.array(bandwidth, np.float64)
@@ -248,7 +247,7 @@ class FluidNetwork:
         timer.callbacks.append(lambda _: self.start_scalar_flow(flow, uncontended_time))
 
     def rates(self) -> list[BytesPerSecond]:
-        """Return the current rate of every active flow, except uncontended ones in arrays."""
+        """Return the rate of every active flow, except the vector solver's uncontended ones."""
         scalar_rates = [flow.rate for flow in self._scalar_solver.active_flows()]
         return scalar_rates + self._vector_solver.rates()
 

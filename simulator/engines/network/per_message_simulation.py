@@ -102,7 +102,7 @@ class ScalarMessagePath:
 
 
 class _RoundVisits(NamedTuple):
-    """A two-level CSR index of each participant's rounds and its messages in each.
+    """A two-level CSR index of each participant's rounds (visits) and their messages.
 
     Fields:
         participant_offsets: Start of each participant's visits, plus the final end.

@@ -1,15 +1,14 @@
 """Find the order of a ring's hosts that minimizes the load on its busiest link.
 
-Every host sends the same amount to the next, so the busiest link sets the time. An order costs the
-time per byte of that link, with the sum over all links as tie-breaker. Internally an order is a row
-of indices into the ring's hosts.
+Every host sends the same amount to the next, so the busiest link sets the time. Ties are broken by
+the total load on all links.
 
 Up to 8 hosts, all orders are tried. Beyond that, the initial order is kept unless a heuristic beats
-it: by host number, a snake through a grid, nearest neighbour, or node by node. Up to 64 hosts,
-2-opt then improves the best one, without proving it optimal.
+it: by host number, a snake through a grid, nearest neighbour, or node by node. Up to 64 hosts, a
+2-opt local search then improves the cheapest one.
 
-A healthy Clos network needs no search. A ring in host order enters and leaves each leaf and pod
-once, which is the minimum.
+A Clos network without failed or degraded links needs no search. A ring in host order enters and
+leaves each leaf and pod once, which is the minimum.
 """
 
 from __future__ import annotations
@@ -149,7 +148,7 @@ class RingSearch:
         return np.array([rotate_to_zero(tour) for tour in tours])
 
     def two_opt(self, orders: IntArray) -> IntArray:
-        """Improve the cheapest of `orders` by 2-opt, reversing stretches while that helps."""
+        """Reverse segments of the cheapest of `orders` while that lowers its cost (2-opt)."""
         order = self._best(orders)
         for _ in range(_MAX_TWO_OPT_ROUNDS):
             if self._meets_lower_bound(order):
@@ -254,9 +253,9 @@ def ring_load(router: Router, hosts: Sequence[int]) -> float:
 
 
 def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
-    """Return the best ring order found, starting at the first of `hosts`.
+    """Return the ring order found that loads the busiest link least, from `hosts[0]` on.
 
-    The order of `hosts` is kept unless another is better.
+    The order of `hosts` is kept unless another has a lower load.
     """
     return _cached_best_order(router, tuple(hosts))
 

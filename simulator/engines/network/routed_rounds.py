@@ -1,7 +1,7 @@
-"""Route a collective's rounds: participants become endpoints, and sends get links.
+"""Route the sends of a collective's rounds over the links of a network.
 
-All groups run the same rounds. Participant p of group g has the index g (n + 1) + p. Participant n
-of each group is its switch, which only in-network reduction uses.
+All process groups run the same rounds. With n ranks per group, rank r of group g is participant g
+(n + 1) + r. The extra index r = n is the group's switch, which only in-network reduction uses.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def reduction_tree_routes(
 ) -> Routes:
     """Return the routes of sends to and from a reducing switch, group by group.
 
-    A group's routes must form a tree. Its root is in the middle: a link leads up if fewer ranks are
-    behind it than ahead. Each link carries a message once, so only the first rank behind it has it
-    on its route. On a star, that is each host's own link.
+    A group's routes must form a tree, whose most central switch is the root. Switches reduce and
+    multicast, so each link carries the message once. It is therefore listed on the route of only
+    the first rank below it.
 
     Assumes: half of a route's latency lies on each side of the switch.
 

@@ -71,15 +71,15 @@ class Flow:
 
     Fields:
         size: Bytes to send; infinite for a flow that never ends.
-        on_end, index: The end callback, and the index by which it knows this flow.
+        on_end, index: The end callback, and the index passed to it for this flow.
         cpu_per_byte: CPU time per byte and link.
         sent_before: Bytes sent up to `last_update`.
         last_update: When the rate was set, or when the flow will start.
         initial_end: End time at the initial rate; negative once the rate has changed.
         end: End time at the current rate, once the rate has changed.
-        scheduled_check: When the shared timer checks the flow, possibly too early.
+        scheduled_check: When the solver next checks whether the flow has ended.
         bottleneck_link: The link that limits it, or -1.
-        new_rate: Rate from the solver; negative while it is still rising.
+        new_rate: Rate from the solver; negative until determined.
     """
 
     __slots__ = (
@@ -449,8 +449,8 @@ def update_affected_rates(
     """Set `new_rate` of the flows that the changed links affect, and return them.
 
     Rates are fair if each flow has a saturated link on which no flow has a higher rate per weight.
-    The flows on changed links first redistribute the bandwidth that all others leave. Wherever the
-    condition then fails, the link's other flows join, until it holds everywhere.
+    Only the flows on changed links are recomputed at first. If that makes a link unfair, its other
+    flows are added and the computation repeats.
     """
     affected_flows: dict[Flow, Ratio] = {}
     for link in changed_links:
@@ -491,8 +491,8 @@ def _progressive_fill(
 ) -> None:
     """Raise flow rates together until links saturate, giving max-min fair rates.
 
-    A flow that reaches its maximum rate first leaves the rest to the others. A level that was
-    computed before more flows settled is too low and is recomputed.
+    A flow that reaches its maximum rate first leaves the rest to the others. Links are kept in a
+    heap by `_saturation_level`, and stale entries are recomputed.
     """
     levels = [
         (_saturation_level(flows_by_link[link], bandwidth[link]), 0, link) for link in shared_links

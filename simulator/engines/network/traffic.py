@@ -1,23 +1,19 @@
-"""The network traffic of a collective or any other sequence of rounds.
+"""The network traffic of a collective, as rounds of concurrent messages on links.
 
-Traffic is simulated in one of four forms:
+`Traffic.form` is the level of detail of its simulation:
 
-* fluid: used if every round is even, meaning that its uncontended messages have one latency and end
-  together, and each waits for a message of the previous round. Each round with its repetitions is
-  one flow, and consecutive equal flows merge. This is exact without contention, and the event count
-  is independent of the rank count. Latencies may differ if a single repeated round has no internal
-  contention, as in a ring over the leaves of a tree; the longest then sets the time.
+* fluid: each round with its repetitions is one flow. Used if a round's messages start and end
+  together and wait for the previous round. This is exact on an idle network, and the event count is
+  independent of the rank count.
 
 * expanded: message by message, for all other traffic.
 
-* rounds: replaces expanded beyond `MAX_EXPANDED_MESSAGES`. Each round is simulated once in
-  isolation and becomes a flow of that duration, with a barrier after it. No rank can run ahead. If
-  a single repeated round is exact as a flow (`build_lockstep_phase`), as any ring is, this form
-  starts
-  beyond `MAX_LOCKSTEP_MESSAGES`.
+* rounds: each round is timed alone and becomes a flow of that duration, followed by a barrier.
+  Replaces expanded beyond `MAX_EXPANDED_MESSAGES`, or beyond `MAX_LOCKSTEP_MESSAGES` if that is
+  exact, as for a ring.
 
-* whole: on request, for steps with very many collectives. The traffic is one flow with the same
-  uncontended time, which loads each link at its mean rate.
+* whole: all the traffic is one constant-rate flow with the same time on an idle network. Used on
+  request, for steps with very many collectives.
 """
 
 from __future__ import annotations
@@ -156,8 +152,9 @@ class Traffic:
         max_flow_rate: Rate limit of one message.
         start_delays: Delay before each participant starts [s].
         min_time: Lower bound on the duration, however fast the links are.
-        num_physical_links: Links before the virtual ones of `HostLimits`; None for all.
-        single_flow: The one flow that it runs as; see `as_one_flow`.
+        num_physical_links: Number of links without the virtual ones of `HostLimits`; None if all
+            are physical.
+        single_flow: If set, one flow that replaces the rounds; see `as_one_flow`.
     """
 
     rounds: RoutedRounds
@@ -266,10 +263,10 @@ class Traffic:
         return replace(one_call, single_flow=single_flow, min_time=num_calls * self.min_time)
 
     def isolated_time(self) -> Seconds:
-        """Return the time on an otherwise idle network.
+        """Return the time on an otherwise idle network, but at least `min_time`.
 
-        T = launch latency + the longest chain of dependent messages, each α + its bytes
-        at the max-min fair rate of the links it shares with concurrent messages
+        T = base latency + the longest chain of dependent messages, each taking its latency + bytes
+        / max-min fair rate
 
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.
@@ -279,7 +276,7 @@ class Traffic:
     def bottleneck_time(self) -> Seconds:
         """Estimate the time from each round's busiest link, to compare device orders quickly.
 
-        T = base latency + Σ over rounds (largest α + largest bytes / bandwidth of a link)
+        T = base latency + Σ over rounds (highest latency + bytes / bandwidth of the busiest link)
 
         Assumes: the messages of a round contend only on its busiest link.
         """

@@ -1,7 +1,7 @@
 """A NumPy solver of max-min fair rates, for thousands of flows or links.
 
-A few NumPy calls solve all changes of one instant, for all flows connected to them through shared
-links. A flow that has its links to itself needs no solving.
+When flows start or end, it recomputes at once the rates of all flows connected to them through
+shared links. A flow that is alone on its links needs no solving.
 """
 
 from __future__ import annotations

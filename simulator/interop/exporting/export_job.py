@@ -23,12 +23,12 @@ class ExportJob:
     """The plan being exported to a training library, with collected errors and notes.
 
     Fields:
-        plan: Has the target's library and no automatic values left.
-        target: The name of the format, for messages.
+        plan: The resolved plan, switched to the target library.
+        target: The name of the export format.
         layers_per_stage: Transformer layers in each virtual pipeline stage.
         has_slurm: Whether a script gets a Slurm header.
         issues: Settings that the format cannot express.
-        notes: Comments for the user.
+        notes: Comments for the exported file.
     """
 
     plan: ResolvedPlan

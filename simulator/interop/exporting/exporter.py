@@ -26,10 +26,10 @@ class _ExportFormat(NamedTuple):
 
     Fields:
         libraries: The values of `training.library` that it launches.
-        render: Returns the text, and records issues on the job.
-        supported_keys: The keys that it expresses, in addition to `_COMMON_KEYS`.
-        carried_keys: Defaults that are kept when a plan comes from another library, because they
-            change step time or memory and the format has options for them.
+        render: Returns the file's text, and adds errors to `job.issues`.
+        supported_keys: The plan keys that it can express, besides `_COMMON_KEYS`.
+        carried_keys: Plan keys that keep their value when exporting from another library, instead
+            of taking the target's default.
         is_script: Whether it is a shell script, which can have a Slurm header.
     """
 

@@ -61,11 +61,11 @@ class ClusterSize(NamedTuple):
 def infer_cluster(
     builder: PlanBuilder, stated_size: ClusterSize, likely_sizes: Sequence[ClusterSize] = ()
 ) -> None:
-    """Give a plan a cluster that suits its parallel sizes and batch size.
+    """Set the imported plan's GPU, nodes and network to suit its parallel sizes and batch.
 
     Args:
-        builder: Must have the model, batch, parallel sizes and precision.
-        likely_sizes: Sizes to try first if the job states none.
+        builder: Must already hold the model, batch, parallel sizes and precision.
+        likely_sizes: Sizes to try first, unless they contradict `stated_size`.
     """
     guess_device(builder)
     size = _choose_size(builder, stated_size, likely_sizes)

@@ -33,11 +33,11 @@ class PlanBuilder:
         source: The name of the imported file.
         values: TOML values by dotted key.
         notes: What was assumed, or where a value comes from, by dotted key.
-        user_keys: Keys that the user set, which no reader changes.
+        user_keys: Keys given with `--set`, which the job's files cannot override.
         ignored: Settings without a plan key, each with the reason.
         ignored_with_warning: The ignored settings that may change the job.
-        issues: Reasons why the files describe no complete job.
-        source_text: The text of all files, which may mention a GPU.
+        issues: Errors that leave the plan incomplete.
+        source_text: The text of all files, searched for GPU names and counts.
         is_batch_local: Whether the global batch size grows with the DP size.
         may_resize: Whether guesses may change so that the job fits in memory.
     """

@@ -41,9 +41,9 @@ class BucketedPassEmitter(NamedTuple):
     """Emits a rank's passes and reduces gradient buckets during the last backward pass.
 
     Fields:
-        exchange: None if no pass sends gradients.
+        exchange: Sends the buckets; None if no pass sends gradients.
         bucketed_passes: The last backward pass of each stage.
-        has_standard_recompute: True if no pass recomputes early or skips it.
+        has_standard_recompute: True if no pass starts recomputation early or skips it.
     """
 
     step: StepContext

@@ -2,13 +2,13 @@
 
 Model states are replicated, or sharded as by `ZeroRedundancyOptimizer`.
 
-With overlap, every bucket runs its whole exchange during the backward pass, as DDP's communication
-hooks and Bagua do. Each bucket therefore pays the latency of every collective. Decompression
-follows the pass. PowerSGD sends little, and runs all of its GEMMs after the pass.
+With `synchronization.overlap`, every bucket is compressed and sent during the backward pass, as in
+DDP's communication hooks and Bagua, so each pays the latency of every collective. Decompression
+follows the pass. PowerSGD sends little and runs entirely after the pass.
 
-If only inter-node traffic is compressed, the intra-node reduction and the first inter-node message
-form one op, in which a GPU compresses its small shard of the bucket. PowerSGD then approximates
-each GPU's rows of every matrix.
+With `compression_between_nodes`, a node first reduce-scatters a bucket, and each GPU compresses and
+sends only its shard, all in one op. In that mode PowerSGD approximates each GPU's rows of every
+matrix.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class CompressedPassEmitter(NamedTuple):
     """Emits a rank's passes, then compresses, exchanges and decompresses its gradients.
 
     Fields:
-        rounds: The first one is empty if the buckets already ran it.
+        rounds: The kernels and collectives that remain after the rank's last pass.
     """
 
     base_emitter: BucketedPassEmitter

@@ -80,7 +80,8 @@ def iter_embedding_update_kernels(
 ) -> Iterator[KernelWork]:
     """Yield one sparse optimizer update kernel per embedding table.
 
-    Bytes = lookups · row + 2 min(lookups, entries) · (row + its optimizer state)
+    Bytes = lookups · row_bytes + 2 min(lookups, num_embeddings) · (row_bytes + optimizer bytes per
+    row)
     """
     for table in _iter_local_tables(stages):
         num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim

@@ -1,14 +1,13 @@
 """Assign gradients to the buckets that are reduced during the backward pass.
 
-In Megatron-LM, a bucket closes with the layer that fills it. In DDP, after its first backward pass,
-it closes with the parameter tensor that fills it. DDP counts bytes in the parameter dtype, whatever
-dtype it sends.
+Megatron-LM fills buckets with whole layers. DDP, after its first backward pass, fills them with
+whole parameter tensors and counts bytes in the parameter dtype, whatever dtype it sends.
 
-If a node's GPUs reduce equal shards, as in BytePS, tensors are partitioned so that no bucket
-exceeds the plan's size. Servers then reply to one partition while the next is pushed.
+With `sum_on="devices"`, as in BytePS, buckets are split so that none exceeds
+`synchronization.bucket`. Parameter servers can thus reply to one part while the next is sent.
 
-The last bucket takes the remainder. Under PyTorch that includes all expert-parallel gradients,
-which DDP ignores.
+The last bucket takes the remaining gradients. Under PyTorch these include all expert-parallel
+gradients, which DDP ignores.
 
 Limits: a bucket's reduction starts when the backward pass of its last layer ends, even if a tensor
 in the middle of that layer filled it.

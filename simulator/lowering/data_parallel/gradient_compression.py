@@ -231,9 +231,9 @@ def iter_weight_matrices(
 def _power_sgd_rounds(
     gradients: GradBuffer, approximation_rank: int
 ) -> tuple[CompressionRound, ...]:
-    """Build PowerSGD: all-reduce P = M Q, orthogonalize, all-reduce Q = M' P.
+    """Build PowerSGD's kernels and all-reduces, which approximate each gradient M as P Q^T.
 
-    The result is M = P Q'.
+    It all-reduces P = M Q, orthogonalizes P, and all-reduces Q = M^T P.
     """
     dtype_bytes = gradients.dtype_bytes
     grad_bytes = dtype_bytes * gradients.num_elements

@@ -71,9 +71,11 @@ _GRAD_COLLECTIVE: dict[str, Pattern] = {
 class DenseChunks:
     """One replica's work and memory in the model-parallel dense layers.
 
+    The samples of all replicas go through these layers in `num_chunks` chunks.
+
     Fields:
-        input_comm, grad_comm: The messages of one chunk.
-        sequence: The passes of one chunk, including any weight update.
+        input_comm, grad_comm: Deliver a chunk's input and return its gradient.
+        sequence: A chunk's forward and backward pass, and any weight update.
         activation_bytes: One chunk's activations plus the next chunk's input.
     """
 

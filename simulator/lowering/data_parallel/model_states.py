@@ -82,9 +82,9 @@ def param_storage_precision(plan: ResolvedPlan) -> str:
 def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) -> ModelStateBytes:
     """Return the bytes that one GPU stores per parameter without sharding.
 
-    That is 2 + 2 + 12 for Adam with 16-bit parameters and gradients. Autocast's cached casts count
-    as weights, and gradient buffers as gradients. `replicas` overrides the plan's count: a single
-    replica runs without DDP and its buckets.
+    Mixed-precision Adam takes 2 for weights, 2 for gradients and 12 for the optimizer. Autocast's
+    cached casts count as weights, and gradient buffers as gradients. `replicas` overrides the
+    plan's count: a single replica has no DDP buckets.
     """
     training, stored_precision = plan.training, param_storage_precision(plan)
     has_autocast_copy = training.autocast and stored_precision == "fp32" != training.precision

@@ -257,8 +257,8 @@ def emit_optimizer_steps(
 ) -> None:
     """Emit each rank's optimizer step and any all-gather or broadcast of the new weights.
 
-    The step waits for the gradient norm. With post-validation it waits only for the rank's own
-    gradients.
+    The step waits for the global gradient norm or, with `training.post_validation`, only for the
+    rank's own gradients.
     """
     for rank in range(plan.parallelism.pipeline):
         rank_stages = get_rank_stages(stages, rank)

@@ -106,11 +106,11 @@ class ParameterServerScheme(ReplicatedScheme):
     @property
     @override
     def defers_buckets(self) -> bool:
-        """Whether pushes wait for the end of the backward pass.
+        """Whether gradients are pushed only after the whole backward pass.
 
-        They do if hosts sum their GPUs' gradients for remote servers. Neither TensorFlow nor MXNet
-        overlaps that (Horovod's 16-GPU table, 2017; MXNet's example/distributed-training). This
-        project's PyTorch servers do.
+        This holds outside PyTorch if each node's CPU sums the gradients of several replicas for
+        remote servers. TensorFlow and MXNet do not overlap that with the pass (Horovod's 16-GPU
+        table, 2017; MXNet's example/distributed-training).
         """
         plan = self.plan
         num_local_replicas = replicas_per_node(
@@ -245,8 +245,8 @@ class PullingPassEmitter(NamedTuple):
     def _split_forward(self, action: Action) -> list[tuple[list[SequenceItem], Bytes]]:
         """Split a forward pass into `(kernels, bytes of parameters to pull first)` pairs.
 
-        They fill like gradient buckets, but in forward order. There is only one if everything is
-        pulled up front.
+        With `pull="before-use"`, a pair ends once its parameters fill a bucket. Otherwise there is
+        only one pair.
         """
         step = self.base_emitter.step
         plan, lowered = step.plan, step.stages[action.stage]

@@ -10,11 +10,11 @@ from rehearsal.topologies.units import Bytes
 
 
 class LiveBuffers(NamedTuple):
-    """The buffer bytes in use during the backward pass of an FSDP unit.
+    """The communication-buffer bytes in use during the backward pass of an FSDP unit.
 
     Fields:
-        before_prefetch: Before the pre-backward hook prefetches the next units.
-        during_compute: Excludes the unit's own weight gradients.
+        before_prefetch: Before the next units are prefetched.
+        during_compute: While its kernels run, without its own weight gradients.
         during_reduce: While those gradients are reduced.
     """
 
@@ -29,7 +29,7 @@ class PassSegment(NamedTuple):
     Fields:
         layer_range: First and last layer index in the stage; None for all layers.
         has_separate_wgrads: Whether `buffer_bytes` excludes new weight gradients.
-        live_buffers: The buffers in use; None if all of them always are.
+        live_buffers: How much of `buffer_bytes` is in use when; None if always all of it.
     """
 
     action: Action
@@ -44,11 +44,11 @@ SegmentFields = tuple[tuple[int, int] | None, Bytes, bool, LiveBuffers | None]
 
 
 class SegmentTable(NamedTuple):
-    """A rank's passes as layer ranges with buffer sizes, stored once for all micro-batches.
+    """The `PassSegment`s of a rank in execution order, stored once for all micro-batches.
 
     Fields:
-        actions: The pass of each segment.
-        distinct: One representative of the segments that differ only in micro-batch.
+        actions: The forward or backward pass of each segment.
+        distinct: The segments without repeats that differ only in micro-batch.
         indices: The index of each segment in `distinct`.
     """
 

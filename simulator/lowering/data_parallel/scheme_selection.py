@@ -1,15 +1,13 @@
 """The interface of the data-parallel synchronization schemes, and the choice among them.
 
-Only `select_scheme` chooses the scheme. Lowering, memory and reports call its methods and never
-test its name. The torch engine uses the same names.
+Callers get a scheme from `select_scheme` and never branch on its `name`. The names, which the torch
+engine also uses, are:
 
-==================  ==================================================================
-all-reduce          replicated model states, all-reduced gradients
-compressed-sums     all-reduce or state-owners, with gradient compression
-parameter-server    gradients are pushed to servers, which return new parameters
-state-owners        all-reduce; each tensor's owner rank updates and broadcasts it
-divided-states      reduce-scatter of gradients, all-gather of parameters (ZeRO, FSDP)
-==================  ==================================================================
+* all-reduce: DDP, with replicated model states.
+* state-owners: `ZeroRedundancyOptimizer`; one rank updates and broadcasts each tensor.
+* compressed-sums: either of the above with gradient compression.
+* parameter-server: gradients are pushed to servers, which return new parameters.
+* divided-states: ZeRO and FSDP, which reduce-scatter gradients and all-gather parameters.
 """
 
 from __future__ import annotations

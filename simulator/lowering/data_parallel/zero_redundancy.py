@@ -50,9 +50,10 @@ from rehearsal.topologies.units import Count
 
 
 def uses_zero_redundancy(plan: ResolvedPlan) -> bool:
-    """Return whether each parameter tensor is updated by one owner rank.
+    """Return whether the plan runs ZeRO-1 as torch's `ZeroRedundancyOptimizer` does.
 
-    With `overlap_gather` or `sum_whole`, buckets are sharded evenly as in ZeRO-2.
+    That assigns whole tensors to ranks, whereas `overlap_gather` and `sum_whole` shard buckets
+    evenly.
     """
     parallelism = plan.parallelism
     shards_evenly = parallelism.overlap_gather or parallelism.sum_whole

@@ -1,24 +1,17 @@
 """Where DTensor's sequence parallelism differs from Megatron-LM's.
 
-=====================  =========================  =================================
-operator               Megatron-LM                DTensor
-=====================  =========================  =================================
-column, backward       all-gathers input again    saved the gathered input
-  gradient reduction   may overlap with a GEMM    blocks the next kernel
-replicated weights     one gradient all-reduce    one all-reduce per tensor in
-                       per step                   every backward pass
-row, bias              in that all-reduce         none: the output gradient was
-                                                  all-gathered
-replicated embedding   -                          all-gathers the output gradient
-fp8                    sends 16-bit values        all-gathers the cast values
-micro-batch size > 1   sequence-first layout:     batch-first layout: shards are
-                       shards are contiguous      copied before a reduce-scatter
-                                                  and after an all-gather
-=====================  =========================  =================================
+* A column-parallel layer saves its gathered input, which Megatron-LM all-gathers again in
+  backward. The reduction of its input gradient never overlaps with a GEMM.
+* Each replicated weight has a gradient all-reduce in every backward pass, whereas Megatron-LM
+  has one per step for all. A row-parallel bias needs none: its output gradient was all-gathered.
+* A replicated embedding all-gathers its output gradient.
+* Under fp8, all-gathers carry the cast values instead of 16-bit ones.
+* Tensors are batch-first, not sequence-first. With a micro-batch size above 1, shards are
+  therefore not contiguous, and are copied before a reduce-scatter and after an all-gather.
 
-Under async TP, the producing kernel already writes contiguous chunks. Input gradients are not sent
-that way: they sum several GEMMs, and the compiler decomposes only a GEMM whose output is sent
-directly.
+Async TP needs no such copy, because the producing kernel writes contiguous chunks. It does not
+apply to input gradients: they sum several GEMMs, and the compiler decomposes only a GEMM whose
+output is sent directly.
 
 Limits: the copies are separate kernels, although a compiler may fuse some of them.
 

@@ -1,30 +1,25 @@
 """Token dispatch and combine for mixture-of-experts layers.
 
-A row is one token's copy for one expert. Dispatch permutes tokens into rows, and combine sums rows
-into tokens. In the backward pass the two swap roles.
+A row is one token's copy for one expert. Dispatch permutes tokens into rows and sends them with an
+all-to-all. Combine returns them with another and sums them into tokens. In the backward pass the
+two swap roles.
 
-========  ==========================  =============================================
-step      expert parallelism          tensor parallelism within experts
-========  ==========================  =============================================
-permute   all-to-all after it         with SP: all-gather of the rows after it;
-                                      without, backward only: all-reduce of the
-                                      gradients of the routing weights
-sum       all-to-all before it        with SP: reduce-scatter of the rows before it;
-                                      without: all-reduce of the tokens after it
-========  ==========================  =============================================
+Tensor parallelism (TP) within experts adds collectives, unless `expert_tensor = 1` makes the TP
+ranks join the expert-parallel group:
 
-With sequence parallelism (SP), each TP rank dispatches its own tokens, as in Megatron-Core's
-all-to-all dispatcher. Without it, every TP rank dispatches all tokens and holds a partial sum. With
-`expert_tensor = 1`, TP ranks join the expert-parallel group and the right column does not apply.
+* With sequence parallelism, each TP rank dispatches its own tokens, as in Megatron-Core. Rows
+  are all-gathered after dispatch and reduce-scattered before combine.
+* Without it, every TP rank dispatches all tokens, and their partial sums are all-reduced after
+  combine. The backward pass also all-reduces the gradients of the routing weights.
 
 With g > 1 of the e expert ranks per node, a token crosses the network once per destination node.
-One all-to-all over e / g ranks carries a copy per node that routing allows (at most k and e / g). A
-second one over the node's g ranks carries the k rows. Outputs are summed within the node and return
-the same way. FP8 shrinks only the messages to the experts.
+One all-to-all over e / g ranks carries a copy per node that routing allows (at most `top_k` and e /
+g). A second one over the node's g ranks carries the `top_k` rows. Outputs are summed within the
+node and return the same way. FP8 shrinks only the messages to the experts.
 
 A GPU with several experts sorts the received rows by expert and unsorts them afterwards. That is
 one extra read and write at dispatch and at combine, in both passes. All ranks wait for the most
-loaded GPU, so the load imbalance scales the expert GEMMs and the messages with rows.
+loaded GPU, so `load_imbalance` scales the expert GEMMs and the messages that carry rows.
 
 Limits: the two node-limited all-to-alls run sequentially, whereas DeepEP pipelines them. A token
 routed to two experts on one GPU is sent twice. The plan's imbalance also applies to nodes. The

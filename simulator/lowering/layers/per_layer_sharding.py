@@ -1,12 +1,11 @@
 """Per-layer overrides of expert and context parallelism, and the collectives they add.
 
-A layer without context parallelism in a context-parallel model computes all tokens on every rank.
-Its forward pass all-gathers the input and passes on the local slice. Its backward pass
-reduce-scatters the input gradient, because each rank's loss covers only its own tokens. Slicing is
-free, and weight gradients are partial sums as usual.
+A layer that opts out of context parallelism computes all tokens on every rank. Its forward pass
+all-gathers the input and passes on the local slice. Its backward pass reduce-scatters the input
+gradient, because each rank's loss covers only its own tokens. Slicing takes no time.
 
-Limits: consecutive such layers each all-gather. HFU excludes the replicated FLOP, as it does for
-layers replicated across TP ranks.
+Limits: each such layer all-gathers, even directly after another. Hardware FLOP utilization (HFU)
+excludes the replicated FLOP, as it does for layers replicated across TP ranks.
 
 Source: the conjugates of Megatron's operator g, Korthikanti et al., arXiv:2205.05198, section
 4.2.2, applied along the sequence.

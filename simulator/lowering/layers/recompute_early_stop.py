@@ -1,11 +1,12 @@
 """Early stop of recomputation, once all saved tensors are restored.
 
-torch counts the tensors that a block's forward pass saves, and stops recomputing when it has that
-many. A GEMM saves its operands before it runs, so a block's last GEMM is not recomputed. Neither
-are later operators that save nothing, such as the residual addition and the TP collective of the
-output. Dropout saves its mask, so everything before it is recomputed.
+torch stops recomputing a block once it has as many tensors as the forward pass saved. A GEMM saves
+its operands before it runs, so a block's last GEMM is not recomputed. Neither are later operators
+that save nothing, such as the residual addition and the TP collective. Dropout saves its mask, so
+everything before it is recomputed.
 
-A GPT block without dropout recomputes 16 s h² of its 24 s h² weight-GEMM FLOP.
+For s tokens and hidden size h, a GPT block without dropout recomputes 16 s h² of its 24 s h²
+weight-GEMM FLOP.
 
 Limits: a final element-wise operator is recomputed even if torch would stop inside it. Experts that
 send their outputs to other GPUs are recomputed in full.

@@ -1,11 +1,9 @@
 """Activation memory that a layer saves per micro-batch on one GPU.
 
-From the forward to the backward pass, a layer saves what is not recomputed. From the input-gradient
-pass (I) to the weight-gradient pass (W), it saves the inputs and output gradients of operators with
-weights.
-
-For a GPT block in 16 bits without tensor parallelism, the latter is 32 s b h bytes: (2 + 2 + 2 + 8)
-of inputs and (6 + 2 + 8 + 2) of gradients.
+A layer saves what is not recomputed. If the backward pass is split, it keeps the inputs and output
+gradients of operators with weights from the input-gradient pass (I) to the weight-gradient pass
+(W). For a 16-bit GPT block without tensor parallelism, these take (14 + 18) s b h bytes, with
+sequence length s, micro-batch size b and hidden size h.
 
 Limits: output gradients are counted only for GEMMs.
 

@@ -2,28 +2,21 @@
 
 They follow Megatron-LM (arXiv:1909.08053, section 3; arXiv:2205.05198, section 4.2.2):
 
-=================  ==========================  ===============================
-operator           plain tensor parallelism    with sequence parallelism
-=================  ==========================  ===============================
-column, forward    -                           all-gather of the input before
-column, backward   all-reduce of its gradient  all-gather of the input before,
-                                               reduce-scatter of its gradient
-row, forward       all-reduce of the output    reduce-scatter of the output
-row, backward      -                           all-gather of the gradient before
-vocabulary, fwd.   all-reduce of the output    reduce-scatter of the output
-vocabulary, bwd.   -                           all-gather of the gradient before
-=================  ==========================  ===============================
+* A column-parallel layer all-reduces its input gradient. With sequence parallelism it
+  reduce-scatters it instead, and all-gathers its input before both forward and backward.
+* A row-parallel layer or vocabulary-parallel embedding all-reduces its output. With sequence
+  parallelism it reduce-scatters it instead, and all-gathers its output gradient before backward.
 
 If the producing kernel quantizes a GEMM operand, its all-gather is quantized too. The
 vocabulary-parallel loss adds three all-reduces of one fp32 value per token: the maximum, the target
 logit and the sum of exponentials.
 
-Async TP splits the tokens into t chunks. The GEMM of the local chunk (time g) runs before or after
-the collective (m), and one GEMM of all other chunks (G) overlaps it:
+Async TP splits the tokens into one chunk per TP rank. The GEMM of the local chunk (time g) runs
+before or after the collective (time m), and one GEMM of all other chunks (time G) overlaps it:
 
     T = g + max(G, m)
 
-G counts as one GEMM because chunks on different streams fill each other's last wave.
+G counts as one GEMM because chunks on different streams fill the SMs that the others leave idle.
 
 Limits: async TP ignores torch's copy of the local chunk and its barriers. Chunks travel as fast as
 the NCCL collective and slow kernels as much, although copy engines may differ in both. No SMs are
@@ -74,7 +67,7 @@ def async_gemm_reduce_scatter(
 ) -> list[SequenceItem]:
     """Overlap a GEMM with the reduce-scatter of its output.
 
-    A final kernel reads the t partial outputs of the local chunk and writes their sum.
+    A final kernel sums all TP ranks' partial outputs for the local tokens.
     """
     bytes_accessed = message.num_bytes * (shard.tp_size + 1) / shard.tp_size
     sum_kernel = memory_kernel(f"{message.name} sum", bytes_accessed)

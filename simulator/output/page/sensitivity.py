@@ -80,7 +80,7 @@ def build_sensitivity_requests(
 
 
 def _iter_changes(plan: ResolvedPlan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
-    """Yield `(plan key, new value, other overrides it needs)`, most promising first."""
+    """Yield `(plan key, new value, other overrides it needs)` for each change to try."""
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
         for device in reversed(CLOUD_GPUS):
             yield "cluster.device", device, RESET_DEVICE_KEYS

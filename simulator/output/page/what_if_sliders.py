@@ -47,8 +47,8 @@ class SliderGrid:
     """The what-if sliders and the predicted metrics for every combination of their values.
 
     Fields:
-        initial_positions: The position of each slider for the unchanged plan.
-        cells: For each combination, the formatted metrics and a remark.
+        initial_positions: Index of the plan's own value in each slider.
+        cells: Per combination, one text per metric, then an OOM or error message, if any.
     """
 
     sliders: tuple[Slider, ...]

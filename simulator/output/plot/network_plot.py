@@ -157,7 +157,7 @@ def _circle_positions(count: int, radius: float) -> FloatArray:
 
 
 def _link_polylines(network: Network, coordinates: FloatArray) -> FloatArray:
-    """Return the points of every link, with opposite directions side by side.
+    """Return the points of the line drawn for each link, opposite directions side by side.
 
     The wraparound links of a torus are bent so that they do not hide the others.
     """

@@ -120,7 +120,7 @@ def extract_unit(quantity: str) -> str:
 
 
 def format_plot_title(result: Prediction) -> str:
-    """Return the plan's title, or else the model and hardware."""
+    """Return the plan's title or, if it has none, the model and device names."""
     plan = result.job.plan
     cluster = result.plan.cluster
     devices_text = " + ".join(

@@ -22,8 +22,8 @@ _SEND_LABELS = {"send F": "send forward", "send B": "send backward"}
 def format_communication_table(result: Prediction) -> str:
     """Format the report's table of collectives and sends, sorted by exposed time.
 
-    Exchanges between workers come first. Sizes with the same algorithm and protocol
-    share a line. The algorithm is shown if there was a choice.
+    Exchanges between asynchronous or local-SGD workers come first. A collective's message sizes
+    share a line if their algorithm and protocol match.
     """
     message_stats, overlap_slowdown = result.messages
     stats_by_kind: dict[MessageKind, list[MessageStats]] = {}

@@ -78,9 +78,8 @@ class Contribution:
     """The total time of one kind of kernel or message on the critical path.
 
     Fields:
-        name: For example `fc1 W`.
-        formula: Taken from the docstring of the cost function.
-        source: Citation for the formula.
+        name: Such as `fc1 W`, the weight gradient of `fc1`.
+        formula, source: The cost formula for `time`, and its citation.
     """
 
     name: str

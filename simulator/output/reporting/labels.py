@@ -56,7 +56,7 @@ _NON_GPU_NOUNS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip"
 
 
 def plan_name(plan: Plan) -> str:
-    """Return the plan's title, or else its model's name."""
+    """Return the plan's title or, if it has none, its model's name."""
     return plan.title or plan.build_model().name
 
 

@@ -67,10 +67,7 @@ def iter_network_lines(
 ) -> Iterator[str]:
     """Yield report lines on the topology, ring order, busiest links and approximations.
 
-    Args:
-        builder: The builder that routed the traffic.
-        approximations: Notes on what was approximated, and why.
-        links: The busiest links, in descending order.
+    `links` must be sorted busiest first.
     """
     router = builder.router
     if router.num_endpoints <= _MAX_DESCRIBED_ENDPOINTS:
@@ -103,11 +100,11 @@ def _format_ring_order(order: RingOrder) -> str:
 
 
 class OversubscribedLink(NamedTuple):
-    """A link whose demand exceeds its bandwidth.
+    """A link on which concurrent messages together need more than its bandwidth.
 
     Fields:
-        peak_demand: Highest total rate, relative to the bandwidth.
-        duration: Time during which the demand exceeds the bandwidth.
+        peak_demand: Their highest summed rate divided by the bandwidth.
+        duration: Time during which that ratio exceeds 1.
     """
 
     name: str

@@ -15,12 +15,10 @@ if TYPE_CHECKING:
 def format_run_cost(
     cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio], noun: str = "device"
 ) -> str:
-    """Format the duration, cost, energy, carbon and checkpoint interval of a run.
+    """Format the duration, cost, energy, carbon and checkpoint interval of a training run.
 
     Args:
-        cost: The estimate for the run.
-        run: The plan's `[run]` table.
-        interval: Bounds of the step time, as ratios to the prediction.
+        interval: Bounds of the step time's prediction interval, divided by the step time.
         noun: What to call the devices, such as `GPU`.
     """
     time = format_duration(cost.time_s)

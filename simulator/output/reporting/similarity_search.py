@@ -1,4 +1,4 @@
-"""The text report of a similarity search, in the terms of Faiss."""
+"""The text report of a predicted Faiss-style vector similarity search."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def _uses_tensor_parallelism(values: SectionValues) -> bool:
 
 
 def _uses_zero(values: SectionValues) -> bool | None:
-    """Return True with ZeRO, where nanotron all-reduces after backward; otherwise None.
+    """Return True if ZeRO is on, otherwise None (no default).
 
     Source: huggingface/nanotron, src/nanotron/trainer.py (`make_ddp`) of early 2025.
     """
@@ -101,9 +101,9 @@ def _fused_attention(values: SectionValues) -> str | None:
 
 
 def _transformers_attention(values: SectionValues) -> str:
-    """Select SDPA, or eager attention for the model types that do not support it.
+    """Return the `model.attention` that Hugging Face transformers uses for the model.
 
-    FlashAttention takes a window instead of a mask, and so does context parallelism.
+    "materialized" without SDPA support, "masked" if SDPA needs a sliding-window mask, else "flash".
     """
     shape = build_model(ModelSection.model_construct(**values["model"])).shape
     kernel = values["training"].get("attention_kernel")
@@ -116,7 +116,7 @@ def _transformers_attention(values: SectionValues) -> str:
 
 
 def _deepspeed_attention(values: SectionValues) -> str | None:
-    """Use the default of transformers if that library runs a `config.json` model."""
+    """Return transformers' attention default for a `config.json` model it runs, else None."""
     model = values["model"]
     is_transformers = model["file"] and model["kernels"] == "huggingface"
     return _transformers_attention(values) if is_transformers else None
@@ -128,7 +128,7 @@ def _default_loss_parallel(values: SectionValues) -> bool | None:
 
 
 def _hsdp_shard_size(values: SectionValues) -> int | None:
-    """Return the GPUs per node for a multi-node, purely data-parallel job (HSDP)."""
+    """Return the GPUs per node as HSDP shard size for a multi-node pure-DP job, else None."""
     parallelism, cluster = values["parallelism"], values["cluster"]
     parallel_sizes = (parallelism[name] for name in ("tensor", "pipeline", "context", "expert"))
     is_pure_dp = all(size == 1 for size in parallel_sizes)
@@ -397,7 +397,7 @@ def _default_zero_stage(sections: Mapping[str, Any]) -> int:
 
 
 def _last_weight_numel(model: object) -> float:
-    """Return the size of a block's last weight matrix, which no library fuses.
+    """Return the number of parameters in the last weight matrix of a transformer block.
 
     Returns 0 if the model is not a valid transformer.
     """

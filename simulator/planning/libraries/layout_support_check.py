@@ -103,8 +103,8 @@ class LayoutConflict(NamedTuple):
 
     Fields:
         key: The key in `[parallelism]` to change.
-        name: Completes the message "does not support ...".
-        applies: Takes a plan and its `[parallelism]` table; returns whether it has the combination.
+        name: The combination as named in the error "<library> does not support <name>".
+        applies: Returns whether a plan uses the combination.
     """
 
     key: str

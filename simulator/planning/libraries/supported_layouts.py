@@ -21,7 +21,10 @@ from rehearsal.simulator.planning.tables.section_registry import ParallelismSect
 
 
 def _parse_checkpoint_rule(parallelism: ParallelismSection, key: str, pattern: str) -> int | None:
-    """Return the number that `pattern` captures from a lone full-recompute layer rule."""
+    """Parse a block count from field `key` of the plan's only layer rule, using `pattern`.
+
+    Returns None unless that rule just turns on full recomputation.
+    """
     if len(parallelism.layers) != 1 or parallelism.recompute != "none":
         return None
     (rule,) = parallelism.layers

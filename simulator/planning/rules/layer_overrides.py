@@ -1,8 +1,7 @@
 """Validate the per-layer overrides in `[[parallelism.layers]]`.
 
-An override that merely restates the plan, such as `expert = 1` without expert parallelism, is
-allowed, so that parallel sizes can be swept. An override that no matched layer can follow is an
-error.
+A redundant override, such as `expert = 1` without expert parallelism, is allowed, so that parallel
+sizes can be swept. An override that applies to none of its matched layers is an error.
 """
 
 from __future__ import annotations

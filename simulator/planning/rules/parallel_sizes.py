@@ -155,7 +155,7 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
 
 
 def _check_recompute_stops(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    """Report settings under which recomputation cannot stop before a block's end."""
+    """Report settings that conflict with `recompute_stops` (checkpointing's early stop)."""
     key = "parallelism.recompute_stops"
     if parallelism.recompute_stops and parallelism.recompute_early:
         problem = "cannot be combined with recompute_early, which always recomputes the whole stage"

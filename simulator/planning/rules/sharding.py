@@ -1,8 +1,8 @@
 """Validate ZeRO/FSDP sharding settings.
 
-An explicit key that has no effect at the plan's ZeRO stage is an error. A value that holds at every
-stage is allowed: a default, or `reduce_each = false` where gradients are unsharded anyway. Code
-that varies the stage removes the inapplicable keys first and reports that it did.
+Setting a key that has no effect at the plan's ZeRO stage is an error, except for its default value
+and `reduce_each = false`. `overrides_for_zero_stage` removes such keys for code that changes the
+stage.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanI
 
 
 def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
-    """Report EASGD keys that do not apply to its centre: parameter servers or neighbours."""
+    """Report elastic-averaging (EASGD) keys that the chosen `centre` setting ignores."""
     if "centre" not in synchronization.spec.keys:
         return
     unused_keys: tuple[str, ...] = ("neighbors",)
@@ -62,7 +62,7 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
 
 
 def check_fragments(synchronization: SynchronizationSection, model: Model) -> Iterator[PlanIssue]:
-    """Check that Streaming DiLoCo has no more fragments than layers with parameters."""
+    """With `by_layer`, check that each Streaming DiLoCo fragment can get a weighted layer."""
     if not synchronization.by_layer:
         return
     num_layers = sum(layer.parameters > 0 for layer in model.layers)
@@ -145,7 +145,7 @@ def check_batch_portions(
     batch: BatchSection,
     dp_size: int,
 ) -> Iterator[PlanIssue]:
-    """Check that the global batch splits evenly over CPU threads and Sandblaster portions."""
+    """Check that the global batch splits evenly over CPU threads and into `portions`."""
     num_workers = synchronization.workers or dp_size
     num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
     if synchronization.has_threads and _has_shared_memory(cluster, num_devices):
@@ -236,7 +236,7 @@ def _check_shared_memory(
 def _check_scheme_limits(
     synchronization: SynchronizationSection, num_workers: int
 ) -> Iterator[PlanIssue]:
-    """Check backup, quorum and group counts against the workers, and steps against the period."""
+    """Check `[synchronization]` counts against the number of workers and against `period`."""
     settings = synchronization
     if settings.backups >= num_workers:
         problem = (

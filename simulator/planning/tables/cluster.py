@@ -441,9 +441,8 @@ class ClusterSection(SettledSection):
     def with_default_nics(self) -> Self:
         """Return the cluster with one NIC per GPU if the plan names only the link type.
 
-        This applies to RDMA links and to nodes that ship with one NIC per GPU. A TCP link, or one
-        with an explicit bandwidth, remains a single NIC. The count is not marked as set by the
-        user.
+        Applies only to InfiniBand or RDMA links, and to devices whose usual node has one NIC per
+        GPU. The count is not marked as set by the user.
         """
         network = self.network
         if (

@@ -94,12 +94,13 @@ class SchemeSpec:
         keys: The `[synchronization]` keys that it accepts besides the common ones.
         has_independent_workers: Whether workers proceed without a barrier in each step.
         shares_memory: Whether workers are threads that write the same weights.
-        has_outer_step: Whether DiLoCo's outer optimizer applies the workers' deltas.
-        averages_updates: Whether each of p workers' updates is scaled by 1 / p.
-        servers_run_gemms: Whether servers compute the gradients of dense layers.
-        supports_multi_device_workers: Whether a real run can launch such workers.
+        has_outer_step: Whether DiLoCo's outer optimizer applies the workers' parameter deltas.
+        averages_updates: Whether each update is divided by the number of workers.
+        servers_run_gemms: Whether parameter servers compute the gradients of dense layers.
+        supports_multi_device_workers: Whether a real PyTorch run supports several devices per
+            worker.
         cycle_steps: Steps after which a worker's communication pattern repeats.
-        pushes_per_update: Gradients per update, given the number of workers.
+        pushes_per_update: Gradients per weight update, given the number of workers.
         survives_restart: Whether the other workers continue while one restarts.
         never_waits: Whether a worker never blocks on another worker.
         variable_messages: Message kinds whose count varies from run to run.

@@ -1,4 +1,4 @@
-"""Parse and apply overrides of plan values, from `--set`, Python calls or score files."""
+"""Parse and apply overrides of plan values, such as those of `--set KEY=VALUE`."""
 
 from __future__ import annotations
 

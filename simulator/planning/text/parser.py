@@ -93,10 +93,10 @@ def _size_limit_issue(problem: str, line: int) -> PlanIssue:
 def normalize_values(
     table: str, values: Mapping[str, Any], error: ValidationError
 ) -> dict[str, Any]:
-    """Correct the unambiguously misspelled values that a section's validation rejected.
+    """Correct the rejected values of a plan section whose intended meaning is unambiguous.
 
-    These are integers as pandas and spreadsheets write them, capitals, and exact synonyms. An
-    ambiguous value is left unchanged, so validation still rejects it.
+    This covers integers in another notation, wrong capitalization, and synonyms such as "bfloat16"
+    for "bf16".
     """
     normalized = deepcopy(dict(values))
     for detail in error.errors(include_url=False, include_context=False):

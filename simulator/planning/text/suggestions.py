@@ -133,8 +133,8 @@ def unknown_dotted_key_issue(key: str) -> PlanIssue:
 def guess_intended_key(table: str, name: str) -> str | None:
     """Return the dotted plan key that an unknown name in a section probably means.
 
-    Another library's name for a key comes first, then the same key in another section, then the
-    closest spelling, preferably in this section.
+    It tries, in order: other libraries' option names, the same name in another section, and similar
+    spellings, starting with this section's keys.
     """
     if key := key_for_synonym(name):
         return key

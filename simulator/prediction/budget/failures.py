@@ -31,8 +31,8 @@ class FailureModel(NamedTuple):
     """How often a run is interrupted, and for how long.
 
     Fields:
-        node_mtbf: Mean time between failures of any node in the job.
-        job_mtbf: Mean time between failures that damage no node.
+        node_mtbf: Mean time between node failures, over all nodes of the job.
+        job_mtbf: Mean time between failures that need a restart but no repair.
         restart_time: Time from a failure until training resumes.
         repair_time: Time until a failed node is back.
     """

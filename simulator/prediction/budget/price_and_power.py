@@ -71,8 +71,8 @@ def server_price(plan: ResolvedPlan, device_price: float) -> float:
 def server_power(plan: ResolvedPlan, device_power: Watts) -> Watts:
     """Return the power of one dedicated parameter server.
 
-    A server is a CPU and its host if the CPU's power is known. Otherwise it is a GPU node without
-    the GPUs.
+    Unless `run.server_power` sets it, this is the power of its CPU and host, or, if the CPU's power
+    is unknown, that of a GPU node without the GPUs.
     """
     assert plan.run
     if plan.run.server_power is not None:

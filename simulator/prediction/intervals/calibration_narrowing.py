@@ -1,8 +1,8 @@
 """Narrow a prediction interval using the user's calibration runs.
 
-The prediction error has three components: the site parameters, which the runs constrain; a model
-error that similar jobs share; and noise. The interval shrinks with the standard deviation of their
-sum.
+The prediction error sums three components: uncertainty in the cluster's slowdown factors ("site
+parameters"), which the runs reduce; a model error that similar jobs share; and noise. The interval
+shrinks with the standard deviation of that sum.
 """
 
 from __future__ import annotations

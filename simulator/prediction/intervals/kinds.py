@@ -1,9 +1,9 @@
 """Classify predictions into kinds that have similar errors.
 
-Each kind's interval is as wide as the errors of the published measurements of that kind. What
-matters most is how well the kernels are known: from a measured single-device step, or from a
-calibration profile fitted to similar models. Transformers with fitted software and site slowdowns
-are classified by workload category instead.
+Each kind's interval is as wide as the errors on published measurements of that kind. The kind
+depends mainly on whether kernel times come from a measured single-device step or from a calibration
+profile fitted to similar models. `workload_categories` classifies transformers with fitted software
+and cluster slowdowns instead.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def classify_prediction(
 
     Args:
         plan: The whole plan, not one worker's, in an asynchronous run.
-        fitted_profiles: Names of the profiles fitted to step times, by kernel family.
+        fitted_profiles: Names of the calibration profiles fitted to step times, by `kernel_family`.
     """
     if profile.is_layered:
         return "assumed"

@@ -1,6 +1,6 @@
 """Prediction intervals from the stored errors of published measurements.
 
-`python -m rehearsal.calibration.scoring.intervals` writes the file and documents the method.
+`python -m rehearsal.calibration.scoring.intervals` writes them to `published.json`.
 """
 
 from __future__ import annotations
@@ -85,12 +85,11 @@ class PublishedIntervals:
     """The stored prediction intervals and the errors on published runs behind them.
 
     Fields:
-        fitted: Names of the profiles fitted to step times, by kernel family.
-        intervals: Interval by kind. For kinds in `twice_at`, it applies to a step without exposed
-            communication.
-        twice_at: Fraction of exposed communication at which the interval doubles in width.
-        covered: Leave-one-source-out coverage, averaged over the sources of a kind.
-        errors: (measured ÷ predicted - 1) ÷ widening of each measurement, by kind and source.
+        fitted: Names of the profiles fitted to step times, by `kernel_family`.
+        intervals: Interval by kind, before widening for exposed communication.
+        twice_at: Exposed communication ÷ step time at which the interval doubles in width.
+        covered: Mean fraction of a source's errors inside the interval fitted without that source.
+        errors: (measured ÷ predicted - 1) ÷ `Interval.widening`, by kind and source.
     """
 
     fitted: Mapping[str, frozenset[str]]

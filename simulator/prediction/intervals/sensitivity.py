@@ -1,4 +1,4 @@
-"""The sensitivity of the step time to the software and site parameters."""
+"""The sensitivity of the step time to the fitted software and cluster slowdowns."""
 
 from __future__ import annotations
 
@@ -46,8 +46,9 @@ def compute_sensitivities(
 ) -> tuple[Seconds, dict[str, Ratio]]:
     """Return the step time, and how much its log changes per std. dev. of each parameter.
 
-    Unlike a derivative, a full standard deviation also exposes host or network time that is only
-    just hidden at `values`.
+    The parameters are the software and cluster slowdowns. Raising each by a full standard
+    deviation, unlike a derivative, also exposes host or network time that overlap barely hides at
+    `values`.
     """
     profile = profile_with_parameters(plan, values)
     step_time, sensitivities = timer(plan, profile), {}

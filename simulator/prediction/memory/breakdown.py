@@ -18,16 +18,15 @@ class MemoryBreakdown:
     """The memory of one GPU at its peak, in bytes.
 
     Fields:
-        weights, gradients, optimizer: Model states that are allocated at the peak.
         activations: Saved or recomputed for backward passes.
         working: Transient tensors: activation gradients, new weight gradients, copies of logits,
             and remote KV blocks or tokens.
         workspace: Convolution workspace.
         buffers: Gradient buckets and all-gathered parameters.
-        allocator: Reserved but not allocated.
+        allocator: Reserved by the caching allocator but not allocated.
         overhead: CUDA context and libraries.
-        updating: Extra model states during the optimizer step: gradient copies and lazily allocated
-            gradients. It is not in the total, because activations are freed by then.
+        updating: Gradients and gradient copies that exist in the optimizer step but not at the
+            peak. `total` excludes them, because activations are freed by that step.
     """
 
     weights: Bytes

@@ -38,14 +38,14 @@ class LayerMemory(NamedTuple):
     """The bytes that a layer needs for one micro-batch.
 
     Fields:
-        saved: Saved from the forward to the backward pass.
-        recomputed: Additional activations after recomputation.
-        saved_for_wgrad: Saved from the I pass to the W pass.
+        saved: Kept from the forward to the backward pass.
+        recomputed: Activations that recomputation adds.
+        saved_for_wgrad: Kept from the input-gradient to the weight-gradient pass.
         activation_grads: Peak of the activation gradients.
         weight_grad: The largest weight gradient before it is accumulated.
-        backward_peak: Peak of the previous two within one operator.
-        forward_peak: Includes `saved`; 0 if unknown.
-        allocating_peak: Replaces `backward_peak` if the gradients become `.grad`.
+        backward_peak: The largest sum of one operator's activation and weight gradients.
+        forward_peak: Peak of the forward pass, including `saved`; 0 if unknown.
+        allocating_peak: Replaces `backward_peak` if `.grad` is None before the pass.
     """
 
     saved: Bytes

@@ -69,8 +69,8 @@ class _LayerCall(NamedTuple):
     """The activation, parameter and gradient bytes of one layer call under FSDP.
 
     Fields:
-        gathered_bytes: The unit's unsharded parameters; 0 for the root unit.
-        grad_bytes: The layer's unsharded gradients in the compute dtype.
+        gathered_bytes: Unsharded parameters of its FSDP unit; 0 for the root unit.
+        grad_bytes: Its unsharded gradients in the compute dtype.
         new_grad_bytes: The gradient shards that its reduce-scatter allocates.
     """
 
@@ -250,7 +250,7 @@ class _OperatorBackwardMemory(NamedTuple):
     """The memory during the backward pass of one operator.
 
     Fields:
-        freed_bytes: Activations of the later operators, which are freed by then.
+        freed_bytes: Activations already freed by the layer's backward pass.
         transient_bytes: Activation gradients and temporaries.
     """
 

@@ -41,12 +41,13 @@ class LossSetup(NamedTuple):
 
 
 class LogitsMemory(NamedTuple):
-    """The bytes that the loss adds to, or saves from, the memory of the output head.
+    """The bytes by which the loss changes the memory of the output head.
 
     Fields:
-        extra_saved: Saved in addition to what the loss operator reports.
+        extra_saved: Correction to the loss operator's `saved_bytes`.
         temporaries: Live during the backward pass of the loss.
-        gather_buffers: Freed, but too small for the allocator to reuse.
+        gather_buffers: Freed all-gather buffers of the logits, too small for the allocator to
+            reuse.
         chunking_savings: Logit gradients that a chunked loss does not hold at once.
     """
 

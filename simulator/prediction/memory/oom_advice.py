@@ -1,15 +1,13 @@
 """Suggest the cheapest change that makes a plan fit in GPU memory.
 
-=====================================  =============================================
-change, in order                       cost
-=====================================  =============================================
-resharding, full sharding, ZeRO-1, -2  at most one more all-gather
-smaller micro-batches                  kernel efficiency
-selective, then full recomputation     FLOP
-ZeRO-3                                 parameter all-gathers in every pass
-ZeRO with recomputation                both of the above
-larger parallel sizes                  communication or a pipeline bubble
-=====================================  =============================================
+Changes are tried in this order:
+
+1. Resharding, sharding across all replicas, ZeRO-1 and ZeRO-2, which add at most one all-gather.
+2. Smaller micro-batches, which make kernels less efficient.
+3. Selective, then full recomputation, which adds FLOP.
+4. ZeRO-3, which all-gathers parameters in every pass.
+5. ZeRO with recomputation.
+6. Larger parallel sizes, which add communication or a pipeline bubble.
 
 Each change is tried as a plan with its own automatic defaults. To keep that cheap, only its memory
 is checked, and no schedule is built if the model states alone do not fit.

@@ -1,9 +1,9 @@
 """Follow the memory of one pass layer by layer, excluding model states.
 
 A forward pass saves activations, and a backward pass frees them from the last layer on. A layer's
-backward pass also holds its recomputed activations and its gradients. In a split backward pass, the
-I pass saves the inputs and output gradients that the W pass needs. Lazily allocated gradients
-appear as the backward pass leaves their layer.
+backward pass also holds its recomputed activations and its gradients. If it is split, the
+input-gradient pass (I) saves what the weight-gradient pass (W) needs. A `.grad` that was None
+counts from the end of its layer's backward pass.
 """
 
 from __future__ import annotations

@@ -181,8 +181,8 @@ def find_step_peak(
 ) -> PeakMemory:
     """Return the peak GPU memory of an unscheduled plan, using few micro-batches if possible.
 
-    A short step already fills the pipeline. If its last round of micro-batches does not change the
-    peak, later rounds do not either. If it exceeds `limit`, so does the full step.
+    It first tries shortened steps that still fill the pipeline. Their peak is returned if it
+    exceeds `limit`, or if it is the same with fewer micro-batches.
     """
     partitioned_plan = partitioned_plan.with_schedule(())
     for shorter_step, short_step, _ in islice(iter_short_steps(partitioned_plan), _MAX_SHORT_STEPS):
@@ -199,8 +199,8 @@ class _PeakKey:
 
     Fields:
         stages: Compared by identity, which stands in for the plan.
-        algorithms: The inputs of the convolution algorithm choice.
-        constants: The profile's allocator fraction and context size.
+        algorithms: The rates and names of the convolution algorithms.
+        constants: The profile's `allocator_share` and `device_overhead`.
     """
 
     stages: tuple[LoweredStage, ...]
@@ -261,9 +261,9 @@ def _build_footprints(key: _PeakKey) -> _RankFootprints:
 def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
     """Return whether no rank needs more memory than an earlier one with the same layers.
 
-    That holds if ranks differ only in their warm-up, forward passes only allocate, backward passes
-    only free, and buffers do not depend on the order. ZeRO-1 reduces gradients in place, but the
-    buffers of ZeRO-2 and ZeRO-3 do depend on it.
+    That holds if their schedules differ only in the warm-up, forward passes only allocate and
+    backward passes only free. ZeRO-2 and ZeRO-3 are excluded, because their buffers depend on the
+    order of the passes.
     """
     parallelism = plan.parallelism
     is_in_place = parallelism.zero == 1 and not parallelism.layers and parallelism.fsdp_version != 1

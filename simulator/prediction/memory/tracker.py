@@ -1,9 +1,9 @@
 """Track a rank's GPU memory through the passes of its pipeline schedule.
 
-A pass changes the memory equally for every micro-batch, so that is computed once. In an overlapped
-pair the forward pass is counted first, which bounds any interleaving.
+A pass changes the memory equally for every micro-batch, so that is computed once. If a forward and
+a backward pass overlap, counting the forward pass first gives an upper bound.
 
-With early recomputation a stage saves only its input, and holds all activations once its backward
+With `recompute_early` a stage saves only its input, and holds all activations once its backward
 pass starts. A micro-batch that skips recomputation saves everything.
 
 DeepSpeed's pipeline keeps a stage's output until the micro-batch's backward pass ends. Other
@@ -91,10 +91,10 @@ class MemoryTracker:
     """Accumulates the memory that a rank's passes allocate and free, to find the peak.
 
     Fields:
-        memory_without_recompute: None if no micro-batch needs it.
-        early_input_bytes: By stage; empty without early recomputation.
-        retained_output_bytes: By stage; empty if outputs are freed once sent.
-        workspaces: Convolution workspace bytes by layer and pass kind.
+        memory_without_recompute: For micro-batches that skip recomputation; may be None.
+        early_input_bytes: Each stage's saved input with `recompute_early`.
+        retained_output_bytes: Each stage's output, if it is kept after the send.
+        workspaces: Convolution workspace bytes.
         new_grad_bytes: The gradients that each layer's backward pass allocates.
     """
 

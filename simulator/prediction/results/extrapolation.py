@@ -1,7 +1,8 @@
 """Extrapolate a long step from two short ones, and simulate it in full on demand.
 
-Once a pipeline is full, each further round of micro-batches adds the same amount to every total
-over the step. The full step is simulated only if its ops or spans are accessed, as for a trace.
+Once a pipeline is full, its schedule repeats, and each repetition ("round") of micro-batches adds
+the same amount to every total. The full step is simulated only if its ops or their times are
+accessed, as for a trace.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ class StepExtrapolation:
     """Two short simulated steps, from which one with more micro-batches is extrapolated.
 
     Fields:
-        shorter: A step with few rounds of micro-batches.
+        shorter: A step with few rounds (repetitions of the steady-state pipeline schedule).
         longer: The same step with one more round.
         num_extra_rounds: Rounds of the full step beyond those of `shorter`.
-        windows: Start and end of one steady-state round on each rank of `longer` [s].
+        windows: Start and end of one round on each rank of `longer` [s].
         tail_per_round: Exposed communication that each round adds at the end of the step [s].
     """
 
@@ -161,7 +162,7 @@ class _LazyJob(Job):
     @cached_property
     @gc_disabled()
     def _on_graph(self) -> Job | None:
-        """The routed job. Routing changes the workload and the timings, so all come together."""
+        """The job routed over the cluster's topology graph, or None without a graph."""
         return lower_and_time(self, seed=self._seed) if self.resolved.cluster.has_graph else None
 
     @cached_property

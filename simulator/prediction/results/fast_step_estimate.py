@@ -27,8 +27,8 @@ def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
         max_overlap: Maximum fraction of the step in which messages may be concurrent.
 
     Returns:
-        None if the estimate could miss significant contention: messages overlap for longer, or the
-            graph carries traffic other than the plan's collectives.
+        None if contention could matter: messages overlap for more than `max_overlap`, or the
+            topology carries traffic other than the plan's collectives.
     """
     # Replace only the cluster, to keep the automatic defaults already chosen.
     ideal_network_plan = plan.source.model_copy(

@@ -33,7 +33,7 @@ from rehearsal.topologies.units import Flop, Ratio, Seconds
 def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
     """Return the MFU: model FLOP/s, without recomputation, over the total peak.
 
-    MFU = B (forward + backward FLOP of a sample) / (T · N · peak)
+    MFU = global batch · FLOP of a sample's forward and backward / (step time · devices · peak)
 
     Source: Chowdhery et al., PaLM, arXiv:2204.02311, appendix B.
     """
@@ -43,7 +43,7 @@ def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
     """Return the HFU: executed FLOP/s over the total peak.
 
-    HFU = (model FLOP + recomputed forward FLOP) / (T · N · peak)
+    HFU = (model FLOP + recomputed forward FLOP) / (step time · devices · peak)
 
     Convolutions count as GEMMs, whichever algorithm computes them.
 
@@ -105,7 +105,8 @@ def _masked_flop(layer: Layer) -> Flop:
 def hardware_flop(job: ScheduledPlan) -> Flop:
     """Return the FLOP of one step, including recomputed forward passes.
 
-    For GPT with full recomputation this is 96 B s l h² (1 + s / 6h + V / 16lh).
+    For GPT with full recomputation this is 96 B s l h² (1 + s / 6h + V / 16lh), with global batch
+    B, sequence length s, l layers, hidden size h and vocabulary size V.
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """

@@ -45,7 +45,7 @@ class Unread:
 
     @classmethod
     def made(cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]) -> Self:
-        """Create an instance from `known` values and, for other fields, functions of it."""
+        """Create an instance with `known` field values; `unread` computes the others on access."""
         return new_lazy(cls, **known, _unread=unread)
 
     def __getattr__(self, name: str) -> Any:

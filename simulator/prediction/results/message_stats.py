@@ -47,10 +47,9 @@ class MessageKind(NamedTuple):
     """The properties by which reports group messages.
 
     Fields:
-        name: The pattern. Sends include their direction: `send F` or `send B`.
-        op: The communication pattern.
-        axis: Mesh axis of the process group.
-        ranks: Size of the process group.
+        name: Same as `op`, except that sends are `send F` (forward) or `send B` (backward).
+        op: The communication pattern, such as `all-reduce`.
+        axis, ranks: Mesh axis and size of the process group.
         algorithm, protocol: Empty if the message is not a collective with a choice of algorithm.
         bytes: Size of each message, in NCCL's convention.
     """
@@ -241,7 +240,7 @@ def _apportion_exposed_time(
 def _exposed_times(
     spans: list[Span], step_start: Seconds, step_end: Seconds
 ) -> list[tuple[Span, Seconds]]:
-    """Return each communication-stream span and how long the rank idles for it."""
+    """Return the rank's communication-stream ops and how long compute idles for each."""
     waits: list[tuple[Span, Seconds]] = []
     idle_intervals = find_idle_intervals(spans, step_start, step_end)
     charged_until, first_idle = step_start, 0

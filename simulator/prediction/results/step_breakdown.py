@@ -126,7 +126,7 @@ def _rank_breakdown(
     """Return one rank's compute, communication, bubble, sync, host and other time.
 
     Args:
-        compute_spans: See `RankActivity`.
+        compute_spans: (start, end, kernel time, communication time) of each compute-stream op.
         comm_intervals: When messages were in flight, sorted and disjoint.
     """
     compute = exposed = host = 0.0

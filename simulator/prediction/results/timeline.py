@@ -46,9 +46,9 @@ class RankActivity(NamedTuple):
     """When one rank was computing and when it was communicating.
 
     Fields:
-        compute_spans: `(start, end, compute, communication)` of each span on the compute stream, in
-            program order.
-        comm_spans: `(start, end)` of each span on other streams that sent any data.
+        compute_spans: `(start, end, kernel time, communication time)` of each op on the compute
+            stream, in program order.
+        comm_spans: `(start, end)` of each op on other streams that sent any data.
     """
 
     compute_spans: list[tuple[Seconds, Seconds, Seconds, Seconds]]
@@ -57,13 +57,13 @@ class RankActivity(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Timeline:
-    """The spans of one step, in program order per rank and stream.
+    """The start and end of every op in one step, in program order per rank and stream.
 
     Fields:
         sim_ranks: The simulated ranks, and how many real ranks each stands for.
         spans: One per op and rank.
-        step_time: End of the last span. If consecutive steps overlap, the longest time of any rank
-            from its first span to its last.
+        step_time: End of the last op. If consecutive steps overlap, the longest time of any rank
+            from its first op to its last.
         start_times: Start time of the step on each rank.
     """
 

@@ -37,10 +37,9 @@ class RunContext:
     """The plan, cluster and worker step times from which a multi-worker run is simulated.
 
     Fields:
-        workers: Layout of the workers on the nodes.
         worker_steps: Prediction of each worker's local step. Identical workers share one.
         node_slowdowns: Compute time of each node relative to a default node.
-        history: Log of parameter events, if one is wanted.
+        history: Log of parameter reads and updates, or None to keep no log.
     """
 
     plan: ResolvedPlan

@@ -16,9 +16,10 @@ NeighborLists = Sequence[Sequence[int]]
 def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -> NeighborLists:
     """Build the neighbour lists of `num_workers` workers.
 
-    `ring`: the next and the previous worker. `wheel`: a ring with worker 0 as its hub.
-    `exponential`: the workers 1, 2, 4, … ahead, one way. `random`: a ring in random order, plus one
-    more neighbour for most workers.
+    Args:
+        kind: `ring` links the next and previous worker, and `wheel` adds worker 0 as a hub.
+            `exponential` sends one way to the workers 1, 2, 4, … ahead. `random` is a shuffled ring
+            plus a random matching.
 
     >>> build_neighbor_graph("exponential", 5)
     [[1, 2, 4], [2, 3, 0], [3, 4, 1], [4, 0, 2], [0, 1, 3]]

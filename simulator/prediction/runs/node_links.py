@@ -31,7 +31,10 @@ _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
 
 
 class NodeMessages(NamedTuple):
-    """Inter-node messages as parallel arrays; each carries a `fraction` of its group's bytes."""
+    """Inter-node messages as parallel arrays, in groups that are transferred together.
+
+    Each message carries a `fraction` of its `group`'s bytes.
+    """
 
     group: IntArray
     sender: IntArray
@@ -62,8 +65,8 @@ class NodeLinks:
     """The plan's inter-node topology with per-node rate limits, addressed by node index.
 
     Fields:
-        rails: Network hosts per node.
-        router: The same links, followed by virtual links for the per-node rate limits.
+        rails: Network endpoints per node: one per GPU if rail-optimized, otherwise 1.
+        router: The links of `routed_network`, then virtual links for the per-node rate limits.
         connection_rate: Maximum rate from one node to one other node.
     """
 

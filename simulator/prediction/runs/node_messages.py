@@ -52,7 +52,7 @@ def server_messages(context: RunContext) -> NodeMessages:
 def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessages:
     """Return the inter-node messages of gossip, grouped by round and receiving worker.
 
-    `senders` lists each worker's senders, with all rounds concatenated.
+    Entry `round · num_workers + worker` of `senders` lists who sends to that worker.
     """
     num_senders = [len(peers) for peers in senders]
     group = np.repeat(np.arange(len(senders)), num_senders)

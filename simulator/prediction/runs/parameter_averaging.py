@@ -1,14 +1,13 @@
 """Parameter averaging between workers, chunk by chunk: its cost and its events.
 
-An all-reduce starts when the last worker arrives. The all-reduces of one group of workers run one
-after the other.
+A chunk is either an equal part of the parameters (a Streaming DiLoCo "fragment"), sent at the end
+of a step, or a layer, sent after its last backward pass and awaited by the next forward pass. A
+chunk's all-reduce starts when the last worker arrives, and those of one group of workers run one at
+a time.
 
-All devices of a worker take part. Devices that hold the same parameters each reduce one shard, as
-in an FSDP group, so every NIC of a node is used. If groups of workers, such as sites, have their
-own connection, each group first reduces internally. One message per group then crosses it.
-
-A chunk is either a fragment, sent at the end of a step, or a layer, sent after its last backward
-pass. The next forward pass waits for each layer when it reaches it.
+A worker's devices that hold the same parameters each reduce one shard, as in FSDP, so every NIC is
+used. If the plan sets a bandwidth between groups of workers, such as sites, each group reduces
+internally and then sends one message.
 
 Assumes: the optimizer updates layer by layer without waiting for the global gradient norm, and
 finishes before the first layer is sent.
@@ -269,7 +268,7 @@ class ParameterChunk(NamedTuple):
     """Parameters that are sent as one message.
 
     Fields:
-        fragment: Index of the fragment whose schedule the chunk follows.
+        fragment: Index of its Streaming DiLoCo fragment: the chunks that are due in the same step.
         fraction: Fraction of all parameters.
         needed_at: Fraction of a step at which the forward pass needs the chunk.
         ready_at: Fraction of a step after which the chunk no longer changes.

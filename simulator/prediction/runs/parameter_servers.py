@@ -1,12 +1,11 @@
 """Simulated parameter servers: shared network ports and a queue of updates.
 
-Every server holds an equal shard of the parameters, so all act in lockstep and one queue represents
-them. If variables are not split, workers wait for the server with the largest shard, and the queue
-represents that one.
+Servers hold equal shards of the parameters and act in lockstep, so one queue represents them all.
+With `whole_variables`, shards differ, and it represents the server with the largest.
 
-On a network topology, each worker has its own routes to all servers, and a push or pull progresses
-equally on all of them. Per-worker routes are also used on an ideal non-blocking network if only a
-few nodes host a server, because the workers on those nodes send less over the network.
+A gradient push or parameter pull progresses equally to all servers. Each worker's traffic is routed
+separately on a network topology, and also if only a few nodes host a server, because workers on
+those nodes send less over the network.
 
 Limits: workers on one node get equal fractions of its NICs. A multi-node worker sends equally from
 all its nodes. Servers apply compressed gradients in the same time as dense ones.
@@ -50,10 +49,11 @@ _FP32_BYTES = 4  # servers keep parameters and optimizer state in fp32
 
 
 class PushPayload(NamedTuple):
-    """What a worker pushes to the servers.
+    """The data that a worker sends to the parameter servers for one update.
 
     Fields:
-        gemm_time: Time that a server needs to compute its gradient shard from the payload.
+        gemm_time: Time that a server needs to compute its gradient shard from this data, if the
+            worker does not send finished gradients.
     """
 
     size: Bytes

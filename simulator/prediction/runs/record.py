@@ -56,13 +56,12 @@ class RunRecord:
     """The outcome of a simulated multi-worker run.
 
     Fields:
-        workers: Layout of the workers on the nodes.
-        resolved_memory_plan, memory_device: The worker and device that are closest to OOM.
+        resolved_memory_plan, memory_device: The worker plan and device that are closest to OOM.
         step_time_s: Time of a worker's local step.
         staleness: Histogram of gradient staleness for each worker.
         updates_per_s: Update rate of the shared parameters.
         lost_fraction: Fraction of steps whose gradients were discarded.
-        exchanges_per_period: Messages between workers during one period.
+        exchanges_per_period: Messages between workers in one period, after which they repeat.
         steps_per_period: Total steps of all workers during one period.
         neighbors: Each worker's gossip receivers. None for other schemes.
         collisions: Weights in a HOGWILD! step that another thread touches concurrently.

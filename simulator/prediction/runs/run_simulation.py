@@ -85,11 +85,10 @@ class RunSimulation:
         """Run all workers until the throughput of each is measured.
 
         Args:
-            worker_loop: The endless process of one worker.
-            stagger: Spread the workers' starts over one step, as for workers that never wait for
-                each other.
+            worker_loop: The endless SimPy process of one worker.
+            stagger: Whether to spread the workers' start times over one step.
             cycle_steps: Steps after which `worker_loop` repeats, if it has no randomness or timers.
-                This allows a history to be extrapolated.
+                The log of parameter events can then be extrapolated.
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
         start_offset = self.context.step_time / len(self.workers) if stagger else 0.0
@@ -164,7 +163,7 @@ class RunSimulation:
     def record_event(
         self, kind: ParameterEventKind, worker: int, *, steps: int | None = None, target: int = 0
     ) -> None:
-        """Record a `ParameterEvent` if the run keeps a history.
+        """Append a `ParameterEvent` to `context.history`, unless that is None.
 
         `steps` defaults to all the steps that the worker has started.
         """
@@ -177,7 +176,7 @@ class RunSimulation:
     def end_period(self, worker: SimulatedWorker) -> None:
         """Mark the end of a worker's cycle of steps and exchanges; stop once enough are measured.
 
-        A run with a history finishes when the history is complete.
+        A run that logs a `RunHistory` instead stops at its `target_steps`.
         """
         history = self.context.history
         if history is not None:

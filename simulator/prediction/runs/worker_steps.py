@@ -138,7 +138,7 @@ def apply_memory_settings(
 def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool) -> Plan:
     """Derive the plan of one worker's local step from the plan of the whole job.
 
-    See `independent_worker_plans` for `has_optimizer`.
+    Without `has_optimizer`, the worker uses plain SGD instead of the plan's optimizer.
     """
     num_workers, sync = workers.num_workers, plan.synchronization
     overrides: dict[str, Any] = {

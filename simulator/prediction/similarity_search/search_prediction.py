@@ -1,7 +1,8 @@
-"""Predict the query time and memory of a similarity search.
+"""Predict the query time and memory of a similarity search on an IVF-PQ index.
 
 The queries are split among the replicas of the index. Each shard of a replica holds a slice of
-every cell, so every device finds the nearest cells and builds their lookup tables.
+every IVF cell (inverted list), so every device finds the nearest cells and builds their distance
+lookup tables.
 
 Limits: queries and results cross idle links before and after the search. Queries in flight take no
 memory.
@@ -42,11 +43,11 @@ _BYTES_PER_NEIGHBOR: Bytes = 12.0  # an fp32 distance and an int64 id
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimilaritySearchBreakdown:
-    """The time breakdown of one batch of queries.
+    """The time breakdown of one batch of nearest-neighbour queries.
 
     Fields:
-        cells_s: Finding the nearest cells.
-        scan_s: Building lookup tables and scanning codes.
+        cells_s: Finding the nearest IVF cells (coarse centroids).
+        scan_s: Building lookup tables and scanning product-quantized vectors.
         exchange_s: Broadcasting queries and gathering results.
     """
 
@@ -72,11 +73,11 @@ class SimilaritySearchMemory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimilaritySearchResult:
-    """The prediction of a similarity search.
+    """The predicted time and memory of a similarity search.
 
     Fields:
-        codes_per_query: Codes that one query scans, over all shards.
-        scan_rate: Bytes of code that one device scans per second.
+        codes_per_query: Compressed vectors (codes) that one query scans, over all shards.
+        scan_rate: Bytes of codes that one device scans per second.
     """
 
     plan: SimilaritySearchPlan

@@ -175,8 +175,9 @@ def lower_and_time(
 ) -> Job:
     """Lower a scheduled plan to ops, route its messages and estimate the op times.
 
-    With `may_merge`, identical layers are merged on a routed network if they have too many
-    collectives and one rank represents each stage. `build_job` describes the other arguments.
+    With `may_merge`, the collectives of identical layers become one op if there are too many to
+    route separately. This needs one simulated rank per stage. `build_job` describes the other
+    arguments.
     """
     plan = scheduled_plan.resolved
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
@@ -293,7 +294,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
 def _sustained_efficiency(plan: ResolvedPlan, profile: Profile) -> Ratio:
     """Return the fraction of peak FLOP/s that the plan's large GEMMs sustain.
 
-    Compiled kernels are newer than the libraries with slow bf16 GEMMs.
+    bf16 uses the profile's `bf16_efficiency`, if it has one, unless kernels are compiled.
     """
     is_slow = plan.training.precision == "bf16" and plan.model.kernels != "compiled"
     return (is_slow and profile.bf16_efficiency) or profile.sustained_efficiency
@@ -302,9 +303,9 @@ def _sustained_efficiency(plan: ResolvedPlan, profile: Profile) -> Ratio:
 def plan_straggler_factor(plan: ResolvedPlan, profile: Profile, num_microbatches: Count) -> Ratio:
     """Return the kernel time of the slowest GPU relative to the mean.
 
-    A late GPU no longer contends with the others in its node, so only the uncontended kernel time
-    delays the step. With parameter servers the factor is 1, because the other GPUs keep the links
-    busy in the meantime.
+    The random variation per pass excludes contention within a node, because a late GPU runs alone.
+    With parameter servers the factor is 1, because the other GPUs keep the links busy in the
+    meantime.
     """
     if plan.synchronization.scheme == "parameter-server":
         return 1.0

@@ -38,10 +38,10 @@ def nic_wait_time(
     """Return the time by which the busiest node's NIC traffic outlasts the step.
 
     Args:
-        job: The step, or the short step from which it is extrapolated.
+        job: The full step, or one with fewer micro-batches from which it is extrapolated.
         step_time: The full step's time without NIC contention [s].
-        shorter: The short step with one round of micro-batches less.
-        extra_rounds: The rounds of the full step beyond those of `job`.
+        shorter: `job` with one round (one period of the schedule) less.
+        extra_rounds: How many more rounds the full step has than `job`.
     """
     cluster = job.cluster
     if cluster.num_nodes == 1 or job.routed is not None:

@@ -36,9 +36,9 @@ def estimate_routed_timings(
 ) -> dict[KernelSequence, OpTiming]:
     """Return the op timings with each message's uncontended time on its network route.
 
-    Merging layers reorders their launches, so the CPU could no longer run ahead during the
-    collectives. To correct that, the first op of a merged pass takes the launch stalls of the
-    unmerged pass, and the last op takes all of its CPU time.
+    `routed.merged_passes` run the kernels of identical layers first and their messages afterwards,
+    which distorts how far the CPU runs ahead. So the first op of such a pass takes the launch
+    stalls of the original pass, and the last op takes all of its CPU time.
     """
     timings, timing_per_call = dict(unrouted_timings), {}
     for sequence, traffic in routed.traffic.items():

@@ -22,8 +22,9 @@ def choose_schedule(
 ) -> Schedule:
     """Return the plan's schedule, with one action list per pipeline rank.
 
-    The `zb-auto` search assumes that every stage is as slow as the slowest and every send as long
-    as the first. Profiled stage times are used as given.
+    The automatic zero-bubble schedule (`zb-auto`) is fitted to `plan.stage_times` if they are
+    given. Otherwise it assumes that every stage is as slow as the slowest and every send as long as
+    the first.
     """
     if plan.parallelism.schedule != "zb-auto":
         return build_plan_schedule(plan)

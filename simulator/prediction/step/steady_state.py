@@ -1,17 +1,18 @@
-"""Extrapolate the time of a step with many micro-batches from a short step.
+"""Extrapolate the time of a step with many micro-batches from a short step with few.
 
-Once a pipeline is full, each round of micro-batches usually repeats the previous one with period T.
-A short step is simulated to find two points in time:
+Once a pipeline is full, its schedule repeats after a fixed number of micro-batches, called a round.
+Each round usually takes the same time T. Simulating the short step gives two points in time:
 
 * D, when the first op that differs from a longer step becomes ready;
 * S, after which every op of every stream starts and ends T later in the next round.
 
-Suppose S precedes D - T and the start of all ops that are running then. The state at D then equals
-the state at D - T, so each further round adds exactly T.
+If S precedes D - T and the start of all ops running at D - T, the same ops are equally far along at
+D and at D - T. Each further round therefore adds exactly T, and the result equals the full
+simulation up to rounding.
 
-A stream whose backlog grows or shrinks has its own period and fails this test. A longer step is
-then tried, and finally the full one. The result equals the full simulation up to rounding. For a
-very long step on one rank, `_find_backlog_period` also covers a growing backlog.
+This test fails if a stream's queue of ops (its backlog) grows or shrinks. In that case a longer
+step is tried, and finally the full one. `_find_backlog_period` covers a growing backlog in a very
+long step on one rank.
 """
 
 from __future__ import annotations
@@ -134,13 +135,16 @@ TimeWindow = tuple[Seconds, Seconds]
 
 
 class SteadyState(NamedTuple):
-    """A step with many micro-batches, as a short step plus repeats of its steady-state round.
+    """A step with many micro-batches, as a short step plus repeats of one round.
+
+    A round is the group of micro-batches after which the schedule repeats.
 
     Fields:
-        shorter: The short step's plan with one round less.
-        extra_rounds: The rounds of the long step beyond those of `short_step`.
-        windows: The start and end of one steady-state round on each rank [s].
-        lag: The part of `round_time` outside the windows, by which a backlog grows [s].
+        shorter: The plan of `short_step` with one round less.
+        extra_rounds: How many more rounds the full step has than `short_step`.
+        windows: The start and end of one round on each rank [s].
+        lag: How much further queued messages fall behind per round; in `round_time` but not in
+            `windows` [s].
     """
 
     short_step: SimulatedStep
@@ -159,9 +163,9 @@ class SteadyState(NamedTuple):
 def num_simulated_microbatches(
     cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
 ) -> int:
-    """Return how many micro-batches are simulated at best before the rest is extrapolated.
+    """Return the fewest micro-batches that are simulated if the rest can be extrapolated.
 
-    Time needs one short step. Memory needs that and the one with a round less.
+    The count covers both shortened steps that the memory prediction compares.
     """
     for num_rounds, round_size in _iter_round_counts(cluster, schedule, pp_size, num_microbatches):
         return min((2 * num_rounds + 1) * round_size, num_microbatches)
@@ -263,12 +267,13 @@ class _ProgramCycle(NamedTuple):
     """The repeating part of a rank's op list, in which op k recurs at k + `length`.
 
     Fields:
-        program: Op indices in host issue order.
-        start, stop: The half-open range of such positions k.
-        warm_up, first_round: The last op of each stream before `start`, and before
-            `start + length`. Streams run in order, so no earlier op ends later.
-        last_round, drain: The first op of each stream from `stop`, and from `stop + length`.
-        compute_pairs: The recurring compute-stream ops, each with its recurrence.
+        program: The rank's op indices in the order that the CPU issues them.
+        start, stop: The half-open range of positions k in `program` that recur.
+        warm_up, first_round: Each stream's last op before `start` and before `start + length`,
+            respectively.
+        last_round, drain: Each stream's first op from `stop` and from `stop + length`,
+            respectively.
+        compute_pairs: The ops at k and k + `length` on the compute stream.
     """
 
     program: list[int]
@@ -345,12 +350,12 @@ def _may_extrapolate_backlog(short_step: SimulatedStep, plan: ResolvedPlan) -> b
 
 
 def _find_backlog_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _Period | None:
-    """Return the time per round if one stream falls ever further behind, else None.
+    """Return the time per round of micro-batches if one stream falls ever further behind.
 
-    The typical case is HSDP on a slow link. Compute repeats with period T, but the all-reduces of a
-    round take W > T and queue up. Suppose their stream never idles and only the end of the step
-    waits for it. Then each further round adds W, of which W - T is exposed communication. This
-    holds for one simulated rank without link contention.
+    In HSDP on a slow link, for example, a round's all-reduces take `period`, longer than its
+    `compute_period`, and queue up. If their stream never idles and only the end of the step waits
+    for it, each further round adds `period`. Otherwise the result is None. This assumes one
+    simulated rank without link contention.
     """
     graph, times = step.graph, step.times
     cycle = _find_cycle(step, 0, len(step.job.schedule[0]) - len(shorter_plan.schedule[0]))
@@ -509,8 +514,8 @@ def _is_host_steady(
 ) -> bool:
     """Return whether the CPU launches at the GPU's pace or is too far ahead to delay it.
 
-    A host that gains on the GPU in every round may still delay ops of the short step from
-    `position` on, but not their recurrences in a long step.
+    A CPU that gains on the GPU must delay no op from `position` on, because that delay would not
+    recur in a longer step.
     """
     graph, times = step.graph, step.times
     issue_time = _host_free_time(step, cycle.program, position)

@@ -10,8 +10,8 @@ from rehearsal.topologies.units import Seconds
 def step_time(job: Job, times: OpTimes) -> Seconds:
     """Return the time from the start of a step to the start of the next [s].
 
-    If all ranks synchronize at the end, that is the end of the last op. With post-validation they
-    do not, so steps overlap and the busiest rank sets the time.
+    That is the end of the last op. With `training.post_validation`, ranks do not synchronize before
+    the optimizer, so steps overlap and the rank that takes longest sets the time.
     """
     if not job.resolved.training.post_validation:
         return max(times.end)

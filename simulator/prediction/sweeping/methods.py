@@ -20,7 +20,7 @@ class FastEstimate(NamedTuple):
 
     Fields:
         correction: Factor on the estimated times.
-        max_overlap: See `estimate_step`.
+        max_overlap: Simulate in full if messages overlap for more than this fraction of the step.
     """
 
     correction: Ratio = 1.0

@@ -25,9 +25,8 @@ class PointRequest(NamedTuple):
     """The base plan, overrides and prediction method of one configuration in a sweep.
 
     Fields:
-        plan: The base plan.
-        settings: The swept values that label the point.
-        changes: All overrides by dotted key, including `settings`.
+        settings: The swept values that label the configuration.
+        changes: All overrides of `plan` by dotted key, including `settings`.
         devices: Devices in the cluster. None if the settings do not determine it.
     """
 

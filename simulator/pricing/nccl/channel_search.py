@@ -1,7 +1,7 @@
-"""A closed-form estimate of the channels that NCCL's topology search finds.
+"""An estimate of the channels (parallel rings or trees) that NCCL sets up for a group.
 
-NCCL searches the node's topology for the paths with the most bandwidth. The closed form matches it
-on the nodes listed below and approximates it on others.
+NCCL searches the node's topology for the paths with the most bandwidth. The formulas here match
+that search on the nodes listed below and approximate it on others.
 
 Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/search.cc and src/graph/topo.h, run on topologies
 of A100, H100 and B200 HGX nodes and of GB200 racks.
@@ -37,12 +37,12 @@ class NcclTopology(NamedTuple):
 
     Fields:
         fabric_bandwidth: Data-sheet bandwidth of one GPU within its node.
-        network_bandwidth, num_nics: The group's fraction of a node's NICs.
+        network_bandwidth, num_nics: The group's share of a node's NICs.
         nic_slowdown: Nominal bandwidth of those NICs divided by the achieved one.
         extra_latency: Latency of an inter-node step beyond what NCCL assumes.
-        rccl_architecture: Set for devices that run RCCL.
+        rccl_architecture: AMD GPU architecture; None for NVIDIA GPUs.
         plugin_latency: Latency that the network plugin reports; 0 without one.
-        large_message_latency: Measured between nodes; 0 if unknown.
+        large_message_latency: Measured latency of an inter-node step; 0 if unknown.
         latency_factor: Actual latency relative to NCCL's estimate.
     """
 
@@ -68,7 +68,7 @@ class NcclTopology(NamedTuple):
 def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology) -> Seconds:
     """Return a collective's time on uncalibrated links by correcting NCCL's estimate.
 
-    T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
+    T = latency_factor · latency + nic_slowdown · transfer time + extra inter-node latency
 
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).

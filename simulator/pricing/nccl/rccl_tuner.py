@@ -1,10 +1,10 @@
 """The tuning model of RCCL, AMD's fork of NCCL.
 
-    t = λ + S / (w f(S) B)
+    time = latency + size / (bandwidth · bandwidth ratio · correction factor)
 
-λ has NCCL's form with other latencies. The factors w and f were tuned to make good selections and
-do not predict times: they overestimate large multi-node rings tenfold. So this model only selects
-the algorithm, and NCCL's model gives its time.
+AMD tuned the two factors to pick the fastest algorithm, not to predict times: they overestimate
+large multi-node rings tenfold. So this model only selects the algorithm, and NCCL's model gives its
+time.
 
 Source: ROCm/rocm-systems 0065b2aa, projects/rccl/src/graph/tuning.cc: its tables for gfx90a, gfx942
 and gfx950.
@@ -40,8 +40,10 @@ class RcclAlgorithmConstants(NamedTuple):
 
     Fields:
         intra_node_us, inter_node_us: Latency of one step.
-        bw_ratio_two_nodes, bw_ratio_many_nodes: w for up to two nodes, and for more.
-        correction_factors: f at 64 B, 128 B and so on; the last also applies beyond.
+        bw_ratio_two_nodes, bw_ratio_many_nodes: Usable fraction of the bandwidth on up to two
+            nodes, and on more.
+        correction_factors: Bandwidth multipliers for messages of 64 B, 128 B and so on; the last
+            also applies to larger ones.
     """
 
     intra_node_us: tuple[float, ...]
@@ -165,10 +167,7 @@ def rccl_tuner_time(
 def _ring_times(
     pattern: CollectivePattern, size: Bytes, comm: Communicator, constants: RcclAlgorithmConstants
 ) -> Iterator[Seconds]:
-    """Yield RCCL's predicted ring time for LL, LL128 and Simple.
-
-    λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1)).
-    """
+    """Yield RCCL's predicted ring time for the protocols LL, LL128 and Simple."""
     num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
     rate = _total_bandwidth(comm) * num_ranks / (num_passes * (num_ranks - 1))
     bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
@@ -190,7 +189,7 @@ def _ring_times(
 
 
 def _tree_times(size: Bytes, comm: Communicator, tuning: RcclTuning) -> Iterator[Seconds]:
-    """Yield RCCL's tree time per protocol: λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β / 2."""
+    """Yield RCCL's predicted tree all-reduce time for the protocols LL, LL128 and Simple."""
     constants, num_nodes = tuning.tree, comm.num_nodes
     bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
     for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):

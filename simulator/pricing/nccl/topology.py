@@ -36,10 +36,9 @@ _RDMA_LATENCY: Seconds = parse_quantity("5 us", "s")
 
 
 def nccl_generation(cluster: Cluster) -> Generation | None:
-    """Return the GPU generation in NCCL's tables, or None if another library runs.
+    """Return the GPU generation in NCCL's tables, or None if the cluster does not use NCCL.
 
-    That is the case for devices without an entry, and for devices that use TCP within a node, where
-    NCCL would use shared memory.
+    NCCL is ruled out by an MPI backend, an unlisted architecture, or TCP within a node.
     """
     if cluster.fabric.kind == "tcp" or cluster.backend:
         return None

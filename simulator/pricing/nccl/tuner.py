@@ -1,9 +1,9 @@
 """NCCL's tuning model, which estimates each algorithm and protocol to pick the fastest.
 
-    t = λ + S / B
+    time = latency + size / bandwidth
 
-S is the buffer of an all-reduce, or all blocks of an all-gather or reduce-scatter. A node is an
-NVLink domain, so a GB200 NVL72 rack is one node.
+The size is that of the unsharded buffer. A node is an NVLink domain, so a GB200 NVL72 rack is one
+node.
 
 Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc.
 
@@ -48,9 +48,8 @@ class Communicator(NamedTuple):
     """An NCCL communicator as the tuning model sees it.
 
     Fields:
-        num_ranks, num_nodes: n and m in the formulas.
         has_gpu_direct: Whether NICs access GPU memory directly.
-        nvls: NVLS channels; None if the switches cannot reduce.
+        nvls: Channels for NVLink SHARP; None if the switches cannot reduce.
         num_active_channels: Channels that large messages use.
         plugin_latency: Latency that the network plugin reports; 0 without one.
     """
@@ -70,12 +69,12 @@ class Communicator(NamedTuple):
 
     @property
     def ranks_per_node(self) -> Count:
-        """The number of ranks per node, g."""
+        """The number of ranks per node."""
         return self.num_ranks / self.num_nodes
 
     @property
     def tree_depth(self) -> Count:
-        """The depth of a tree over the nodes, k = ⌊log₂ m⌋."""
+        """The depth of a binary tree over the nodes."""
         return floor(log2(self.num_nodes))
 
     @property
@@ -88,11 +87,10 @@ class TunerEstimate(NamedTuple):
     """The latency and bandwidth that NCCL's tuner predicts for an algorithm and protocol.
 
     Fields:
-        latency: λ.
-        bandwidth: B, for messages large enough to need no correction.
-        correction_factors: f, the fraction of B at 64 B, 128 B and so on; 1 beyond.
-        is_enabled: Whether NCCL may select it.
-        plugin_latency: The network plugin's part of λ.
+        correction_factors: Fraction of `bandwidth` that messages of 64 B, 128 B and so on achieve;
+            1 for larger ones.
+        is_enabled: Whether NCCL may select this combination.
+        plugin_latency: The network plugin's part of `latency`.
     """
 
     algorithm: str
@@ -106,12 +104,12 @@ class TunerEstimate(NamedTuple):
     plugin_latency: Seconds = 0.0
 
     def time(self, size: Bytes) -> Seconds:
-        """Return the predicted time λ + S / (f B) for `size` bytes; infinite if disabled."""
+        """Return NCCL's predicted time for `size` bytes; infinite if disabled."""
         transfer_time = size / (self.bandwidth * self._correction_factor(size))
         return self.latency + transfer_time if self.is_enabled else tuning_constants.INFINITY
 
     def transfer_time(self, size: Bytes) -> Seconds:
-        """Return the bandwidth term S / (f B), with f interpolated to be monotonic in S."""
+        """Return the time without latency, interpolating the correction factors by size."""
         if not self.correction_factors:
             return size / self.bandwidth
         log_size = log2(max(size, _CORRECTION_BASE_BYTES) / _CORRECTION_BASE_BYTES)
@@ -152,7 +150,7 @@ def iter_tuner_estimates(
 def size_cache_key(size: Bytes, comm: Communicator) -> Bytes:
     """Return 0 or infinity, whichever gives the same tuner estimates as `size`.
 
-    Estimates depend on the size only through the ring plateau, so this is a cache key.
+    The size only decides whether a ring gets NCCL's higher latency for large messages.
     """
     is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * comm.num_ranks
     return tuning_constants.INFINITY if is_large else 0.0
@@ -163,7 +161,7 @@ def _estimate_ring(
 ) -> TunerEstimate:
     """Return NCCL's latency and bandwidth for a ring collective with one protocol.
 
-    λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1)).
+    latency = base + passes · [(ranks - nodes) · hop latency + (nodes - 1) · network latency]
     """
     num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
     latencies, is_multi_node = RING_LATENCIES[protocol], num_nodes > 1
@@ -204,7 +202,7 @@ def _estimate_ring(
 def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
     """Return NCCL's latency and bandwidth for a tree all-reduce with a chain per node.
 
-    λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2.
+    latency = base + 2 · [(ranks per node - 1) · hop latency + tree depth · network latency]
     """
     latencies, bandwidth_limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
     num_channels, is_multi_node = comm.tree.num_channels, comm.num_nodes > 1
@@ -287,7 +285,7 @@ def _estimate_nvls_tree(comm: Communicator, nvls: NcclChannels) -> TunerEstimate
 
 
 def _estimate_pat(comm: Communicator) -> TunerEstimate:
-    """Return NCCL's PAT estimate, λ = 8 + 4 k + 2.8 n µs, for one GPU per node."""
+    """Return NCCL's estimate for PAT (parallel aggregated trees), with one GPU per node."""
     depth = comm.tree_depth
     step_latency = (
         tuning_constants.PAT_STEP_LATENCY * depth

@@ -1,9 +1,9 @@
 """Generators of one rank's actions for each handwritten pipeline schedule.
 
-The zero-bubble schedules split the backward pass, and defer the weight gradients to fill bubbles.
-In ZB-V, rank r holds stages r and 2p - 1 - r. DualPipe feeds the pipeline from both ends: rank r
-runs stage r for the first half of the micro-batches, and a copy of stage p - 1 - r for the second.
-DualPipeV is one half of a DualPipe of 2p ranks, placed like ZB-V, so no weights are duplicated.
+The zero-bubble schedules split backward into input-gradient (I) and weight-gradient (W) passes, and
+defer W to fill bubbles. In ZB-V and DualPipeV, rank r of p holds stages r and 2p - 1 - r. DualPipe
+feeds the pipeline from both ends: rank r runs stage r for the first half of the micro-batches, and
+a copy of stage p - 1 - r for the second.
 
 Source: GPipe, arXiv:1811.06965, figure 2; 1F1B, PipeDream-Flush, arXiv:2006.09503; interleaved
 1F1B, arXiv:2104.04473, section 2.2; ZB-H1 and ZB-H2, Qi et al., arXiv:2401.10241, section 2, in the
@@ -77,9 +77,9 @@ def zero_bubble_schedule(
 ) -> RankSchedule:
     """Return a rank's ZB-H1 (`depth` 1) or ZB-H2 (`depth` 2) schedule.
 
-    Rank r runs depth · (p - r - 1) warm-up passes and then alternates F and I. Its W passes start
-    after depth · r I passes, so that every rank holds depth · (p - 1) + 1 micro-batches and ends
-    without a bubble.
+    After its warm-up, a rank alternates forward (F) and input-gradient (I) passes. Weight-gradient
+    (W) passes lag by depth · rank micro-batches, so that every rank holds depth · (pp_size - 1) + 1
+    and ends without a bubble.
     """
     num_warmup = min(depth * (pp_size - 1 - rank), num_microbatches)
     actions = [Action(rank, "F", i) for i in range(num_warmup)]
@@ -127,7 +127,10 @@ class _RankScheduleBuilder:
             self.pending_wgrads.append(action._replace(kind="W"))
 
     def repeat(self, count: int, passes: str) -> None:
-        """Append passes such as `F0 I1 W` `count` times; W is the oldest queued wgrad pass."""
+        """Append `passes` `count` times.
+
+        In `F0 I1 W`, digits are chunks, and W is the oldest queued weight-gradient pass.
+        """
         for _ in range(count):
             for word in passes.split():
                 if word == "W":
@@ -143,7 +146,7 @@ class _RankScheduleBuilder:
 def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
     """Return a rank's V-shaped zero-bubble schedule, for at least 2 · pp_size micro-batches.
 
-    Every rank holds at most 2p chunks of activations, as rank 0 does in 1F1B.
+    Every rank holds at most as many activations as rank 0 does in 1F1B.
     """
     builder = _RankScheduleBuilder((rank, 2 * pp_size - 1 - rank), (0, 0))
     ranks_to_end = pp_size - rank
@@ -160,10 +163,10 @@ def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedul
 
 
 def dualpipe_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
-    """Return a rank's DualPipe schedule, for even PP size p and even micro-batch count >= 2p.
+    """Return a rank's DualPipe schedule, for at least 2 · pp_size micro-batches.
 
-    Chunk 0 belongs to the direction that starts nearer to the rank. Backward passes are split into
-    I and W only where that fills a bubble.
+    Both counts must be even. Chunk 0 is the rank's stage in the direction that starts nearer to it.
+    Backward is split into input and weight gradients only where that fills a bubble.
     """
     per_direction = num_microbatches // 2
     near_stage = min(rank, pp_size - 1 - rank)

@@ -36,8 +36,9 @@ class ScheduleConfig(NamedTuple):
 
     Fields:
         num_chunks: Virtual stages per rank.
-        times: Used only by `zb-auto`.
-        memory_limit: Micro-batches that `zb-auto` may hold, in multiples of `pp_size`.
+        times: Pass durations, used only by the `zb-auto` schedule.
+        memory_limit: Micro-batches whose activations a `zb-auto` rank may hold, divided by
+            `pp_size`.
         is_overlapped: Whether forward passes overlap with backward passes if they can.
     """
 
@@ -76,12 +77,12 @@ class ScheduleSpec:
         validate: Returns what is wrong with a config, or an empty string.
         placement: Maps the PP size and chunks per rank to the ranks of each stage.
         num_chunks: Virtual stages per rank; None if the plan chooses.
-        splits_backward: Whether backward is split into I and W. Sends then run in order on their
-            own streams.
-        find_pairs: Returns the passes that can overlap; None if there are none.
+        splits_backward: Whether input and weight gradients are separate passes. If so, sends run in
+            order on their own streams.
+        find_pairs: Returns the forward and backward passes that can overlap; None if none can.
         steady_state: Maps the PP size to the repeating pattern; None if there is none.
-        differs_only_in_warmup: Whether all ranks have the same forward order and the same backward
-            order, and no rank has more warm-up passes than its predecessor.
+        differs_only_in_warmup: Whether all ranks order their forward passes alike, and their
+            backward passes, and no rank has more warm-up passes than its predecessor.
     """
 
     build: Callable[[ScheduleConfig], Schedule]

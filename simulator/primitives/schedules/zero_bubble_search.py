@@ -1,11 +1,9 @@
 """Greedy search for a zero-bubble schedule, given pass times and a memory limit.
 
-All ranks share one clock. When a rank becomes idle, it picks its next pass:
-
-* Before its first I, it runs an F if one is ready, fits in memory and does not delay that I.
-* After that it alternates F and I, and waits for whichever is next.
-* It runs a pending W instead if the F does not fit in memory, if the W fits into the wait, or if
-  waiting would give this rank the largest bubble.
+An idle rank picks a forward (F), input-gradient (I) or weight-gradient (W) pass. Before its first
+I, it runs an F if one is ready, fits in memory and does not delay that I. After that it alternates
+F and I, and waits for whichever is next. It runs a pending W instead if the F does not fit in
+memory, if the W fits into the wait, or if waiting would give this rank the largest bubble.
 
 Source: the heuristic of Qi et al., arXiv:2401.10241, section 3.1, reimplemented. Tests check its
 bubbles at twice the memory of 1F1B against the paper's table 5.
@@ -28,7 +26,8 @@ class PassTimes(NamedTuple):
 
     Fields:
         transfer: From one stage to the next.
-        wgrad_memory_fraction: Fraction of the activations that stays from I until W.
+        wgrad_memory_fraction: Fraction of the activations still held between the two gradient
+            passes.
     """
 
     forward: Seconds = 1.0
@@ -43,9 +42,9 @@ def search_zero_bubble_schedule(
 ) -> Schedule:
     """Return the fastest zero-bubble schedule: a greedy one, ZB-H1, or ZB-H2 if it fits.
 
-    As in the paper, the best has the shortest span on its slowest rank. That is the step time if
-    steps follow each other without a barrier (optimizer post-validation). `max_in_flight` limits
-    the micro-batches whose activations a rank holds, and is at least `pp_size`.
+    As in the paper, schedules are compared by `max_rank_span`, the step time if no barrier
+    separates steps. `max_in_flight` limits the micro-batches whose activations a rank holds, and is
+    at least `pp_size`.
     """
     candidates = [
         _ZeroBubbleSearch(pp_size, num_microbatches, times, max_in_flight, may_swap=may_swap).run()

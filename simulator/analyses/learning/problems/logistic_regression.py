@@ -1,8 +1,8 @@
-"""Sparse logistic regression on bag-of-words-like features.
+"""Sparse logistic regression with weights w, features x and noisy labels y = ±1.
 
-    f(w) = mean of log(1 + exp(-y x·w)) + 1/2 λ |w|²
+    f(w) = mean of log(1 + exp(-y x·w)) + 1/2 weight_decay |w|²
 
-The frequency of feature k is proportional to 1 / k, and the labels are noisy.
+Like words in a text, feature k occurs with a frequency proportional to 1 / k.
 """
 
 from __future__ import annotations

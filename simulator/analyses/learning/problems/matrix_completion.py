@@ -1,4 +1,4 @@
-"""Low-rank matrix completion from noisy observed entries.
+"""Fit low-rank factors L and R to noisy observed entries of a matrix M.
 
     f(L, R) = mean over observed entries (i, j) of  1/2 (L_i · R_j - M_ij)²
 

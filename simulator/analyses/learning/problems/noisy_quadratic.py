@@ -1,4 +1,4 @@
-"""A noisy quadratic problem with a known optimum.
+"""A quadratic loss between the parameters x and one random point a_n per sample.
 
     f(x) = mean over samples n of  1/2 Σ h (x - a_n)²,  with curvatures h from 0.01 to 1
 

@@ -12,7 +12,8 @@ class TrainingAlgorithm(Protocol):
     """A synchronization scheme's update rule, with the parameters of all workers and servers.
 
     Fields:
-        passive_events: Event types that neither need a worker's steps nor change its model.
+        passive_events: Event kinds that neither read nor change the parameters of the event's
+            worker.
     """
 
     passive_events: ClassVar[frozenset[ParameterEventKind]]

@@ -1,8 +1,8 @@
-"""Asynchronous DiLoCo: outer steps use the deltas of the workers that have arrived.
+"""Asynchronous DiLoCo: outer steps use the deltas of the m of p workers that are done.
 
-    pull:  x = outer
-    join:  after its local steps, a worker submits the delta outer_pulled - x
-    merge: outer = outer - sqrt(m / p) · Nesterov(mean of the m submitted deltas)
+    pull:  a worker copies the outer parameters
+    join:  after its local steps, it submits delta = pulled - current parameters
+    merge: outer = outer - sqrt(m / p) · Nesterov(mean of the m deltas)
 
 Source: Liu et al., arXiv:2401.09135; the weight of a single delta, 1 / sqrt(p), is that of the
 authors' notebook (from reading notes).

@@ -1,9 +1,10 @@
-"""AD-PSGD: pairs of workers average their models while both compute gradients.
+"""AD-PSGD: pairs of workers average their parameters x while both compute gradients.
 
-    pull:  a worker starts a gradient at its current x
-    add:   x = x - optimizer(the oldest finished gradient)
-    show:  c = x, the snapshot that a worker sends
-    swap:  for both workers, x += mean of the two snapshots - own snapshot
+Events:
+    pull: A worker starts a gradient at its current x.
+    add: x = x - optimizer(its oldest pending gradient).
+    show: It takes a snapshot of x to send.
+    swap: For both workers, x += mean of the two snapshots - own snapshot.
 
 Source: Lian et al., arXiv:1710.06952.
 """

@@ -1,10 +1,11 @@
-"""Elastic averaging (EASGD): replicas move towards a centre or their neighbours.
+"""Elastic averaging (EASGD): workers move towards shared centre parameters or neighbours.
 
-    pull:  c = centre, or the mean of the neighbours' parameters
-    mix:   d = alpha (x - c);  x = x - d
-    add:   centre = centre + d
+Events:
+    pull: pulled = centre, or without servers the neighbours' mean.
+    mix: delta = alpha (parameters - pulled); parameters -= delta.
+    add: centre += delta.
 
-With p workers around a centre, alpha is 0.9 / p. With k neighbours, each weighs 0.9 / (k + 1).
+By default alpha is 0.9 / p for p workers around a centre, and 0.9 k / (k + 1) for k neighbours.
 
 Source: Zhang, Choromanska and LeCun, arXiv:1412.6651; its alpha from memory.
 """

@@ -1,14 +1,13 @@
-"""Synchronous gossip: after each step, a worker mixes in its neighbours' models.
+"""Synchronous gossip: after each step, a worker averages with its neighbours.
 
-    push:  after a step, the worker sends x and its push-sum weight w
-    mix:   x = Σ a x,  w = Σ a w,  over the worker and its senders
-    steps: x = x - optimizer(gradient(x / w))
+A worker's push-sum state is a vector x and a weight w; its parameters are x / w.
 
-With the plan key `prefetch`, x is sent before the step, and the step's update is added after
-mixing.
+    local step: x = x - optimizer(gradient(x / w))
+    push event: the worker sends x and w
+    mix event:  x and w become weighted sums of its own and those received
 
-In D-PSGD the mixing weights a keep w at 1. In SGP a worker keeps half and sends half to one peer,
-which conserves the sums of x and w on any graph.
+With `synchronization.prefetch`, the local step's update is added after the mix instead of before
+the push. In D-PSGD w stays 1. In SGP a worker keeps half of x and w and sends half to one peer.
 
 Source: Lian et al., arXiv:1705.09056; Assran et al., arXiv:1811.10792.
 """
@@ -32,7 +31,8 @@ class SynchronousGossip:
     """The update rule of decentralized SGD (D-PSGD) and stochastic gradient push (SGP).
 
     Fields:
-        push_sum_states: For each worker, x followed by its weight w.
+        push_sum_states: Per worker, its parameters times its push-sum weight, followed by that
+            weight.
     """
 
     passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()

@@ -1,8 +1,8 @@
 """Local SGD and DiLoCo: workers step independently and average periodically.
 
-    join:  a worker contributes one fragment of its parameters to an average
-    take:  x = mean; in DiLoCo  x = outer = outer - Nesterov(mean of (outer - x_i))
-    overlap: x = (x + outer) / 2, because the worker has continued training
+On a `join` event, a worker contributes a slice (fragment) of its parameters to a mean. On `take`,
+it adopts that mean or, in DiLoCo, outer = outer - Nesterov(outer - mean). With `overlap_steps` it
+has kept training, so it moves only halfway to outer.
 
 Source: the scheme's timing model in `prediction/runs/schemes`; for keeping half of the progress
 made during the overlap, Douillard et al., arXiv:2501.18512 (from memory).

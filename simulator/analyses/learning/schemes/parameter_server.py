@@ -1,15 +1,15 @@
-"""Schemes that apply gradients to one shared copy of the parameters, w.
+"""Schemes in which workers pull shared parameters and push gradients to update them.
 
-    pull:  x = w, updated with the worker's own gradients that are still in flight
-    steps: g = gradient(x); between pulls, x = x - lr · g
-    take:  a non-blocking pull completes, and x becomes the pulled value
-    push:  the worker sends the gradients accumulated since its last push
-    add:   w = w - optimizer(mean of N pushes), once N have arrived
+Events:
+    pull: A worker reads the shared parameters, with its own in-flight gradients applied.
+    take: A non-blocking pull completes, and the worker switches to what it read.
+    push: The worker sends the gradients accumulated since its last push.
+    add: A push arrives. Once `pushes_per_update` have, the optimizer steps on their mean.
 
-N is the number of workers p in synchronous training, p minus the backups with backup workers, the
-number of work items of a Sandblaster batch, p / n under n-softsync, and otherwise 1. Under bounded
-staleness each push has the weight 1 / p, so that one step of all workers equals a synchronous step.
-With staleness-aware learning rates, a push that is n updates old has the weight 1 / n.
+With p workers, `pushes_per_update` is p in synchronous training, p minus the backup workers, p / n
+under n-softsync, the work items per batch in Sandblaster, and otherwise 1. Under bounded staleness
+each push has the weight 1 / p. With `is_divided`, a push that is k updates old has the weight 1 /
+k.
 
 Source: `prediction/runs/schemes`; Zhang et al., arXiv:1511.05950, for staleness-aware learning
 rates.

@@ -327,7 +327,7 @@ def _read_batch(
 
 
 def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
-    """Guess the global batch size when the script divides it by a runtime GPU count."""
+    """Guess `batch.global` from the script variable behind `gradient_accumulation_steps`."""
     expression = display_text(launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-")))
     match = _BATCH_DIVISION_PATTERN.search(expression)
     global_batch_size = parse_int(launch.environment.get(match[1])) if match else None

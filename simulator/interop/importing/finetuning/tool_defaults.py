@@ -88,9 +88,9 @@ class FinetuningTool(NamedTuple):
     """The defaults of a fine-tuning tool; None means that the user's script decides.
 
     Fields:
-        has_checkpointing: Whether activation checkpointing is on by default.
-        has_double_quantization: The default for 4-bit weights.
-        loads_16_bit: Whether full fine-tuning keeps no fp32 weights under DDP.
+        has_checkpointing: Whether activation checkpointing is on.
+        has_double_quantization: Whether the scales of 4-bit weights are quantized too.
+        loads_16_bit: Whether full fine-tuning with DDP loads 16-bit instead of fp32 weights.
     """
 
     name: str

@@ -22,7 +22,7 @@ class CommandOptions:
     The last occurrence of an option wins. Getters mark an option as read.
 
     Args:
-        has_defaults: Whether `words` lists every argument, as a log does.
+        has_defaults: Whether `words` includes default values, as a Megatron-LM log does.
     """
 
     def __init__(self, words: Sequence[str], *, has_defaults: bool = False) -> None:

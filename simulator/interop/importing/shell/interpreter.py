@@ -102,7 +102,7 @@ class ScriptTrace(NamedTuple):
     Fields:
         commands: The expanded words of each command, in order.
         variables: The values at the end of the script.
-        warnings: Decisions that depend on unknown values, each with what was assumed.
+        warnings: (script text, assumption) pairs for parts that could not be evaluated.
     """
 
     commands: list[list[str]]
@@ -206,7 +206,7 @@ class _ShellInterpreter:
                 return
 
     def _parse_while(self, *, execute: bool, expected: bool) -> None:
-        """Interpret a `while` loop once, repeating only while it shifts the script's arguments."""
+        """Interpret a `while` or `until` loop once, or for as long as its body runs `shift`."""
         start, num_remaining = self.position, self._num_arguments()
         while True:
             _, succeeded = self.parse_block({"do"}, execute=execute)

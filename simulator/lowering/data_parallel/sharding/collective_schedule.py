@@ -37,10 +37,10 @@ class ShardedSegment(NamedTuple):
     """The part of a forward or backward pass that uses one FSDP unit, or a whole pass.
 
     Fields:
-        span: None for the whole stage.
-        is_gathered: Whether the span's unit is all-gathered before the segment.
+        span: The FSDP unit and its layer range; None for a whole pass.
+        is_gathered: Whether the unit is all-gathered before the segment.
         is_reduced: Whether the unit's gradients are reduced after the segment.
-        gathered_params: Elements of all units that are gathered meanwhile.
+        gathered_params: Parameters that are unsharded while the segment runs.
         unsharded_grads: ZeRO-2 or ZeRO-3 gradient elements that await their reduction.
     """
 
@@ -168,13 +168,13 @@ class _ShardingState(NamedTuple):
 
 
 class _PassPlanner:
-    """Plans the all-gathers, reshards and reductions of one pass.
+    """Decides which FSDP units one pass all-gathers, reshards and reduces.
 
     Fields:
         is_final_backward: Whether accumulated gradients are reduced in this pass.
-        is_idle: Whether the pass leaves no micro-batch in flight in its stage.
-        backward_follows: Whether it is a forward pass that a backward pass of the same stage
-            follows immediately.
+        is_idle: Whether the stage has no micro-batch left that awaits its backward pass.
+        backward_follows: Whether this is a forward pass directly before a backward pass of its
+            stage.
     """
 
     def __init__(  # noqa: PLR0913, PLR0917 - one per attribute
@@ -266,10 +266,10 @@ class _PassPlanner:
 class PrefetchOrder:
     """The execution order of FSDP units, used to look up which ones are prefetched.
 
-    torch prefetches the next sharded module, so units with a lower ZeRO stage are skipped.
+    As in torch, units with a lower ZeRO stage than the plan's are not prefetchable.
 
     Fields:
-        num_before: For each segment, how many counted segments precede it.
+        num_before: For each entry of `segments`, how many prefetchable ones precede it.
     """
 
     def __init__(self, sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]) -> None:
@@ -299,15 +299,14 @@ def segment_buffer_bytes(
     sharding_savings: Bytes,
     num_params: Count,
 ) -> tuple[Bytes, ...]:
-    """Return the bytes of gathered parameters and in-flight gradients as each unit runs.
+    """Return the bytes of gathered parameters and in-flight gradients as each FSDP unit runs.
 
-    ZeRO-3 holds the gathered and the prefetched units. A segment that reduces gradients also holds
-    them as computed, plus one reduce-scatter input: its own or the previous one. ZeRO-2 holds two
-    buckets. Gradients that accumulate unsharded are reduced in place and need no buffer. They
-    replace their shards from the first to the last micro-batch, so ZeRO-2 never holds more
-    gradients than ZeRO-1.
+    ZeRO-3 holds the gathered and the prefetched units, the gradients about to be reduced, and the
+    larger of the current and the previous reduce-scatter input. ZeRO-2 holds two buckets, but never
+    more gradients than ZeRO-1. Gradients that accumulate unsharded across micro-batches replace
+    their shards and are reduced in place.
 
-    `sharding_savings` is the result of `grad_sharding_savings` for `num_params`.
+    `sharding_savings` is the memory saved by sharding the gradients of `num_params` parameters.
     """
     # `and` avoids the division if there are no sharded parameters.
     unsharded_bytes = [

@@ -1,21 +1,15 @@
 """The ZeRO and FSDP settings of a plan.
 
-=====  ===========================  ============================  ====================
-stage  gradients                    parameters                    sharded s ways
-=====  ===========================  ============================  ====================
-1      reduce-scattered in the      all-gathered after the        optimizer state
-       last micro-batch             optimizer, or in the next
-                                    forward
-2      in every micro-batch         as in stage 1                 and gradients
-3      as in stage 2, per unit      all-gathered per unit, for    and parameters
-                                    forward and backward
-=====  ===========================  ============================  ====================
+* ZeRO-1 shards the optimizer state. It reduce-scatters gradients in the last micro-batch, and
+  all-gathers parameters after the optimizer step or in the next forward pass.
+* ZeRO-2 also shards the gradients, and reduce-scatters them in every micro-batch.
+* ZeRO-3 also shards the parameters, and all-gathers each FSDP unit for forward and backward.
 
 A layer can have a lower ZeRO stage than the rest. In stage 0, its gradients are all-reduced in the
 last micro-batch. Gradients can be reduced in 16 bits.
 
-With hybrid sharding (HSDP), each gradient shard is then all-reduced across the ranks that hold it.
-Within a shard group, expert states are sharded across the s / e ranks that hold the same experts.
+Hybrid sharding (HSDP) also all-reduces each gradient shard across the ranks that hold it. An expert
+is sharded only across those ranks of a shard group that hold that expert.
 
 Source: Rajbhandari et al., arXiv:1910.02054, sections 5 and 7 (stages and their
 messages); Zhao et al., arXiv:2304.11277, section 3.2.2 (hybrid), 3.3 (prefetch).
@@ -42,16 +36,17 @@ class ShardingConfig:
     Fields:
         zero_stage: 1, 2 or 3, for layers without an override.
         num_shard_replicas: Ranks that hold the same shard (HSDP).
-        prefetch: Units that are all-gathered ahead of the current one.
-        keeps_params_until_step_end: Whether parameters that are not resharded stay for the whole
-            step, as in a pipeline. Otherwise they stay while a micro-batch is in flight.
-        keeps_params_after_backward: True for torch's pipelines, which reshard after every forward
-            pass and never after a backward pass.
-        reduces_after_each_run: Whether gradients are reduced after each run of consecutive backward
-            passes of one stage.
-        all_reduces_grads: Whether ZeRO-1 and ZeRO-2 all-reduce and keep their shard.
-        gathers_per_weight: Whether each weight is gathered separately and then freed.
-        gathers_in_forward: Whether ZeRO-1 and ZeRO-2 gather in the next forward pass.
+        prefetch: FSDP units that are all-gathered ahead of the current one.
+        keeps_params_until_step_end: Whether units without `reshard_after_forward` stay gathered for
+            the whole step, not only while a micro-batch is in flight.
+        keeps_params_after_backward: Whether a backward pass never reshards, as in torch's
+            pipelines.
+        reduces_after_each_run: Whether gradients are reduced after each series of consecutive
+            backward passes of one pipeline stage.
+        all_reduces_grads: Whether ZeRO-1 and ZeRO-2 all-reduce instead of reduce-scatter.
+        gathers_per_weight: Whether each weight is gathered separately and freed after use.
+        gathers_in_forward: Whether ZeRO-1 and ZeRO-2 all-gather updated parameters in the next
+            forward pass.
         has_copy_out: Whether the all-gather output is copied. XLA reads it in place.
     """
 

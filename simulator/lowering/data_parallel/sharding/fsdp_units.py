@@ -1,11 +1,11 @@
 """Group a stage's layers into FSDP units or ZeRO buckets for all-gather and reduction.
 
-Under ZeRO-3 a unit is one layer, as torchtitan wraps them, plus the parameterless layers after it.
-A tied embedding and head form the root unit, which stays gathered from forward to backward. Under
-ZeRO-1 and ZeRO-2 a unit is a gradient bucket, filled in backward order.
+Under ZeRO-3 a unit is one layer, as in torchtitan, plus the parameterless layers after it. A tied
+embedding and head form the root unit, which stays gathered from forward to backward. Under ZeRO-1
+and ZeRO-2 a unit is a gradient bucket, filled in backward order.
 
-A captured model gets the usual FSDP2 wrapping: each block is a unit, and the root holds everything
-else. So does a transformer with `root_embeddings`.
+In a model captured from PyTorch code, or a transformer with `root_embeddings`, each block is a unit
+and the root holds everything else, as is usual with FSDP2.
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ class ShardingUnit:
     All sizes count unsharded elements on one tensor-parallel rank.
 
     Fields:
-        num_expert_params: The expert-parallel subset of `num_params`.
+        num_expert_params, num_frozen_expert: The expert-parallel part of `num_params` and
+            `num_frozen`.
         is_root: Whether it stays gathered while any micro-batch is in flight.
-        weight_sizes: Dense weights with an all-gather each; empty if there is one.
+        weight_sizes, frozen_weight_sizes: Non-expert weights that are all-gathered one by one, if
+            any.
         padding: Extra elements that make all shards equally large.
-        is_regathered: Whether each weight is gathered once for recomputation and again for its
+        is_regathered: Whether backward gathers each weight twice: to recompute and for its
             gradient.
-        num_frozen: Frozen weights, as unquantized parameters of the same byte size.
-        num_frozen_expert, frozen_weight_sizes: As above, for the frozen weights.
+        num_frozen: The bytes of the frozen weights divided by the size of the compute dtype.
     """
 
     name: str
@@ -209,8 +210,8 @@ def _captured_model_spans(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> tupl
     """Assign each layer of a captured PyTorch model to a block's FSDP unit or to the root.
 
     A block that runs twice is gathered twice and reduced once. A block without a backward pass is
-    gathered again only if FSDP2 prefetches it, for the next block in forward order or, if it is the
-    last, for the root.
+    still gathered in backward if it is the last block or the next block has one, because FSDP2
+    prefetches it.
     """
     root = ShardingUnit("root", 0.0, zero_stage=plan.parallelism.zero, is_root=True)
     block_units: dict[int, ShardingUnit] = {}

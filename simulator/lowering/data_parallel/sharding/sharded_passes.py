@@ -1,15 +1,15 @@
 """Emit a rank's passes with the all-gathers and reductions of ZeRO and FSDP.
 
 All-gathers and reductions have separate streams, but run in issue order because torch uses one
-communicator for both. A unit is all-gathered at most `prefetch` segments ahead. In the forward
-pass, the host issues an all-gather after the previous unit's kernels, and overlap comes from the
-host running ahead. In the backward pass, it issues the prefetch before the current unit's kernels.
-After a segment starts a reduction, compute waits for the previous reduction, whose buffer is then
+communicator for both. At most `prefetch` FSDP units are all-gathered ahead. In the forward pass,
+the host issues an all-gather after the previous unit's kernels, and overlap comes from the host
+running ahead. In the backward pass, it issues the prefetch before the current unit's kernels. Once
+a unit starts its reduction, compute waits for the previous reduction, so that its buffer can be
 freed.
 
 Message sizes cover the whole padded unit on one TP rank, as NCCL counts them. Expert-parallel
 parameters follow the dense ones, in their own process group. Gradients reduced in 16 bits are cast
-after their segment, and cast back after the rank's last pass.
+after their unit's backward pass, and cast back after the rank's last pass.
 
 Source: FSDP2 of torch 2.13, `torch/distributed/fsdp/_fully_shard/_fsdp_param_group.py`
 (`wait_for_unshard`, `_backward_prefetch`, `post_backward`); Zhao et al., arXiv:2304.11277, section
@@ -172,12 +172,13 @@ class ShardedPassEmitter:
     """Emits a rank's passes with the all-gathers and reduce-scatters of ZeRO or FSDP.
 
     Fields:
+        segments: The passes, split by FSDP unit.
         position: Index of the next segment.
         num_gathered: Number of segments whose all-gather has been emitted.
-        last_collective: The last all-gather or reduction in the shard group.
+        last_collective: Dependency key of the shard group's last collective.
         pending_reductions: Reductions that compute has not yet waited for.
-        upcast_kernels: Kernels that cast each unit's last reduced gradients back.
-        gather_cache: All-gathers by unit and by whether they are for a backward pass.
+        upcast_kernels: Cast each unit's reduced gradients back from 16 bits.
+        gather_cache: All-gathers by `(unit, is_backward)`.
     """
 
     step: StepContext
@@ -256,7 +257,10 @@ class ShardedPassEmitter:
         self.num_gathered = max(self.num_gathered, self.position)
 
     def try_skip_pair(self, forward: Action, backward: Action) -> list[Hashable] | None:
-        """Hand two passes without collectives to the caller to overlap, with their dependencies."""
+        """Skip two passes that the caller will overlap, and return their extra dependencies.
+
+        Return None if either has an all-gather or a reduction.
+        """
         segments = self.segments[self.position : self.position + 2]
         unsplit_actions = [segment.action for segment in segments if segment.span is None]
         if unsplit_actions != [forward, backward]:

@@ -87,9 +87,9 @@ def sharded_state_bytes(
 ) -> ModelStateBytes:
     """Return the bytes that one GPU stores per parameter after sharding.
 
-    Of the 2 + 2 + 12 bytes of mixed-precision Adam, ZeRO-1 shards the last term, ZeRO-2 the last
-    two and ZeRO-3 all three. A gradient shard is at least as wide as its parameter.
-    `segment_buffer_bytes` covers gradients that accumulate unsharded.
+    ZeRO-1 shards the optimizer state, ZeRO-2 also the gradients and ZeRO-3 also the weights.
+    Gradient shards use at least as many bytes per element as the parameters. `segment_buffer_bytes`
+    covers gradients that accumulate unsharded.
     """
     # `replicas=2` stands for any count above one, which keeps the gradient buffers.
     full_weight_bytes, grad_bytes, optimizer_bytes = unsharded_bytes = unsharded_state_bytes(
@@ -194,10 +194,10 @@ def _live_buffers(
     previous_params: Count,
     prefetched_params: Count,
 ) -> LiveBuffers:
-    """Return the buffers in use during a unit's backward pass.
+    """Return the buffer bytes in use at three points of an FSDP unit's backward pass.
 
-    FSDP keeps the previous reduce-scatter's input until this unit's starts, and reshards the unit
-    first. `buffer_bytes` comes from `segment_buffer_bytes`.
+    FSDP reshards the unit before its reduce-scatter, and keeps the previous reduce-scatter's input
+    until then. `buffer_bytes` comes from `segment_buffer_bytes`.
     """
     param_dtype_bytes, grad_dtype_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
     base_bytes = buffer_bytes - grad_dtype_bytes * max(unit.num_params, previous_params)

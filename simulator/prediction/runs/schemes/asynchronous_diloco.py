@@ -1,12 +1,11 @@
 """Asynchronous DiLoCo: the servers take an outer step once a quorum has pushed.
 
-A worker pulls the global parameters, runs H local steps, pushes its delta and waits. Once K workers
-have pushed, the servers wait a grace period for others, take an outer step with the mean delta, and
-release those workers.
+A worker pulls the global parameters, runs `period` local steps, pushes its parameter change and
+waits. Once `quorum` workers have pushed, the servers wait `grace` seconds for others, take an outer
+step with the mean change, and release those workers.
 
-With K = 1 and no grace period, every delta is its own outer step. A late worker joins the next
-outer step, so no work is lost. With dynamic steps, worker i runs H · t_fastest / t_i steps, so that
-all workers arrive together.
+A late worker joins the next outer step, so no work is lost. With `dynamic_steps`, a worker runs
+`period` · fastest step time / own step time steps, so that all workers arrive together.
 
 Source: Liu et al., arXiv:2401.09135, and the authors' notebook; Douillard et al.,
 arXiv:2604.21428, for quorums.

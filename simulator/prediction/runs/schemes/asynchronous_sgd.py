@@ -1,11 +1,11 @@
 """Asynchronous parameter servers: no worker waits for another.
 
 A worker pulls the parameters every `n_fetch` steps and pushes its accumulated updates every
-`n_push` steps. Both block. The servers apply each push on arrival, or p / n pushes at once under
-n-softsync.
+`n_push` steps. Both block. The servers apply each push on arrival or, under n-softsync, wait for
+workers / n pushes.
 
-One push and one pull per step is asynchronous SGD. Longer periods give Downpour SGD, whose workers
-apply their own gradients in between.
+With `n_fetch` = `n_push` = 1 this is asynchronous SGD. Larger values give Downpour SGD, whose
+workers apply their own gradients in between.
 
 Source: Dean et al., Large scale distributed deep networks, 2012, section 4.1; Zhang et
 al., arXiv:1511.05950, section 2 (n-softsync).

@@ -1,7 +1,7 @@
 """Synchronous SGD with backup workers: an update does not wait for stragglers.
 
-A worker pulls, computes, pushes and waits for the next update. The servers update after the first N
-of N + b gradients and drop the rest. A late worker loses its batch and restarts from the new
+A worker pulls parameters, computes, pushes its gradient and waits for the next update. The servers
+update without the last `backups` gradients. A late worker loses its batch and restarts from the new
 parameters.
 
 Source: Chen et al., Revisiting Distributed Synchronous SGD, 2016;

@@ -1,11 +1,10 @@
-"""Elastic averaging SGD: workers move towards a centre, or towards each other.
+"""Elastic averaging SGD: workers move towards central parameters, or towards each other.
 
-Every tau steps, a worker waits for its last push and pulls the centre c. It computes
-d = alpha (x - c), sets x = x - d, and pushes d while it continues. The servers add d to the centre
-on arrival. With prefetch q, the centre is requested q steps before it is used.
+Every `period` steps, a worker with parameters x waits for its last push and pulls the central
+parameters c, which it requests `prefetch` steps early. It subtracts d = alpha (x - c) from x, where
+alpha is the moving rate, and pushes d in the background. The servers add d to c.
 
-Without servers, a worker pulls the current parameters c of all its neighbours and sets
-x = x - alpha sum (x - c).
+Without servers, a worker pulls each neighbour's parameters c and subtracts alpha sum (x - c).
 
 Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, and the authors' code.
 """

@@ -1,10 +1,10 @@
-"""Gossip SGD: workers average with their neighbours, without a global barrier.
+"""Gossip SGD: workers average parameters x with their neighbours, without a barrier.
 
 * D-PSGD: after each step, a worker sends x to all neighbours and averages with theirs.
-* SGP: after each step, it sends half of x to one neighbour and adds what it receives. With
-  prefetch, both start with the step, and the gradient is added at its end.
-* AD-PSGD: a background process repeatedly swaps copies c of x with one neighbour and sets
-  x += (theirs - c) / 2, which keeps the updates made in the meantime.
+* SGP: after each step, it sends x / 2 to one neighbour and adds what it receives. With `prefetch`,
+  the exchange overlaps the step.
+* AD-PSGD: a background process repeatedly swaps a snapshot of x with one neighbour and sets x +=
+  (their snapshot - own snapshot) / 2, which keeps the updates made in the meantime.
 
 On a topology graph, all messages that a worker receives in one exchange progress together.
 
@@ -140,10 +140,10 @@ class GossipScheme(SchemeTiming):
 
 
 class GossipExchanges:
-    """The parameter messages between neighbours.
+    """The simulated parameter messages between gossip neighbours.
 
     Fields:
-        rounds: Each worker's senders in each of the repeating rounds.
+        rounds: Who sends to each worker. Successive steps cycle through the entries.
     """
 
     def __init__(self, env: Clock, context: RunContext, rounds: Sequence[NeighborLists]) -> None:

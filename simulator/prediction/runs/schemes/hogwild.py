@@ -144,8 +144,8 @@ class SharedWeights:
 def contended_lines_per_step(context: RunContext) -> Count:
     """Return the cache lines per step that another thread wrote last.
 
-    This is (p - 1) / p · N / w · (1 - (1 - s)^(w b)) for p threads, N weights, w weights per line,
-    support s and b samples per step.
+    This is (p - 1) / p · N / w · (1 - (1 - s)^(w b)) for p threads, N weights, w weights per line
+    and b samples per step, each touching a fraction s (`support`) of the weights.
     """
     num_threads = context.workers.num_workers
     weights_per_line = _CACHE_LINE_BYTES / get_dtype_bytes(context.plan.training.precision)

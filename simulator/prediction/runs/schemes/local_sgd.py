@@ -1,13 +1,13 @@
 """Local SGD and DiLoCo: workers step independently and average periodically.
 
-Every H steps, the workers all-reduce the difference between the last common parameters and their
-own. The variants are:
+Every `period` steps, the workers all-reduce the difference between the last common parameters and
+their own. The variants are:
 
 * DiLoCo: the common parameters take a Nesterov outer step along the mean difference.
-* Streaming: F fragments are each sent every H steps, at evenly spaced offsets.
-* Overlap: a worker waits for a fragment's mean only tau steps after sending it.
+* Streaming: the parameters are split into `fragments`, sent at evenly spaced offsets.
+* Overlap: a worker waits for a fragment's mean only `overlap_steps` after sending it.
 * By layer: each layer is sent after its last backward pass, and the next forward pass waits for it.
-* Hierarchical: groups average every H steps, and all workers every few periods.
+* Hierarchical: groups average every period, and all workers every `global_period` periods.
 * Post-local: the run starts with a phase that averages in every step.
 
 Optimizer state stays local. An all-reduce starts when the last worker arrives, and all-reduces run
@@ -214,9 +214,9 @@ def build_averaging_schedule(
     """Return when a worker sends and awaits each parameter chunk in a period, in order.
 
     Args:
-        period: H, the steps between two averages of a fragment.
-        num_fragments: F. The fragments are due at steps H / F, 2 H / F, … H.
-        delay: tau, the steps between sending and waiting. It must be below H.
+        period: Steps between two averages of the same parameters.
+        num_fragments: Parts of the parameters, due at evenly spaced steps of the period.
+        delay: Steps between sending and waiting. It must be below `period`.
 
     >>> [tuple(a) for a in build_averaging_schedule(4, 2, 1, equal_chunks(2))]
     [(1.0, True, 1), (2.0, False, 0), (3.0, True, 0), (4.0, False, 1)]

@@ -149,9 +149,10 @@ class ParameterReplicator:
 
 
 def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
-    """Return the size of a worker's push for `num_images` images.
+    """Return the bytes that a worker sends to the servers for `num_images` images.
 
-    It has N - Σ m n + images · Σ (m + n) elements, summed over fully connected layers.
+    That is parameters - Σ m n + images · Σ (m + n) elements, summed over the fully connected layers
+    of m x n weights, which send inputs and errors instead of gradients.
     """
     layers = _fully_connected_layers(context)
     num_gradients = context.num_parameters - sum(layer.parameters for layer in layers)

@@ -167,10 +167,10 @@ class PortionQueue:
 def sharded_optimizer_time(context: RunContext) -> Seconds:
     """Return the time of the coordinator-driven optimizer step on the servers.
 
-    T = traffic · N / shards / rate + 2 · latency · commands
+    time = bytes accessed per server / memory bandwidth + 2 · latency · commands
 
-    L-BFGS needs two sequential dot products per history pair, plus three more. Each is a command
-    whose result the next one needs.
+    Each command is a round trip from the coordinator. L-BFGS needs one per sequential dot product:
+    two per history pair, plus three. Other optimizers need one.
     """
     training, cluster = context.plan.training, context.inter_worker_cluster
     bytes_per_parameter = optimizer_bytes_accessed(

@@ -1,10 +1,10 @@
-"""Stale synchronous parallel (SSP): a worker may lead the slowest by s steps.
+"""Stale synchronous parallel (SSP): a worker may lead the slowest by `bound` steps.
 
-Step c may start once the worker's parameters contain all workers' updates up to step c - s. The
-worker reuses its cached parameters while they are fresh enough, and otherwise blocks on a pull.
-Pushes run in the background, but the next pull waits for the worker's own push.
+Step i may start once the worker's parameters contain all workers' updates up to step i - `bound`.
+The worker reuses its cached parameters while they do, and otherwise blocks on a pull. Pushes run in
+the background, but the next pull waits for the worker's own push.
 
-Staleness is counted in global steps and is at most s.
+Staleness is counted in global steps.
 
 Source: Ho et al., More Effective Distributed ML via a Stale Synchronous Parallel
 Parameter Server, 2013; Petuum Bosen, `SSPConsistencyController::Get`.
