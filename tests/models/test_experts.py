@@ -10,6 +10,7 @@ from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ExpertShardSpec, ShardSpec
 from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Linear, Split
+from rehearsal.models.overrides import _propagate_ffn_to_experts
 
 DIMENSIONS = {
     "layers": 2,
@@ -219,3 +220,11 @@ def test_feed_forward_override_applies_to_experts_of_the_same_width():
     assert {op.in_features for op in _find_operators(model, ExpertLinear)} == {4096, 1024}
     model = create_model("deepseek-v3", {"feed_forward": 1024})
     assert {op.in_features for op in _find_operators(model, ExpertLinear)} == {7168, 2048}
+
+
+def test_feed_forward_override_does_not_resize_wider_experts():
+    overrides = {"feed_forward": 1024, "expert_feed_forward": 20480}
+    shape = create_model("deepseek-v3", overrides).shape
+    dimensions = {"feed_forward": 512}
+    _propagate_ffn_to_experts(shape, dimensions)
+    assert dimensions == {"feed_forward": 512}

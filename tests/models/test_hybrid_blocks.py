@@ -8,6 +8,8 @@ import pytest
 from rehearsal.models.compressed_attention import IndexerScores
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.llama_like import _parse_indexer_types
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 
@@ -153,3 +155,10 @@ def test_deepseek_v4_attends_to_its_sliding_window_plus_compressed_keys():
         if isinstance(operator, FlashAttention)
     ]
     assert fractions == pytest.approx([*[window + 1 / 128] * 3, window + selected / 4], rel=1e-12)
+
+
+def test_shared_indexer_layers_match_the_glm_config_class_of_transformers():
+    transformers = pytest.importorskip("transformers")
+    keys = {"num_hidden_layers": 9, "index_topk_freq": 3}
+    expected = transformers.GlmMoeDsaConfig(**keys).indexer_types
+    assert _parse_indexer_types(HfConfig(keys), 9) == expected

@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis.strategies import integers, sampled_from
 
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.kernel_work import QuantizationSpec, ShardSpec
+from rehearsal.models.operators.matmul import _block_scaled_cast_kernels
 from rehearsal.models.sample_and_logit_shapes import loss_kind
 
 ONE_SAMPLE = ShardSpec(samples=1)
@@ -107,3 +108,9 @@ def test_autocast_runs_the_softmax_in_fp32():
     assert forward.bytes_accessed == (4 + 6 + 8 + 6) * num_scores
     assert backward.bytes_accessed == (6 + 12 + 6 + 4) * num_scores
     assert softmax.saved_bytes(shard) == 4 * num_scores
+
+
+def test_cached_block_scaling_reads_bf16_twice_and_writes_both_fp8_layouts():
+    shard = ShardSpec(1, quantization=QuantizationSpec(1, is_block_scaled=True, is_cached=True))
+    (cast,) = _block_scaled_cast_kernels("fc1", "forward", shard, [(128, 512, 64)])
+    assert cast.bytes_accessed == (2 * 2 + 1 + 1) * 128 * 64

@@ -5,6 +5,7 @@ import pytest
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.linear_module_names import get_linear_modules
 from rehearsal.models.operators import Linear, Split
 
 
@@ -93,3 +94,14 @@ def test_mla_saved_activation_bytes_match_a_manual_count(name, rank):
     tp_bytes = sum(op.saved_bytes(ShardSpec(1, tp_size=4)) for op in operators)
     assert 2 * s * (latent_features + head_features / 4) + a * s == tp_bytes
     assert expected / 4 == sum(op.saved_bytes(ShardSpec(1, 4, 4)) for op in operators)
+
+
+def test_fused_down_projection_maps_to_the_two_hugging_face_modules_of_deepseek_v3():
+    model = create_model("deepseek-v3", {})
+    block = next(layer for layer in model.layers if layer.role == "block")
+    linears = {op.name: op for op in block.operators if isinstance(op, Linear)}
+    # q_lora_rank = 1536; kv_lora_rank = 512 plus qk_rope_head_dim = 64.
+    assert get_linear_modules(linears["down projection"], model) == (
+        ("q_a_proj", 1536),
+        ("kv_a_proj_with_mqa", 576),
+    )

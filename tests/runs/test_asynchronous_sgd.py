@@ -117,3 +117,10 @@ def test_largest_tensor_limits_step_rate_if_tensors_are_not_split_over_servers(s
         < unsplit.run.steps_per_s
         < nic_rate / largest_variable_bytes
     )
+
+
+def test_every_worker_pushes_and_pulls_all_parameters_once_per_period(simulate_scheme):
+    result = simulate_scheme("asynchronous")
+    bytes_by_pattern = {row.op: row.bytes for row in result.run.exchanges_per_period}
+    fp32_bytes_of_8_workers = 8 * 4 * result.job.model.parameters
+    assert bytes_by_pattern == dict.fromkeys(("push", "pull"), fp32_bytes_of_8_workers)

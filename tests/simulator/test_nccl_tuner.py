@@ -144,3 +144,14 @@ def test_network_latency_is_paid_once_per_inter_node_step():
     for link in ("efa-v3", "ethernet-100"):
         time_20us, time_30us = all_reduce_time(link, "20 us"), all_reduce_time(link, "30 us")
         assert time_30us - time_20us == pytest.approx(8 * 10 * MICROSECOND)
+
+
+def test_nvls_tree_latency_grows_by_two_network_steps_per_tree_level():
+    def latency(num_ranks):
+        comm = build_communicator(make_topology("h100", num_ranks))
+        estimates = iter_tuner_estimates("all-reduce", 1.0, comm)
+        return next(row for row in estimates if row.algorithm == "nvls-tree").time(0.0)
+
+    # Doubling the nodes adds one level, which is crossed upward and downward.
+    step_latency = (latency(64) - latency(32)) / 2
+    assert step_latency == pytest.approx(20.9 * MICROSECOND, rel=1e-9)

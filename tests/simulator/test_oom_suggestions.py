@@ -5,6 +5,7 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.memory import oom_advice
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from tests.laws.small_plans import small_plan_sections
 
@@ -55,3 +56,12 @@ def test_context_parallelism_is_suggested_for_long_sequences():
 
 def test_no_suggestion_if_the_model_cannot_fit():
     assert suggest_memory_fix(freeze_plan(large_plan(layers=512, hidden=16384, data=1))) is None
+
+
+@pytest.mark.parametrize(("zero", "expected"), [(0, {1, 2, 3}), (2, {3}), (3, set())])
+def test_only_higher_zero_stages_are_tried(zero, expected):
+    plan = freeze_plan(large_plan(data=8).replace({"parallelism.zero": zero}))
+    stages = {
+        change.get("parallelism.zero") for change in oom_advice._iter_memory_saving_overrides(plan)
+    }
+    assert stages - {None} == expected

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.collectives import num_doublings, num_hops
+from rehearsal.simulator.pricing.collective_estimates import _count_round_loads, _round_loads
 
 property_settings = settings(derandomize=True, deadline=None, max_examples=25, database=None)
 for_each_algorithm = pytest.mark.parametrize(
@@ -184,3 +185,11 @@ def test_ring_is_stored_as_one_repeated_round_per_pass():
     rounds = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].build_rounds(16_384, 1e9)
     assert [round_.count for round_ in rounds] == [16_383, 16_383]
     assert sum(len(round_.sender) for round_ in rounds) <= 4 * 16_384
+
+
+@pytest.mark.parametrize("pattern", ["all-to-all", "all-gather"])
+def test_closed_form_port_loads_of_direct_collectives_equal_the_counted_ones(pattern):
+    # 8 ranks, 4 per node, 2 per NIC.
+    arguments = (COLLECTIVE_ALGORITHMS[pattern, "direct"], 8, 4, 2, CollectiveOptions())
+    (closed_form,), (counted,) = _round_loads(*arguments), _count_round_loads(*arguments)
+    assert closed_form[:3] == pytest.approx(counted[:3])

@@ -49,3 +49,9 @@ def test_timing_a_collective_from_the_registry_does_not_import_numpy():
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
     assert process.stdout == "False\n"
+
+
+@pytest.mark.parametrize("pair", [(0, 5), (5, 0)])
+def test_neighbour_exchange_accepts_two_different_ranks_in_either_order(pair):
+    algorithm = COLLECTIVE_ALGORITHMS["neighbour-exchange", "direct"]
+    assert algorithm.unsupported_reason(6, CollectiveOptions(pairs=(pair,))) == ""
