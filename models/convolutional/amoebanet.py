@@ -4,7 +4,7 @@ It has a stem of one convolution and two reduction cells, which halve the resolu
 groups of normal cells follow, with a reduction cell between them.
 
 A cell reads the outputs of the two preceding cells, so `output_elements` counts both. A ReLU
-precedes each convolution and is not in place, so the convolution saves its output.
+precedes each convolution and is not in place, so the convolution saves the ReLU's output.
 
 Source: Real et al., arXiv:1802.01548; kakaobrain/torchgpipe benchmarks/models/amoebanet, whose 3x3
 "max" pooling is an average and whose normal cell concatenates states 0, 3, 4 and 6. Tests compare

@@ -128,7 +128,7 @@ def _add_memory_passes(norm: Operator, *, forward: int = 0, backward: int = 0) -
 def _keep_gradient_sum(addition: Operator, kernels: NormKernels) -> Operator:
     """Reduce a fused residual addition to its sum of gradients in backward."""
     assert isinstance(addition, Elementwise)
-    is_fused_with_reader = kernels == "compiled"
+    is_fused_with_consumer = kernels == "compiled"
     # A fused gradient sum still reads two tensors, but no longer writes the third.
-    backward_bytes = addition.backward_bytes * (2 / 3 if is_fused_with_reader else 1)
+    backward_bytes = addition.backward_bytes * (2 / 3 if is_fused_with_consumer else 1)
     return replace(addition, backward_bytes=backward_bytes, launches=(0, 1))

@@ -1,4 +1,4 @@
-"""Replicate each server's shard to other servers in the background, as Project Adam.
+"""Replicate each server's shard to other servers in the background, as in Project Adam.
 
 After an update, a server sends its current shard. Updates made during the transfer go out with the
 next one.
