@@ -18,8 +18,8 @@ import pytest
 pytest.importorskip("torch.distributed")
 
 from timed_plans import (
+    make_all_ranks_job,
     make_plan_mapping,
-    make_unfolded_job,
     needs_emulation,
     network_namespaces,
     pids_with_env_marker,
@@ -77,7 +77,7 @@ def error_after_fault(inject_fault):
     """Inject a fault into a run, and return its error message."""
     with pytest.raises(RankError) as caught:
         run_timed(
-            make_unfolded_job(**LONG_RUN),
+            make_all_ranks_job(**LONG_RUN),
             link_shape=TrafficShaping(num_retries=2),
             timeout=TIMEOUT,
             run_context=delayed_fault(inject_fault),

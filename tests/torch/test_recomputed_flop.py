@@ -5,7 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
-from test_modules import count_step_flops  # noqa: E402
+from test_model_modules import count_step_flops  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402

@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from timed_plans import WIDTH, make_unfolded_job, needs_emulation
+from timed_plans import WIDTH, make_all_ranks_job, needs_emulation
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.timed.rank_programs import (
@@ -25,7 +25,7 @@ def approx_bytes(size):
 
 
 def test_every_simulated_op_is_replayed_by_each_rank_that_takes_part():
-    job = make_unfolded_job(**PIPELINE_AND_DATA)
+    job = make_all_ranks_job(**PIPELINE_AND_DATA)
     actual = {
         (rank_op.op_index, program.rank)
         for program in build_rank_programs(job)
@@ -38,7 +38,7 @@ def test_every_simulated_op_is_replayed_by_each_rank_that_takes_part():
 
 
 def test_every_pipeline_send_has_exactly_one_matching_receive():
-    job = make_unfolded_job(**PIPELINE)
+    job = make_all_ranks_job(**PIPELINE)
     sends = [
         (op_index, job.routed.messages[op.sequence].message.pair[1])
         for op_index, op in enumerate(job.workload.ops)
@@ -62,13 +62,13 @@ def test_every_pipeline_send_has_exactly_one_matching_receive():
 def test_each_all_reduce_algorithm_on_three_ranks_sends_four_times_the_gradient_bytes(
     algorithm, num_buffers
 ):
-    job = make_unfolded_job(synchronization={"algorithm": algorithm})
+    job = make_all_ranks_job(synchronization={"algorithm": algorithm})
     assert num_buffers * GRADIENT_BYTES == expected_wire_bytes(job)
 
 
 def test_pipeline_sends_activations_and_their_gradients():
     """Four micro-batches cross two stage boundaries both ways; the norm is all-reduced."""
-    job = make_unfolded_job(**PIPELINE)
+    job = make_all_ranks_job(**PIPELINE)
     activation_bytes, dims = 4 * 64 * WIDTH, job.plan.parallelism.parallel_dims
     row_by_axis = {row.axis: row for row in build_comm_table(job.workload, dims)}
     assert 2 * 2 * 4 * activation_bytes == row_by_axis["pipeline"].bytes
@@ -78,7 +78,7 @@ def test_pipeline_sends_activations_and_their_gradients():
 
 def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
     with pytest.raises(UnrunnableError, match="explicit network topology"):
-        build_rank_programs(make_unfolded_job(topology="switch"))
+        build_rank_programs(make_all_ranks_job(topology="switch"))
 
 
 @needs_emulation
@@ -96,7 +96,7 @@ def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
 )
 def test_timed_run_sends_the_predicted_bytes(overrides):
     """The run itself raises an error if a sum or a received message is wrong."""
-    job = make_unfolded_job(**overrides)
+    job = make_all_ranks_job(**overrides)
     timed_run = run_timed(job, repeats=1)
     assert approx_bytes(expected_wire_bytes(job)) == timed_run.wire_bytes
     assert (
@@ -109,7 +109,7 @@ def test_timed_run_sends_the_predicted_bytes(overrides):
 
 @needs_emulation
 def test_replayed_ops_start_after_their_dependencies_and_stream_predecessors():
-    job = make_unfolded_job(**PIPELINE_AND_DATA)
+    job = make_all_ranks_job(**PIPELINE_AND_DATA)
     timed_run = run_timed(job, repeats=1)
     end_times = {(id(span.op), span.rank): span.end for span in timed_run.timeline.spans}
     last_end_by_stream = {}

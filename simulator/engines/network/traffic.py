@@ -262,11 +262,12 @@ class Traffic:
         )
         return replace(one_call, single_flow=single_flow, min_time=num_calls * self.min_time)
 
+    # Reports print the formula and the source of this docstring.
     def isolated_time(self) -> Seconds:
         """Return the time on an otherwise idle network, but at least `min_time`.
 
-        T = base latency + the longest chain of dependent messages, each taking its latency + bytes
-        / max-min fair rate
+        T = launch latency + the longest chain of dependent messages, each α + its bytes
+        at the max-min fair rate of the links it shares with concurrent messages
 
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.

@@ -65,10 +65,13 @@ class NcclTopology(NamedTuple):
     latency_factor: Ratio = DEFAULT_LATENCY_FACTOR
 
 
+# Reports print the formula and the source of this docstring.
 def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology) -> Seconds:
     """Return a collective's time on uncalibrated links by correcting NCCL's estimate.
 
-    T = latency_factor · latency + nic_slowdown · transfer time + extra inter-node latency
+    T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
+
+    λ and f B are the latency and bandwidth that NCCL's tuner expects, and S is `size`.
 
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).
