@@ -245,7 +245,7 @@ def _draw_bars(scaling: Scaling) -> Figure:
     handles = [
         Patch(color=colour, label=name)
         for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION for _, metrics in plotted)
+        if any(metrics.share(component) >= MIN_VISIBLE_FRACTION for _, metrics in plotted)
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=4, handlelength=0.9)
     return figure
@@ -257,7 +257,7 @@ def _draw_bar(
     left = 0.0
     for component, (_, colour) in COMPONENT_STYLES.items():
         width = convert_to_unit(getattr(metrics.breakdown, component), unit)
-        if metrics.time_fraction(component) < MIN_VISIBLE_FRACTION:
+        if metrics.share(component) < MIN_VISIBLE_FRACTION:
             continue
         axes.barh(
             bar_index, width, left=left, height=0.72, color=colour, edgecolor="white",

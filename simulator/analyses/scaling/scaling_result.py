@@ -267,11 +267,9 @@ class Scaling(Tabular):
             "speedup": speedup,
             "efficiency": efficiency,
             "mfu": metrics and metrics.mfu,
-            "exposed_communication_share": (
-                metrics and metrics.time_fraction("exposed_communication_s")
-            ),
-            "bubble_share": metrics and metrics.time_fraction("bubble_s"),
-            "host_share": metrics and metrics.time_fraction("host_s"),
+            "exposed_communication_share": metrics and metrics.share("exposed_communication_s"),
+            "bubble_share": metrics and metrics.share("bubble_s"),
+            "host_share": metrics and metrics.share("host_s"),
             "memory_peak_bytes": metrics and metrics.memory_peak_bytes,
             "reason": point.reason,
         }

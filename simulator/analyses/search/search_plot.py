@@ -61,10 +61,7 @@ def draw_search(search: Search) -> Figure:
     handles = [
         Patch(color=colour, label=name)
         for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(
-            metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION
-            for _, metrics in predicted_points
-        )
+        if any(metrics.share(component) >= MIN_VISIBLE_FRACTION for _, metrics in predicted_points)
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=5, handlelength=0.9)
     return figure
@@ -101,7 +98,7 @@ def _draw_step_time_bars(axes: Axes, search: Search, rows: list[PointMetrics]) -
         left = 0.0
         clip_factor = min(axis_limit / metrics.step_time_s, 1.0)
         for component, (_, colour) in COMPONENT_STYLES.items():
-            if metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION:
+            if metrics.share(component) >= MIN_VISIBLE_FRACTION:
                 width = clip_factor * convert_to_unit(getattr(metrics.breakdown, component), unit)
                 axes.barh(bar_index, width, left=left, height=0.66, color=colour)
                 left += width

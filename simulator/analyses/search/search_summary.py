@@ -110,9 +110,9 @@ def _format_best_layout(search: Search) -> list[str]:
         return []
     best = search.ranked[0].measures
     assert best
-    largest_components = sorted(TIME_COMPONENTS, key=best.time_fraction, reverse=True)[:2]
+    largest_components = sorted(TIME_COMPONENTS, key=best.share, reverse=True)[:2]
     breakdown_text = ", ".join(
-        f"{COMPONENT_NAMES[component]} {best.time_fraction(component):.0%}"
+        f"{COMPONENT_NAMES[component]} {best.share(component):.0%}"
         for component in largest_components
     )
     summary = (

@@ -65,14 +65,15 @@ class PointMetrics:
             breakdown=Breakdown(*(factor * component for component in astuple(self.breakdown))),
         )
 
-    def time_fraction(self, component: str) -> Ratio:
+    # The released quickstart notebook calls this by name.
+    def share(self, component: str) -> Ratio:
         """Return the fraction of the step in a component such as `bubble_s`."""
         seconds: Seconds = getattr(self.breakdown, component)
         return seconds / self.step_time_s
 
     def device_seconds_per_sample(self, component: str) -> Seconds:
         """Return the device-seconds per sample spent in a breakdown field such as `bubble_s`."""
-        return self.devices * self.time_fraction(component) / self.samples_per_s
+        return self.devices * self.share(component) / self.samples_per_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
