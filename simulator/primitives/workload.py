@@ -88,6 +88,7 @@ class Message:
         time: A measured duration that replaces the estimate [s].
         sends: The concurrent transfers of a neighbour exchange.
         is_compressed: Whether it carries compressed gradients.
+        needs_stream: Whether only a CUDA stream makes it asynchronous, as in FSDP. A CPU waits.
     """
 
     name: str
@@ -98,6 +99,7 @@ class Message:
     time: Seconds | None = None
     sends: tuple[Transfer, ...] = ()
     is_compressed: bool = False
+    needs_stream: bool = False
 
 
 @dataclass(frozen=True, slots=True)

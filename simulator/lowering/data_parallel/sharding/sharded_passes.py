@@ -22,7 +22,7 @@ its collective.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -74,7 +74,13 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     dense_param_counts = (
         _num_dense_params(unit) + unit.padding + unit.num_frozen - unit.num_frozen_expert,
     )
-    message = Message("parameters", "all-gather", "shard", sharding.param_dtype_bytes)
+    message = Message(
+        "parameters",
+        "all-gather",
+        "shard",
+        sharding.param_dtype_bytes,
+        needs_stream=unit.zero_stage == 3,
+    )
     return _build_unit_messages(
         sharding,
         (*unit.weight_sizes, *unit.frozen_weight_sizes)
@@ -104,7 +110,13 @@ def build_grad_reductions(
     weight_sizes = unit.weight_sizes if sharding.gathers_per_weight else ()
     dense_param_counts = (*weight_sizes, _num_dense_params(unit) + unit.padding - sum(weight_sizes))
     pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
-    message = Message("gradients", pattern, "shard", sharding.reduce_dtype_bytes)
+    message = Message(
+        "gradients",
+        pattern,
+        "shard",
+        sharding.reduce_dtype_bytes,
+        needs_stream=unit.zero_stage == 3,
+    )
     shard_messages = _build_unit_messages(
         sharding, dense_param_counts, unit.num_expert_params, message
     )
@@ -116,7 +128,12 @@ def build_grad_reductions(
         is_separate = unit.zero_stage == 3 and dense_shard and expert_shard
         shards = (dense_shard, expert_shard) if is_separate else (dense_shard + expert_shard,)
         replica_all_reduces = tuple(
-            Message("gradients", "all-reduce", "replicate", sharding.reduce_dtype_bytes * shard)
+            replace(
+                message,
+                pattern="all-reduce",
+                axis="replicate",
+                num_bytes=sharding.reduce_dtype_bytes * shard,
+            )
             for shard in shards
         )
         unit_reductions.append(GradReduction("data", replica_all_reduces))
@@ -159,16 +176,18 @@ def _build_unit_messages(
     `template` is the message of one parameter. Identical units share the cached result, so it is
     timed once.
     """
-    name, pattern, bytes_per_param = template.name, template.pattern, template.num_bytes
+    name, bytes_per_param = f"expert {template.name}", template.num_bytes
     messages = []
     if sharding.num_shards > 1:
         messages += [
-            Message(name, pattern, template.axis, bytes_per_param * num_params)
+            replace(template, num_bytes=bytes_per_param * num_params)
             for num_params in dense_param_counts
         ]
     if sharding.num_expert_shards > 1:
         expert_bytes = bytes_per_param * num_expert_params
-        messages.append(Message(f"expert {name}", pattern, sharding.expert_axis, expert_bytes))
+        messages.append(
+            replace(template, name=name, axis=sharding.expert_axis, num_bytes=expert_bytes)
+        )
     return tuple(message for message in messages if message.num_bytes)
 
 
