@@ -134,6 +134,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "device_step": DescriptiveKey(),
     "run": DescriptiveKey(),
     "expect": DescriptiveKey(),
+    "imported": DescriptiveKey(),
     "stage_times": RejectedKey("a plan with fixed stage times"),
     **_assign_handling("batch", "global micro", ExecutedKey()),
     **_assign_handling(

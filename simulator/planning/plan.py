@@ -39,6 +39,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     DeviceStepSection,
     ExpectSection,
+    ImportedSection,
     ModelSection,
     ParallelismSection,
     RunSection,
@@ -71,6 +72,7 @@ class Plan(PlanFile):
         cluster: the GPUs, nodes and network.
         run: optional run length, prices and failure rates.
         expect: assertions on the prediction.
+        imported: what `simulate import` guessed or dropped, if it wrote the plan.
     """
 
     kind: ClassVar = TRAINING_PLAN
@@ -84,6 +86,7 @@ class Plan(PlanFile):
     cluster: ClusterSection
     run: RunSection | None = None
     expect: ExpectSection = Field(default_factory=ExpectSection)
+    imported: ImportedSection | None = None
 
     @override
     def _derive_values(self) -> None:

@@ -154,6 +154,7 @@ _ALWAYS_USED = {
     "cluster": "device nodes devices_per_node profile topology_file",
     "cluster.network": "link",
     "expect": "step_time memory_peak mfu samples_per_s tokens_per_s",
+    "imported": "transport guesses dropped",
 }
 
 

@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.tables.cluster import (
     PauseSection,
     StragglerSection,
 )
+from rehearsal.simulator.planning.tables.imported import ImportedSection
 from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
@@ -53,6 +54,7 @@ __all__ = [
     "ClusterSection",
     "DeviceStepSection",
     "ExpectSection",
+    "ImportedSection",
     "LayerSection",
     "ModelSection",
     "NetworkSection",
@@ -191,6 +193,7 @@ SECTIONS: dict[str, type[Section]] = {
     "cluster.pauses": PauseSection,
     "run": RunSection,
     "expect": ExpectSection,
+    "imported": ImportedSection,
     "collective": CollectiveSection,
     "similarity_search": SimilaritySearchSection,
 }
