@@ -197,7 +197,7 @@ class CostModel:
             timing = message_timing(self.message_time(item), host_time)
             if not self.profile.is_blocking:
                 return timing
-            if phase != "message":
+            if phase != "message" or (item.needs_stream and self.cluster.device.is_cpu):
                 return make_blocking(timing)
             # On a CPU, the core time that a message takes delays Python as it does kernels.
             slowdown = self.cluster.device.is_cpu * self.profile.overlap_slowdown
