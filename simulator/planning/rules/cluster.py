@@ -51,7 +51,11 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
         default_fabric = _default_fabric(cluster)
         yield from check_catalogue_name("cluster.fabric", "link", cluster.fabric, default_fabric)
     if cluster.network is not None:
-        yield from check_catalogue_name("cluster.network.link", "link", cluster.network.link)
+        if cluster.network.link or "link" in cluster.network.model_fields_set:
+            yield from check_catalogue_name("cluster.network.link", "link", cluster.network.link)
+        elif _is_in_catalogue("device", cluster.device):
+            problem = f"is missing, and {cluster.device} has no usual network"
+            yield PlanIssue("cluster.network.link", problem, 'add link = "infiniband-hdr"')
     elif num_nodes > 1 and _is_in_catalogue("device", cluster.device):
         problem = f"the table is missing, but {num_nodes} nodes need an inter-node network"
         hint = 'add [cluster.network] with link = "infiniband-hdr"'

@@ -63,7 +63,9 @@ class NetworkSection(Section):
         " ideal non-blocking switch with no shared links.",
     )
     link: str = Field(
-        description="Link type of each NIC (`simulate list links`).",
+        default_factory=str,  # derived by the cluster; a factory keeps it out of the schema
+        description="Link type of each NIC (`simulate list links`). Default: the link of the GPU's"
+        " usual node, and then also its number of NICs.",
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
@@ -423,7 +425,8 @@ class ClusterSection(SettledSection):
         """Use the device's default fabric and network where the plan needs them."""
         num_linked_devices = max(self.devices_per_node, self.nvlink_domain or 1)
         needs_fabric = self.fabric is None and num_linked_devices > 1
-        needs_network = self.network is None and self.nodes > 1
+        network = self.network
+        needs_network = "link" not in network.model_fields_set if network else self.nodes > 1
         if needs_fabric or needs_network:
             try:
                 device = catalogue.get_device(self.device)
@@ -432,11 +435,14 @@ class ClusterSection(SettledSection):
             if needs_fabric and device.fabric:
                 object.__setattr__(self, "fabric", device.fabric)
             if needs_network and device.network:
-                num_nics = round(device.adapters_per_device * self.devices_per_node)
-                default_network = NetworkSection(
-                    link=device.network, adapters_per_node=max(num_nics, 1)
-                )
-                object.__setattr__(self, "network", default_network)
+                num_nics = max(round(device.adapters_per_device * self.devices_per_node), 1)
+                if network is None:
+                    network = NetworkSection(link=device.network, adapters_per_node=num_nics)
+                elif "adapters_per_node" in network.model_fields_set:
+                    network = network.with_derived(link=device.network)
+                else:
+                    network = network.with_derived(link=device.network, adapters_per_node=num_nics)
+                object.__setattr__(self, "network", network)
 
     def with_default_nics(self) -> Self:
         """Return the cluster with one NIC per GPU if the plan names only the link type.
