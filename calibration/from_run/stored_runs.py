@@ -33,7 +33,8 @@ from rehearsal.topologies.units import parse_quantity
 _MAX_FILE_SIZE = "100 MB"
 _DIGEST_LENGTH = 12
 _FILE_KEY = re.compile(rf"[0-9a-f]{{{_DIGEST_LENGTH}}}/(?!\.+$)[^/\0]+")  # a digest and a file name
-_DESCRIPTIVE_KEYS = ("title", "description", "expect", "run")  # no step time depends on them
+# No step time depends on these.
+_DESCRIPTIVE_KEYS = ("title", "description", "expect", "run", "imported")
 
 
 class MeasuredRun(NamedTuple):

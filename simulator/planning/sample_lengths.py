@@ -47,6 +47,27 @@ def non_padding_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
     )
 
 
+def samples_per_sequence(plan: ResolvedPlan) -> float:
+    """Return how many samples of the data set one sequence of the batch holds.
+
+    It is 1 without packing, and else the sequence length over the mean of the truncated lengths.
+    """
+    mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
+    if mean is None or plan.batch.padding != "packed":
+        return 1.0
+    relative_mean = mean / plan.built_model.tokens_per_sample
+    sigma = sqrt(log(1 + _relative_deviation(mean, deviation) ** 2))
+    if not sigma:
+        return 1 / relative_mean
+    # The closed form of E[min(x, 1)]: quantiles would be off by a step in a thousand.
+    z_score, normal = -log(relative_mean) / sigma, NormalDist()
+    return 1 / (relative_mean * normal.cdf(z_score - sigma / 2) + normal.cdf(-z_score - sigma / 2))
+
+
+def _relative_deviation(mean: float, deviation: float | None) -> Ratio:
+    return 0.5 if deviation is None else deviation / mean
+
+
 def computed_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
     """Return the token and attention-key fractions the slowest rank computes, with padding."""
     batch, parallelism = plan.batch, plan.parallelism
@@ -71,9 +92,8 @@ def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ra
     """Return E[x] and E[x²] for x = longest of `num_samples` lengths / `sequence_length`."""
     mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
     assert mean is not None
-    variation = 0.5 if deviation is None else deviation / mean
     relative_mean = mean / plan.built_model.tokens_per_sample
-    return _lognormal_max_moments(relative_mean, variation, num_samples)
+    return _lognormal_max_moments(relative_mean, _relative_deviation(mean, deviation), num_samples)
 
 
 @lru_cache(maxsize=256)

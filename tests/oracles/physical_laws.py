@@ -421,6 +421,22 @@ def zero_stage_holds_less(case):
 
 
 @law(TRAINING_LAWS)
+def packed_run_counts_tokens(case):
+    """Check that a packed epoch has the steps that its tokens fill, whatever counts the samples."""
+    if case.plan.get("batch.padding") != "packed" or case.result.run is not None:
+        return
+    samples = 1000 * case.plan["batch.global"]
+    steps, sample_steps = (
+        case.with_overrides(keys).result.cost.steps
+        for keys in ({"run.epochs": 2, "run.dataset": samples // 2}, {"run.samples": samples})
+    )
+    filled_steps = 1000 * case.plan["batch.mean_length"] / case.plan["model.sequence_length"]
+    # Truncation removes up to 2.1 % of the tokens of the generator's lengths.
+    if steps != sample_steps or not 0.97 * filled_steps <= steps <= math.ceil(filled_steps):
+        yield f"{steps} steps by epochs, {sample_steps} by samples, {filled_steps:.1f} by tokens"
+
+
+@law(TRAINING_LAWS)
 def dump_and_load(case):
     """Dumping and loading a plan changes neither the plan nor its prediction."""
     reloaded = Plan.from_mapping(tomllib.loads(case.loaded.dump()))

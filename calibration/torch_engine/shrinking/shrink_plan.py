@@ -40,7 +40,7 @@ _SIMPLE_SCHEDULES = ("1f1b", "gpipe", "interleaved")  # one micro-batch per stag
 _MAX_VECTORS, _MAX_CELLS, _MAX_QUERIES = 200_000, 1024, 200
 
 _HARDWARE_SPECIFIC_KEYS = (
-    *("stage_times", "device_step", "run", "expect"),
+    *("stage_times", "device_step", "run", "expect", "imported"),
     *("synchronization.bandwidth", "synchronization.latency"),
     *("synchronization.ring_order", "collective.ring_order", "collective.protocol"),
     "similarity_search.scan_rate",

@@ -34,7 +34,7 @@ _NETWORK_KEYS = (
     *("jitter", "pauses", "read_rate", "shared_cores"),
 )
 _RESET_KEYS = (
-    *("run", "expect", "device_step", "stage_times"),
+    *("run", "expect", "imported", "device_step", "stage_times"),
     *(f"parallelism.{name}" for name in (*_PIPELINE_KEYS, "layers", "expert_imbalance")),
     *(f"cluster.{name}" for name in _NETWORK_KEYS),
     *("synchronization.algorithm", "synchronization.ring_order"),

@@ -8,8 +8,12 @@ from math import ceil, gcd, prod
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, guess_network
+from rehearsal.simulator.planning.tables.imported import Transport
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
 
 DEFAULT_GPUS_PER_NODE = 8
 _MAX_NODES = 4096
@@ -17,28 +21,11 @@ _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4
 """The peak rate that a device must have to support a precision."""
 
 
-class TypicalNode(NamedTuple):
-    """A GPU type with the network link and NIC count that its nodes typically have."""
-
-    device: str
-    link: str
-    num_nics: int
-
-
-_TYPICAL_NODES: Mapping[str, TypicalNode] = {
-    "gb300": TypicalNode("gb300-288gb", "infiniband-ndr", 4),
-    "b300": TypicalNode("b300-sxm-288gb", "infiniband-ndr", 8),
-    "gh200": TypicalNode("gh200-96gb", "slingshot-200", 4),
-    "gb200": TypicalNode("gb200-186gb", "infiniband-ndr", 4),
-    "b200": TypicalNode("b200-sxm-180gb", "infiniband-ndr", 8),
-    "h200": TypicalNode("h200-sxm-141gb", "infiniband-ndr", 8),
-    "h100": TypicalNode("h100-sxm5-80gb", "infiniband-ndr", 8),
-    "h800": TypicalNode("h800-sxm5-80gb", "infiniband-ndr", 8),
-    "a100": TypicalNode("a100-sxm4-80gb", "infiniband-hdr", 8),
-    "v100": TypicalNode("v100-sxm2-32gb", "infiniband-edr", 4),
-    "mi300x": TypicalNode("mi300x", "roce-400", 8),
-    "mi250x": TypicalNode("mi250x-gcd", "slingshot-200", 4),
-}
+_GPU_FAMILIES = (
+    *("gb300", "b300", "gh200", "gb200", "b200", "h200", "h100", "h800", "h20", "a100", "a800"),
+    *("v100-32gb", "mi300x", "mi325x", "mi355x", "mi250x-gcd", "l40s", "a6000"),
+)
+"""Catalogue names whose first word, anywhere in a job's files, is taken as the job's GPU."""
 
 
 class ClusterSize(NamedTuple):
@@ -90,22 +77,26 @@ def guess_device(builder: PlanBuilder) -> None:
     """Set the plan's GPU to the one that the imported files mention, or else a default."""
     required_dtype = _REQUIRED_PEAK_DTYPE.get(str(builder.values.get("training.precision")))
     text = builder.source_text.lower()
-    mentioned_gpus = [
-        name
-        for name, node in _TYPICAL_NODES.items()
-        # The lookarounds keep "b200" from matching in "gb200", and "a100" in "a1000".
-        if re.search(rf"(?<![a-z0-9]){name}(?![0-9])", text)
-        and (not required_dtype or required_dtype in catalogue.get_device(node.device).peak)
-    ]
+    words = {name.partition("-")[0]: name for name in _GPU_FAMILIES}
+    # The lookarounds keep "b200" from matching in "gb200", and "a100" in "a1000".
+    found = {word for word in words if re.search(rf"(?<![a-z0-9]){word}(?![0-9])", text)}
+    devices = {word: catalogue.get_device(words[word]) for word in found}
+    mentioned = [word for word in found if required_dtype in {None, *devices[word].peak}]
     # Files that mention several GPUs are ambiguous, so they get the default too.
-    name, remark = "b200" if required_dtype == "fp4" else "h100", "the job names no single GPU"
-    if len(mentioned_gpus) == 1:
-        name, remark = mentioned_gpus[0], f"the job mentions {mentioned_gpus[0].upper()}"
-    builder.guess("cluster.device", _TYPICAL_NODES[name].device, remark)
+    if len(mentioned) == 1:
+        device, remark = devices[mentioned[0]], f"the job mentions {mentioned[0].upper()}"
+    else:
+        device = catalogue.get_device("b200" if required_dtype == "fp4" else "h100")
+        remark = "the job names no single GPU"
+    builder.guess("cluster.device", device.name, remark)
 
 
 def read_nccl_environment(variables: Mapping[str, str], builder: PlanBuilder) -> None:
-    """Apply the NCCL variables that affect the links within a node."""
+    """Apply the NCCL variables that select the links within and between nodes."""
+    builder.transport, setting = _find_transport(variables)
+    add_default_network(builder)
+    if builder.transport == "tcp" and _has_rdma_link(builder):
+        builder.warn(setting, f"NCCL then uses TCP, although {LINK_KEY} is an RDMA link")
     if builder.get_int("cluster.devices_per_node") == 1:
         return
     for key, (name, value) in NCCL_DISABLE_VARIABLES.items():
@@ -113,19 +104,32 @@ def read_nccl_environment(variables: Mapping[str, str], builder: PlanBuilder) ->
             builder.set_default(key, False, f"{name}={value}")
 
 
+def _find_transport(variables: Mapping[str, str]) -> tuple[Transport | None, str]:
+    """Return the transport between nodes that the environment selects, and its variable."""
+    network = variables.get("NCCL_NET", "")
+    if network.lower() == "socket":
+        return "tcp", f"NCCL_NET={network}"
+    # A network plugin does not use NCCL's InfiniBand transport, so it survives NCCL_IB_DISABLE.
+    if variables.get("FI_PROVIDER", "").lower() == "efa":
+        return "efa", "FI_PROVIDER=efa"
+    if parse_int(variables.get("NCCL_IB_DISABLE")) and network.lower() in {"", "ib"}:
+        return "tcp", f"NCCL_IB_DISABLE={variables['NCCL_IB_DISABLE']}"
+    return None, ""
+
+
+def _has_rdma_link(builder: PlanBuilder) -> bool:
+    try:
+        return catalogue.get_link(str(builder.values.get(LINK_KEY))).kind != "tcp"
+    except UnknownHardwareError:
+        return False
+
+
 def add_default_network(builder: PlanBuilder) -> None:
-    """Give a multi-node plan the network that is typical for its GPU."""
-    if builder.get_int("cluster.nodes") == 1:
-        return
-    device = str(builder.values["cluster.device"])
-    typical = next(
-        (node for node in _TYPICAL_NODES.values() if node.device == device), _TYPICAL_NODES["h100"]
-    )
-    note = "typical for this GPU: change with --set cluster.network.link=…"
-    builder.set_default("cluster.network.link", typical.link, note)
-    num_nics = min(typical.num_nics, max(1, builder.get_int("cluster.devices_per_node")))
-    note = "NICs per node, typical for this GPU"
-    builder.set_default("cluster.network.adapters_per_node", num_nics, note)
+    """Guess the link and NIC count of a multi-node plan, in place of any earlier guesses."""
+    for key in filter(builder.is_guess, (LINK_KEY, NICS_KEY)):
+        del builder.values[key], builder.notes[key]
+    for guess in guess_network(builder.to_mapping().get("cluster", {}), builder.transport):
+        builder.guess(*guess)
 
 
 def _choose_size(

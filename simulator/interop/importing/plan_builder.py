@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
 
 _SECTION_ORDER = ("model", "batch", "parallelism", "training", "synchronization", "cluster", "run")
 _GUESS_PREFIX = "assumed"
+_IMPORTED_HEADER = (
+    "Reports repeat each entry until you change its key, here or with --set.",
+    "Delete an entry to confirm it as it is.",
+)
 
 REASON_CONVERGENCE = "affects convergence, not step time"
 REASON_DATA_LOADING = (
@@ -35,7 +40,8 @@ class PlanBuilder:
         notes: What was assumed, or where a value comes from, by dotted key.
         user_keys: Keys given with `--set`, which the job's files cannot override.
         ignored: Settings without a plan key, each with the reason.
-        ignored_with_warning: The ignored settings that may change the job.
+        dropped: The ignored settings that may change the job.
+        transport: The transport between nodes that the job's environment selects.
         issues: Errors that leave the plan incomplete.
         source_text: The text of all files, searched for GPU names and counts.
         is_batch_local: Whether the global batch size grows with the DP size.
@@ -47,7 +53,8 @@ class PlanBuilder:
     notes: dict[str, str] = field(default_factory=dict)
     user_keys: frozenset[str] = frozenset()
     ignored: list[tuple[str, str]] = field(default_factory=list)
-    ignored_with_warning: list[tuple[str, str]] = field(default_factory=list)
+    dropped: list[DroppedSetting] = field(default_factory=list)
+    transport: Transport | None = None
     issues: list[PlanIssue] = field(default_factory=list)
     title: str = ""
     source_text: str = ""
@@ -88,15 +95,20 @@ class PlanBuilder:
         """Record a setting that has no plan key and does not change the job."""
         self.ignored.append((line, reason))
 
-    def warn(self, line: str, reason: str) -> None:
-        """Record an ignored setting that may change the job, with a warning."""
-        self.ignore(line, reason)
-        self.ignored_with_warning.append((line, reason))
+    def warn(self, line: str, reason: str, key: str = "") -> None:
+        """Record an ignored setting that may change the job, with a warning in every report.
+
+        Args:
+            key: The plan key, if any, that ends the warning once it is set.
+        """
+        if key not in self.values:
+            self.ignore(line, reason)
+            self.dropped.append(DroppedSetting(line, reason, key))
 
     def drop(self, key: str, reason: str) -> None:
         """Remove a key from the imported plan, and warn about it with `reason`."""
         name = key.partition(".")[2]
-        self.warn(f"{name} = {toml_value(self.values.pop(key))}", reason)
+        self.warn(f"{name} = {toml_value(self.values.pop(key))}", reason, key)
         self.notes.pop(key, None)
 
     @property
@@ -120,12 +132,40 @@ class PlanBuilder:
             for key, value in self.values.items()
             if self.is_guess(key)
         )
-        ignored_lines = (
-            f"{', '.join(lines)}: {reason}"
-            for reason, lines in _group_by_reason(self.ignored_with_warning).items()
-        )
+        ignored_lines = (f"{entry.setting}: {entry.reason}" for entry in self._group_dropped())
         # Comments have no control characters, which a terminal would interpret.
         return tuple(toml_comment(line)[2:] for line in (*guesses, *ignored_lines))
+
+    def _list_guesses(self) -> list[Guess]:
+        """Return the guessed values, each with the remark that `guess` put into its note."""
+        return [
+            Guess(key, value, self.notes[key].partition(": ")[2].partition("; change with")[0])
+            for key, value in self.values.items()
+            if self.is_guess(key)
+        ]
+
+    def _group_dropped(self) -> list[DroppedSetting]:
+        """Return one entry for each reason for which settings were dropped."""
+        keys = {entry.reason: entry.key for entry in self.dropped}
+        grouped = _group_by_reason((entry.setting, entry.reason) for entry in self.dropped)
+        return [
+            DroppedSetting(", ".join(lines), reason, keys[reason])
+            for reason, lines in grouped.items()
+        ]
+
+    def _iter_imported_lines(self) -> Iterator[str]:
+        """Yield the `[imported]` table, with one line per entry so that each is easy to delete."""
+        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 1")
+        if self.transport:
+            yield f"transport = {toml_value(self.transport)}"
+        for name, entries in (
+            ("guesses", self._list_guesses()),
+            ("dropped", self._group_dropped()),
+        ):
+            if entries:
+                yield f"{name} = ["
+                yield from (f"  {_format_inline_table(entry._asdict())}," for entry in entries)
+                yield "]"
 
     def get_int(self, key: str, default: int = 1) -> int:
         """Return the integer value of a key, or `default`."""
@@ -153,8 +193,19 @@ class PlanBuilder:
         ordered_sections = {
             name: sections[name] for name in _SECTION_ORDER if name in sections
         } | sections
-        footer = "".join(f"{line}\n" for line in _ignored_comments(self.ignored, self.source))
+        lines = (*self._iter_imported_lines(), *_ignored_comments(self.ignored, self.source))
+        footer = "".join(f"{line}\n" for line in lines)
         return to_toml(ordered_sections, header, self.notes) + footer
+
+
+def _format_inline_table(fields: Mapping[str, Any]) -> str:
+    """Format the non-empty fields of an entry; the job's own text loses its control characters."""
+    printable = {
+        name: toml_comment(value)[2:] if name in {"setting", "reason"} else value
+        for name, value in fields.items()
+        if name != "key" or value
+    }
+    return f"{{ {', '.join(f'{name} = {toml_value(printable[name])}' for name in printable)} }}"
 
 
 def _group_by_reason(ignored: Iterable[tuple[str, str]]) -> dict[str, list[str]]:

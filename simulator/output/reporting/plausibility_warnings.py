@@ -9,6 +9,8 @@ from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
+from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
+from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
 from rehearsal.simulator.planning.captured_models import KERNEL_KEYS
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -105,7 +107,7 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
 
 def plausibility_warnings(result: Prediction) -> list[str]:
     """Return warnings about an implausible or approximate prediction, with causes."""
-    warnings = []
+    warnings = [*guess_warnings(result), *sample_length_warnings(result)]
     if result.mfu > 1:
         warnings.append(f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}")
     if result.step_time_s > MAX_PLAUSIBLE_TIME:

@@ -68,13 +68,17 @@ class RunSection(Section):
         description="Run length in tokens. Set exactly one of tokens, samples, epochs and steps.",
         examples=[300e9],
     )
-    samples: _Amount | None = Field(default=None, description="Run length in samples.")
+    samples: _Amount | None = Field(
+        default=None, description="Run length in samples, counted before packing."
+    )
     epochs: _Amount | None = Field(
         default=None, description="Run length in epochs. Requires `dataset`."
     )
     steps: _Amount | None = Field(default=None, description="Run length in optimizer steps.")
     dataset: _Amount | None = Field(
-        default=None, description="Dataset size in samples per epoch.", examples=[1281167]
+        default=None,
+        description="Dataset size in samples per epoch, counted before packing.",
+        examples=[1281167],
     )
     price: _Price | None = Field(
         default=None,

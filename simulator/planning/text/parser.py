@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.guesses import update_guesses
 from rehearsal.simulator.planning.libraries import with_library_defaults
 from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
@@ -59,6 +60,7 @@ _TOP_LEVEL_KEYS = frozenset(table_keys(""))
 
 _KEYS_WITH_EXACT_SYNONYMS = frozenset({"precision", "gradient_precision", "optimizer"})
 
+_MAX_MODEL_NUMBER = 100_000  # of a GPU
 _MAX_KEYS = 250  # keys per table, and tables per file; real plans use a fifth
 _MAX_KEY_PARTS = 32  # per dotted key or table header
 # Possessive, since backtracking into a long run of blanks takes quadratic time.
@@ -103,6 +105,8 @@ def normalize_values(
         value, location = detail["input"], detail["loc"]
         if detail["type"] == "int_type":
             _set_nested(normalized, location, coerce_integer(value))
+        elif location[-1:] == ("device",) and type(value) is int and 0 < value < _MAX_MODEL_NUMBER:
+            _set_nested(normalized, location, str(value))  # such as --set cluster.gpu=4090
         elif detail["type"] == "literal_error" and isinstance(value, str):
             key = join_key(*table.split("."), *location)
             _set_nested(normalized, location, _normalize_choice(key, value))
@@ -166,7 +170,7 @@ TRAINING_PLAN = PlanKind(
 )
 _TRAINING_TABLES = (
     *("model", "batch", "parallelism", "training", "synchronization"),
-    *("stage_times", "device_step", "run", "expect"),
+    *("stage_times", "device_step", "run", "expect", "imported"),
 )
 COLLECTIVE_PLAN = PlanKind(
     ("collective", "cluster"),
@@ -215,6 +219,10 @@ def parse_sections(
     """
     content, issues = apply_overrides(mapping, overrides)
     sections: dict[str, Any] = {}
+    # An invalid `[imported]` is reported below, with all other errors.
+    if "imported" in content and not _parse_section("imported", content["imported"], sections):
+        overridden_keys = {override.key for override in overrides}
+        content = update_guesses(sections.pop("imported"), content, overridden_keys)
     for name, value in content.items():
         if name in TEXT_KEYS:
             sections[name] = strip_control_characters(value) if isinstance(value, str) else value

@@ -15,7 +15,10 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
+from rehearsal.simulator.planning.sample_lengths import (
+    non_padding_work_fractions,
+    samples_per_sequence,
+)
 from rehearsal.simulator.planning.tables.section_registry import RunSection
 from rehearsal.simulator.prediction.budget.failures import (
     FailureModel,
@@ -185,14 +188,13 @@ def count_run_steps(plan: ResolvedPlan) -> int:
     run_section = _run_section(plan)
     if run_section.steps is not None:
         return ceil(run_section.steps)
-    samples = run_section.samples
     if run_section.tokens is not None:
-        full_samples = run_section.tokens / plan.built_model.tokens_per_sample
-        samples = full_samples / non_padding_work_fractions(plan).token_fraction
-    if run_section.epochs is not None and run_section.dataset is not None:
-        samples = run_section.epochs * run_section.dataset
-    assert samples is not None
-    return ceil(samples / plan.batch.global_)
+        full_sequences = run_section.tokens / plan.built_model.tokens_per_sample
+        sequences = full_sequences / non_padding_work_fractions(plan).token_fraction
+    else:
+        samples = run_section.samples or (run_section.epochs or 0) * (run_section.dataset or 0)
+        sequences = samples / samples_per_sequence(plan)
+    return ceil(sequences / plan.batch.global_)
 
 
 def count_independent_workers(plan: ResolvedPlan) -> int:

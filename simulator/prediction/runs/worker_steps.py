@@ -149,6 +149,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
         "batch.global": plan.batch.global_ // (sync.portions or num_workers),
         "synchronization": sync.model_dump(include=_INTRA_WORKER_SYNC_KEYS, exclude_unset=True),
         "expect": None,
+        "imported": None,
     }
     if workers.workers_per_node > 1:
         overrides["cluster.nvlink_domain"] = None

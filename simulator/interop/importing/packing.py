@@ -1,0 +1,52 @@
+"""Read how a fine-tuning job batches samples of varying length, and how many epochs it runs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+
+_OPTIONS_BY_PADDING = {
+    # Axolotl; TRL, LLaMA-Factory, ms-swift and torchtune; LLaMA-Factory.
+    "packed": ("sample_packing", "packing", "neat_packing"),
+    # TRL and ms-swift; Axolotl; OpenRLHF; verl. They concatenate the samples of one micro-batch.
+    "none": ("padding_free", "batch_flattening", "packing_samples", "use_remove_padding"),
+    "max-length": ("pad_to_sequence_len", "pad_to_max_length"),
+}
+"""The switches that select each value of `batch.padding`. The first value that is on wins."""
+
+
+def read_packing(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Set `batch.padding`, and warn if the step time depends on unknown sample lengths."""
+    # Every switch is read, so that none is reported as unused.
+    paddings = [
+        padding
+        for padding, options in _OPTIONS_BY_PADDING.items()
+        for option in options
+        if settings.get_bool(option)
+    ]
+    # LLaMA-Factory's pretraining stage and the Transformers examples concatenate their texts.
+    is_pretraining = str(settings.values.get("stage")) == "pt" and "packing" not in settings.values
+    if is_pretraining or "block_size" in settings.values:
+        paddings.insert(0, "packed")
+    padding = next(iter(paddings), None)
+    builder.set("batch.padding", padding)
+    length = builder.get_int("model.sequence_length", 0)
+    if padding in {None, "none"} and length and not builder.is_guess("model.sequence_length"):
+        reason = (
+            f"each is assumed to have {length} tokens; for shorter ones use --set"
+            " batch.mean_length=…"
+        )
+        builder.warn("samples are not packed", reason, key="batch.mean_length")
+    _read_epochs(settings, builder)
+
+
+def _read_epochs(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Set `run.epochs` if the user gave the data set's size, which no config states."""
+    if "run.dataset" not in builder.values or settings.get_int("max_steps", "max_train_steps"):
+        return
+    if not any(f"run.{name}" in builder.values for name in ("tokens", "samples", "steps")):
+        with suppress(ValueError):
+            epochs = settings.get_text("num_train_epochs", "num_epochs", "max_epochs", "epochs")
+            builder.set("run.epochs", float(epochs))

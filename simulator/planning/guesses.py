@@ -1,0 +1,103 @@
+"""Keep the guesses of an imported plan up to date, and guess its network.
+
+A guess ends when the user sets its key. A guessed network is derived again whenever the plan is
+read, so that it follows the GPU, the node size and the link that the user sets later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
+from rehearsal.simulator.planning.tables.section import Section
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.hardware import Device
+
+LINK_KEY, NICS_KEY = "cluster.network.link", "cluster.network.adapters_per_node"
+SLOW_ETHERNET, FAST_ETHERNET = "ethernet-10", "ethernet-100"
+_RDMA_KINDS = ("infiniband", "rdma")
+
+
+def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> list[Guess]:
+    """Return guesses for the link and NIC count that a cluster of several nodes leaves unset.
+
+    Args:
+        cluster: The `[cluster]` table as written. If it is invalid, nothing is guessed.
+    """
+    network, gpus_per_node = cluster.get("network", {}), cluster.get("devices_per_node", 1)
+    if cluster.get("nodes", 1) == 1 or not isinstance(network, Mapping):
+        return []
+    try:
+        device = catalogue.get_device(str(cluster.get("device")))
+        link = Guess(LINK_KEY, *_guess_link(device, transport))
+        link_kind = catalogue.get_link(str(network.get("link", link.value))).kind
+    except UnknownHardwareError:
+        return []  # validation reports it
+    guesses = [] if "link" in network else [link]
+    if {"adapters_per_node", "bandwidth"} & network.keys() or "topology_file" in cluster:
+        return guesses
+    if link_kind in _RDMA_KINDS and device.network and type(gpus_per_node) is int:
+        num_nics = max(1, round(device.adapters_per_device * min(gpus_per_node, 2**31)))
+        if str(network.get("link", link.value)) == "efa-100":
+            num_nics = max(1, num_nics // 2)  # a p4d instance has 4 for its 8 A100
+        return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU")]
+    return [*guesses, Guess(NICS_KEY, 1, "typical of such nodes and links")]
+
+
+def _guess_link(device: Device, transport: Transport | None) -> tuple[str, str]:
+    """Return the likely link between nodes of a device, and the reason."""
+    if transport == "efa":
+        return "efa-400" if "fp8" in device.peak else "efa-100", "the job selects AWS EFA"
+    if transport == "tcp":
+        return FAST_ETHERNET if device.network else SLOW_ETHERNET, "the job makes NCCL use TCP"
+    if device.network:
+        return device.network, "typical of clusters of this GPU"
+    return SLOW_ETHERNET, "nodes with this GPU seldom have InfiniBand"
+
+
+def update_guesses(
+    imported: ImportedSection, tables: Mapping[str, Any], overridden_keys: Collection[str]
+) -> dict[str, Any]:
+    """Return a plan's tables without the guesses that have ended, and with its guessed network.
+
+    Args:
+        tables: Each as written, or as a validated section that no override has touched.
+    """
+    guesses = {
+        guess.key: guess
+        for guess in imported.guesses
+        if guess.key not in overridden_keys and _look_up(tables, guess.key) == guess.value
+    }
+    updated = dict(tables)
+    cluster = tables.get("cluster")
+    if isinstance(cluster, Mapping) and isinstance(cluster.get("network", {}), Mapping):
+        guessed_keys = [key for key in (LINK_KEY, NICS_KEY) if guesses.pop(key, None)]
+        network = {
+            name: value
+            for name, value in cluster.get("network", {}).items()
+            if f"cluster.network.{name}" not in guessed_keys
+        }
+        # Other network keys need a link even on one node.
+        nodes = {"nodes": 2} if network and cluster.get("nodes", 1) == 1 else {}
+        for guess in guess_network({**cluster, **nodes, "network": network}, imported.transport):
+            guesses[guess.key] = guess
+            network[guess.key.rpartition(".")[2]] = guess.value
+        updated["cluster"] = {name: value for name, value in cluster.items() if name != "network"}
+        updated["cluster"] |= {"network": network} if network else {}
+    dropped = [entry for entry in imported.dropped if _look_up(tables, entry.key) is None]
+    changes = {"guesses": tuple(guesses.values()), "dropped": tuple(dropped)}
+    return updated | {"imported": imported.model_copy(update=changes)}
+
+
+def _look_up(tables: Mapping[str, Any], key: str) -> Any:
+    """Return the value that is written for a dotted key, or None."""
+    value: Any = tables
+    for name in key.split("."):
+        if isinstance(value, Section):
+            attribute = "global_" if name == "global" else name
+            value = getattr(value, attribute) if attribute in value.model_fields_set else None
+        else:
+            value = value.get(name) if isinstance(value, Mapping) else None
+    return tuple(value) if isinstance(value, list) else value
