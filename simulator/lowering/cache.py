@@ -11,8 +11,10 @@ from functools import lru_cache
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.lowering.lower import lower
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages, match_partition
+from rehearsal.simulator.planning.objectives import Role, other_reference_name
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
@@ -66,11 +68,21 @@ def get_lowered_stages(
         plan.training,
         plan.synchronization,
         plan.stage_times,
+        # A file may define the reference model too.
+        other_reference_name(plan.training) and derive_role_plan(plan, "reference").built_model,
     )
     cluster_shape = (plan.cluster.nodes, plan.cluster.devices_per_node)
     return _cached_stages(
         _StagesKey(plan.built_model, blocks_per_stage, sections, cluster_shape, plan)
     )
+
+
+def get_role_stages(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], role: Role
+) -> tuple[ResolvedPlan, tuple[LoweredStage, ...]]:
+    """Return the plan and the lowered stages of one model of a job, split like its `stages`."""
+    role_plan = derive_role_plan(plan, role)
+    return role_plan, get_lowered_stages(role_plan, match_partition(stages, role_plan.built_model))
 
 
 def get_workload(

@@ -7,6 +7,7 @@ Source: transformers 5.27 with accelerate 1.16 and torchtitan 0.2.2, as `simulat
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import takewhile
 
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Linear
@@ -61,21 +62,32 @@ def shares_frozen_table(plan: ResolvedPlan) -> bool:
 
 
 def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
-    """Drop the input gradient of the first block's projections under LoRA and Transformers' TP.
+    """Drop the input gradient of the first block's projections under LoRA.
 
-    Nothing before them is trained, so they need no all-reduce. Checkpointing makes Transformers
-    compute that gradient anyway.
+    Nothing before them is trained, so under Transformers' TP they need no all-reduce. Checkpointing
+    makes Transformers compute that gradient anyway.
+
+    Limits: without TP, supervised plans keep these GEMMs.
     """
     is_frozen = plan.model.adapter_rank and not model.layers[0].parameters
-    if not is_frozen or plan.parallelism.recompute != "none" or not uses_transformers_tp(plan):
+    is_single_gpu_layer = plan.parallelism.tensor == 1 and plan.training.objective != "supervised"
+    is_dropped = is_single_gpu_layer or uses_transformers_tp(plan)
+    if not is_frozen or plan.parallelism.recompute != "none" or not is_dropped:
         return model
     embedding, block, *other_layers = model.layers
-    first = next((op for op in block.operators if isinstance(op, Linear)), None)
+    unused = [op for op in block.operators if isinstance(op, Linear)][:1]
+    if is_single_gpu_layer:  # the adapters of those projections read the same input
+        until_attention = takewhile(lambda op: not op.is_core_attention, block.operators)
+        unused += [op for op in until_attention if isinstance(op, Linear) and _is_lora_a(op)]
     operators = tuple(
-        replace(op, needs_input_gradient=False) if isinstance(op, Linear) and op is first else op
+        replace(op, needs_input_gradient=False) if isinstance(op, Linear) and op in unused else op
         for op in block.operators
     )
     return replace(model, layers=(embedding, replace(block, operators=operators), *other_layers))
+
+
+def _is_lora_a(linear: Linear) -> bool:
+    return linear.name.endswith("adapter down")
 
 
 def gathers_moe_tokens(plan: ResolvedPlan) -> bool:

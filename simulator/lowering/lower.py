@@ -7,6 +7,8 @@ consists of:
 2. Gradient synchronization, in buckets during the last backward passes or after them.
 3. The all-reduces of tied embeddings and of the gradient norm.
 4. The optimizer step.
+
+A schedule without backward passes ends after the first part.
 """
 
 from __future__ import annotations
@@ -40,6 +42,12 @@ def lower(
     step_context = build_step_context(plan, stages, schedule)
     emitter = OpEmitter()
     scheme = select_scheme(plan)
+    ranks_per_stage = int(plan.parallelism.parallel_dims.ranks_per_stage)
+    sim_ranks = tuple(SimulatedRank(0, rank, 0, ranks_per_stage) for rank in range(len(schedule)))
+    if schedule[0][-1].kind == "F":
+        for rank in range(len(schedule)):
+            emit_passes(emitter, step_context, rank, scheme.build_pass_emitter(step_context, rank))
+        return emitter.resolve(sim_ranks)
     for rank in range(len(schedule)):
         pass_emitter = scheme.build_pass_emitter(step_context, rank)
         emit_passes(emitter, step_context, rank, pass_emitter)
@@ -50,6 +58,4 @@ def lower(
     if not plan.training.post_validation:
         emit_gradient_norm(emitter, scheme, plan)
     emit_optimizer_steps(emitter, scheme, plan, stages)
-    ranks_per_stage = int(plan.parallelism.parallel_dims.ranks_per_stage)
-    sim_ranks = tuple(SimulatedRank(0, rank, 0, ranks_per_stage) for rank in range(len(schedule)))
     return emitter.resolve(sim_ranks)

@@ -26,13 +26,15 @@ from rehearsal.simulator.lowering.pass_dependencies import (
 )
 from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
+from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Ratio
 
 
 class StepContext(NamedTuple):
@@ -228,10 +230,19 @@ class _RankEmitter(NamedTuple):
             transfer_time = None if stage_times is None else stage_times.transfer
             send_bytes = step.boundary_bytes_by_layer[layer]
             items = (Message(name, "send", "pipeline", send_bytes, rank_pair, transfer_time),)
+            if is_forward and stage_times is None and runs_reference_in_step(step.plan.training):
+                reference_bytes = _reference_width_ratio(step.plan, layer) * send_bytes
+                items = (Message(name, "send", "pipeline", reference_bytes, rank_pair), *items)
             step.send_cache[rank_pair, name, layer] = items
         name = f"{name} between stages {boundary} and {boundary + 1}"
         sequence = self.emitter.sequences[cache_key] = KernelSequence(name, "message", items)
         return sequence
+
+
+def _reference_width_ratio(plan: ResolvedPlan, boundary_layer: Layer) -> Ratio:
+    """Return the size of the reference model's hidden states relative to the policy's."""
+    reference_block = derive_role_plan(plan, "reference").built_model.layers[1]
+    return reference_block.output_elements / boundary_layer.output_elements
 
 
 def _ddp_bucket_deps(
@@ -259,6 +270,7 @@ def boundary_activation_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Byte
     num_samples = (
         plan.batch.micro / plan.parallelism.context * computed_work_fractions(plan).token_fraction
     )
+    num_samples *= sequences_per_sample(plan.training)
     num_elements = lowered.stage.layers[-1].output_elements * num_samples
     activation_bytes = get_dtype_bytes(plan.training.precision) * num_elements
     return (

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import reduce
+from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
-from rehearsal.models.model import Layer
+from rehearsal.models.model import Layer, Model
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import shard_embedding_tables
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     DenseChunks,
@@ -44,7 +45,9 @@ from rehearsal.simulator.lowering.stage_partition import (
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.planning.tables.value_types import Recompute
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -103,6 +106,8 @@ class LoweredStage:
         num_params, grad_bytes: Per tensor-parallel rank.
         num_expert_params: The expert-parallel subset of `num_params`.
         dense_chunks: The model-parallel dense layers after the stage, if any.
+        reference: The same stage of a frozen model whose weights are all-gathered. The forward
+            pass of an unsharded one is part of `forward_prologue`.
     """
 
     stage: PipelineStage
@@ -116,6 +121,14 @@ class LoweredStage:
     num_expert_params: Count
     params_by_zero_stage: Mapping[int, ParamCounts]
     dense_chunks: DenseChunks | None = None
+    reference: ReferenceStage | None = None
+
+
+class ReferenceStage(NamedTuple):
+    """One virtual stage of a reference model or teacher, and the plan that it was lowered from."""
+
+    plan: ResolvedPlan
+    lowered: LoweredStage
 
 
 def lower_stages(
@@ -179,7 +192,44 @@ def lower_stages(
             dense_chunks,
         )
         lowered_stages.append(stage_cache[cache_key])
+    if runs_reference_in_step(plan.training) and plan.stage_times is None:
+        return _add_reference(plan, tuple(lowered_stages))
     return tuple(lowered_stages)
+
+
+def _add_reference(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
+) -> tuple[LoweredStage, ...]:
+    """Start each stage's forward pass with the same stage of the reference model.
+
+    The time is the same if the reference runs after the policy, or as a pipeline of its own.
+    """
+    reference_plan = derive_role_plan(plan, "reference")
+    partition = match_partition(stages, reference_plan.built_model)
+    is_sharded = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
+    result = []
+    for lowered, frozen in zip(stages, lower_stages(reference_plan, partition), strict=True):
+        # Both models read the same batch, which is loaded once.
+        prologue = frozen.forward_prologue[1:]
+        if is_sharded:
+            reference = ReferenceStage(reference_plan, replace(frozen, forward_prologue=prologue))
+            result.append(replace(lowered, reference=reference))
+            continue
+        layers = (Repeat(passes.forward, count) for passes, count in frozen.layer_passes)
+        prologue = (*lowered.forward_prologue, *prologue, *layers)
+        forward = lowered.sequences["F"]
+        items = (*prologue, *forward.items[len(lowered.forward_prologue) :])
+        sequences = lowered.sequences | {"F": replace(forward, items=items)}
+        result.append(replace(lowered, sequences=sequences, forward_prologue=prologue))
+    return tuple(result)
+
+
+def match_partition(stages: tuple[LoweredStage, ...], model: Model) -> tuple[int, ...]:
+    """Return another model's blocks per stage: those of `stages`, or else an even split."""
+    partition = tuple(
+        sum(layer.role == "block" for layer in lowered.stage.layers) for lowered in stages
+    )
+    return partition if sum(partition) == model.num_blocks else model.even_partition(len(stages))
 
 
 def _clone_stage(
@@ -327,7 +377,7 @@ def build_shard_spec_for_dims(
     has_unsharded_experts = dims.has_unsharded_experts
     ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
     return ShardSpec(
-        samples=microbatch_size / dims.context,
+        samples=sequences_per_sample(plan.training) * microbatch_size / dims.context,
         tp_size=tp_size,
         sp_size=tp_size if parallelism.sequence else 1,
         dtype_bytes=get_dtype_bytes(plan.training.precision),

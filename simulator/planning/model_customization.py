@@ -13,10 +13,12 @@ from rehearsal.models.convolutional.batch_norm_fusion import (
 )
 from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Model
+from rehearsal.models.objective_heads import HeadSpec, with_objective_head, without_adapters
 from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.planning.block_selection import with_block_selection
 from rehearsal.simulator.planning.captured_models import select_trace_precision
 from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
 from rehearsal.simulator.planning.tables.section_registry import (
     ModelSection,
@@ -37,15 +39,21 @@ class _ModelCacheKey:
     base_model: Model
     fusions: tuple[_Fusion, ...]
     layer_settings: tuple[object, ...]
+    head: HeadSpec | None
     parallelism: ParallelismSection = field(compare=False)
 
 
 def build_customized_model(
-    section: ModelSection, training: TrainingSection, parallelism: ParallelismSection, device: str
+    section: ModelSection,
+    training: TrainingSection,
+    parallelism: ParallelismSection,
+    device: str,
+    role: Role | None = None,
 ) -> Model:
     """Build a plan's model with its default kernel fusions and per-layer settings applied.
 
     Plans that train the same model get the same object, because lowering is cached by its identity.
+    With a `role`, the model gets that role's scoring or value head in place of the loss.
     """
     model = build_model(section)
     if model.is_captured:
@@ -57,7 +65,23 @@ def build_customized_model(
     )
     partition = (parallelism.num_stages, parallelism.stages) if depends_on_stages else None
     layer_settings = (parallelism.recompute_modules, rules, partition)
-    return _customize_model(_ModelCacheKey(model, fusions, layer_settings, parallelism))
+    head = None if training.objective == "supervised" else _select_head(training, role)
+    return _customize_model(_ModelCacheKey(model, fusions, layer_settings, head, parallelism))
+
+
+def _select_head(training: TrainingSection, role: Role | None) -> HeadSpec:
+    dtype_bytes = 4.0 if training.precision in {"fp32", "tf32"} else 2.0
+    # Under mixed precision accelerate casts a model's outputs to fp32, unless DeepSpeed runs it.
+    logit_bytes = dtype_bytes if training.library == "deepspeed" else 4.0
+    head = HeadSpec(training.objective, "loss", dtype_bytes, logit_bytes)
+    match role:
+        case "policy":
+            return head._replace(use="entropy")
+        case "reference":
+            return head._replace(use="score")
+        case "critic":
+            return head._replace(use="value")
+    return head
 
 
 def _default_fusions(
@@ -99,6 +123,10 @@ def _customize_model(key: _ModelCacheKey) -> Model:
         model = fuse_norms_into_convolutions(model)
     if "library-pooling" in key.fusions:
         model = use_library_pooling(model)
+    if key.head:
+        model = with_objective_head(model, key.head)
+        if key.head.use == "score":
+            model = without_adapters(model)
     if modules := parallelism.recompute_modules:
         model = set_recompute_modules(model, modules)
     model = with_block_selection(model, parallelism)

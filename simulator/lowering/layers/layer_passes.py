@@ -14,6 +14,7 @@ from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.models.operators import (
     Convolution,
     Elementwise,
@@ -163,6 +164,8 @@ def _build_recompute(
     options: PassOptions,
 ) -> tuple[SequenceItem, ...]:
     """Build the recomputation that precedes a layer's backward pass."""
+    if logits := find_tiled_logits(layer):
+        return logits.forward(shard)
     if layer.role != "block" or recompute == "none":
         return ()
     if recompute == "full":

@@ -1,10 +1,12 @@
-"""The plan's `[training]` section: training library, precision and optimizer."""
+"""The plan's `[training]` section: library, objective, precision and optimizer."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field
+from typing_extensions import override
 
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
@@ -22,6 +24,34 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.topologies.layers import AttentionKernel
 from rehearsal.topologies.moe_software import GroupedGemm
+from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
+
+Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
+
+
+def is_model_path(name: str) -> bool:
+    """Return whether a `reference_model` is a config.json or a folder, and not a model's name."""
+    return name.endswith((".json", "/")) or name.startswith((".", "/"))
+
+
+@dataclass(frozen=True, slots=True)
+class _ReferenceModelParser(FieldCodec):
+    """Parses `reference_model`: a switch, a keyword, or the name or path of a model."""
+
+    @override
+    def parse(self, value: object) -> bool | str:
+        """Return the validated value."""
+        if isinstance(value, bool) or (isinstance(value, str) and value):
+            return value
+        raise InvalidValueError(
+            f"expected a reference model, got {format_value(value)}",
+            'use true, false, "precomputed", "copy", or the name or config.json of a model',
+        )
+
+    @override
+    def schema(self) -> dict[str, Any]:
+        """Return the JSON Schema of a boolean or a name."""
+        return {"anyOf": [{"type": "boolean"}, {"type": "string", "minLength": 1}]}
 
 
 def _default_gradient_precision(training: dict[str, Any]) -> GradientPrecision:
@@ -38,13 +68,28 @@ def _default_gradient_precision(training: dict[str, Any]) -> GradientPrecision:
 
 
 class TrainingSection(Section):
-    """Training library, precision and optimizer."""
+    """Training library, objective, precision and optimizer."""
 
     library: Library | None = Field(
         default=None,
         description="Training library. Unset keys in all tables then take [that"
         " library's defaults](libraries.md) instead of the defaults listed here.",
         examples=["torchtitan"],
+    )
+    objective: Objective = Field(
+        default="supervised",
+        description="What is optimized ([post-training](post-training.md)). With `dpo`, a sample"
+        " is a pair of sequences. `distillation` matches a frozen teacher's logits. `grpo` and"
+        " `ppo` train on generated responses, and `ppo` also trains a critic of the model's size.",
+        examples=["dpo"],
+    )
+    reference_model: Annotated[bool | str, _ReferenceModelParser()] | None = Field(
+        default=None,
+        description="The objective's frozen reference model or teacher. true: a copy of the model,"
+        " or its base weights under LoRA. `copy`: a copy under LoRA too. false or `precomputed`:"
+        " none runs during training. Otherwise a model name, a Hugging Face repository id or the"
+        " path of a config.json. Default: true, unless the objective is supervised.",
+        examples=[False, "llama3-70b"],
     )
     precision: Precision = Field(
         default="bf16",

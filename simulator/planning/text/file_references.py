@@ -13,13 +13,14 @@ from typing import Any
 
 from rehearsal.simulator.planning.model_source import resolve_config_path
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+from rehearsal.simulator.planning.tables.training import is_model_path
 from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached
 from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
 from rehearsal.topologies.toml_section import Section
 
 RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]
-_SECTIONS_WITH_FILES = ("model", "synchronization", "cluster")
+_SECTIONS_WITH_FILES = ("model", "training", "synchronization", "cluster")
 _MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
 _MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
@@ -122,6 +123,10 @@ def map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> RawSecti
     content = dict(mapping)
     if "model" in content:
         content["model"] = _transform_string_value(content["model"], "file", transform)
+    training = content.get("training")
+    reference = training.get("reference_model") if isinstance(training, Mapping) else None
+    if isinstance(reference, str) and is_model_path(reference):
+        content["training"] = _transform_string_value(training, "reference_model", transform)
     if "synchronization" in content:
         section = content["synchronization"]
         content["synchronization"] = _transform_if_path(section, "server_device", transform)

@@ -59,7 +59,7 @@ from rehearsal.simulator.prediction.memory.loss_memory import (
     logits_memory,
 )
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
-from rehearsal.simulator.prediction.memory.tracker import MemoryTracker
+from rehearsal.simulator.prediction.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.topologies.units import Bytes
 
@@ -323,6 +323,7 @@ def _iter_snapshots(
                     snapshot, layer, saved_bytes, memory, peaks_by_layer[layer]
                 )
                 saved_bytes += memory.saved
+            yield from _objective_peak(tracker, snapshot, last_layer, saved_bytes)
             continue
         for layer in reversed(layers[first_layer : last_layer + 1]):
             peaks = peaks_by_layer[layer]
@@ -371,6 +372,15 @@ def _forward_peak(
         yield base._replace(activations=saved, working=memory.forward_peak, layer=layer.name)
     elif working := peaks.loss_forward_bytes:
         yield base._replace(activations=saved + memory.saved, working=working, layer=layer.name)
+
+
+def _objective_peak(
+    tracker: MemoryTracker, base: MemorySnapshot, last_layer: int, saved: Bytes
+) -> Iterator[MemorySnapshot]:
+    """Yield the peak of a reference model or post-training loss, after the last layer."""
+    if tracker.objective_bytes and last_layer == len(tracker.stages[0].stage.layers) - 1:
+        working = tracker.objective_bytes[0]
+        yield base._replace(activations=saved, working=working, layer=OBJECTIVE_LAYER)
 
 
 def _capped_buffers(segment: PassSegment, max_buffer_bytes: Bytes) -> LiveBuffers:

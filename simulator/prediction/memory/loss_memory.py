@@ -21,6 +21,12 @@ from typing import NamedTuple
 from rehearsal.models.elementwise_functions import Loss
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
+from rehearsal.models.objective_heads import (
+    TILE_TOKENS,
+    TILE_VOCABULARY,
+    ObjectiveLoss,
+    find_logits,
+)
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -85,6 +91,8 @@ def logits_memory(
     loss = layer.operators[-1]
     if not isinstance(loss, Elementwise) or not isinstance(loss.function, Loss):
         return LogitsMemory()
+    if isinstance(loss, ObjectiveLoss):
+        return _objective_logits_memory(layer, loss, shard, setup)
     linears = (op for op in reversed(layer.operators) if isinstance(op, Linear))
     linear = next(linears, None)
     if linear is None:  # an image loss, as in U-Net, has no logits
@@ -113,3 +121,44 @@ def logits_memory(
         chunking_savings=shard.dtype_bytes * (num_logits - logits_per_chunk),
         forward_temporaries=forward_temporaries,
     )
+
+
+def objective_loss_bytes(head: Layer, shard: ShardSpec, setup: LossSetup) -> tuple[Bytes, Bytes]:
+    """Return what a post-training loss holds in its forward pass, and its peak on top of that."""
+    loss = head.operators[-1]
+    if not isinstance(loss, ObjectiveLoss):
+        return 0.0, 0.0
+    if loss.is_tiled:
+        return 0.0, _tile_bytes(find_logits(head), shard)
+    share = shard.samples / (1 if setup.is_gathered else shard.tp_size)
+    return share * loss.held_bytes, share * loss.peak_bytes
+
+
+def _objective_logits_memory(
+    head: Layer, loss: ObjectiveLoss, shard: ShardSpec, setup: LossSetup
+) -> LogitsMemory:
+    if not loss.is_tiled:
+        size_factor = shard.tp_size if setup.is_gathered else 1
+        extra_saved = (size_factor - 1) * loss.saved_bytes(shard)
+        return LogitsMemory(extra_saved, size_factor * loss.transient_bytes(shard))
+    linear = find_logits(head)
+    num_tokens, columns = (
+        shard.samples * linear.rows_per_sample,
+        linear.out_features / shard.tp_size,
+    )
+    hidden_elements = num_tokens * linear.in_features
+    weight_elements = 0.0 if linear.is_frozen else linear.in_features * columns
+    # Both gradients are accumulated in fp32, and then cast.
+    bytes_per_element = _FP32_BYTES + shard.dtype_bytes * (shard.dtype_bytes < _FP32_BYTES)
+    return LogitsMemory(
+        # The scored hidden states are a copy, which a frozen head saves too.
+        extra_saved=shard.dtype_bytes * hidden_elements / shard.sp_size * linear.is_frozen,
+        temporaries=_tile_bytes(linear, shard)
+        + bytes_per_element * (hidden_elements + weight_elements),
+        chunking_savings=shard.dtype_bytes * num_tokens * columns,
+    )
+
+
+def _tile_bytes(logits: Linear, shard: ShardSpec) -> Bytes:
+    rows = min(shard.samples * logits.rows_per_sample, TILE_TOKENS)
+    return shard.dtype_bytes * rows * min(logits.out_features / shard.tp_size, TILE_VOCABULARY)

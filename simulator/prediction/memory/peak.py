@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
 from math import inf
+from operator import add
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
@@ -24,6 +25,7 @@ from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import conv_workspace_bytes
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
@@ -55,6 +57,7 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
+from rehearsal.simulator.prediction.memory.other_models import reference_weight_bytes
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, add_schedule
@@ -267,7 +270,7 @@ def _build_footprints(key: _PeakKey) -> _RankFootprints:
         rank_stages = get_rank_stages(job.stages, rank)
         identical_rank = first_rank_by_layers.setdefault(get_stage_layers(rank_stages), rank)
         if identical_rank == rank:
-            resident.append(_resident_memory(job.resolved, scheme, rank_stages))
+            resident.append(_resident_memory(job, scheme, rank))
         else:
             resident.append(_ResidentMemory(rank_stages, *resident[identical_rank][1:]))
     tracker = MemoryTracker.build(job.resolved, scheme, job.stages, _workspace_bytes(job))
@@ -302,10 +305,7 @@ def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None)
     """
     scheme = select_scheme(job.resolved)
     pipeline_ranks = ranks or range(job.resolved.parallelism.pipeline)
-    stages_by_rank = (get_rank_stages(job.stages, rank) for rank in pipeline_ranks)
-    state_bytes = (
-        sum(_model_state_bytes(job.resolved, scheme, rank_stages)) for rank_stages in stages_by_rank
-    )
+    state_bytes = (sum(rank_state_bytes(job, rank, scheme)) for rank in pipeline_ranks)
     return max(state_bytes) * (1 + job.profile.allocator_share) + job.profile.device_overhead
 
 
@@ -318,14 +318,27 @@ class _ResidentMemory(NamedTuple):
     optimizer_temp_bytes: Bytes
 
 
-def _resident_memory(
-    plan: ResolvedPlan, scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
-) -> _ResidentMemory:
+def _resident_memory(job: ScheduledPlan, scheme: DataParallelScheme, rank: int) -> _ResidentMemory:
+    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
     shard_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages))
     num_updated = num_updated_at_once(plan, shard_params)
-    states = _model_state_bytes(plan, scheme, rank_stages)
+    states = rank_state_bytes(job, rank, scheme)
     temp_bytes = update_temp_bytes_per_param(plan) * num_updated
     return _ResidentMemory(rank_stages, states, num_updated, temp_bytes)
+
+
+def rank_state_bytes(
+    job: ScheduledPlan, rank: int, scheme: DataParallelScheme | None = None
+) -> ModelStateBytes:
+    """Return the model states on a GPU of a pipeline rank, with a reference's and a critic's."""
+    plan = job.resolved
+    scheme = scheme or select_scheme(plan)
+    states = _model_state_bytes(plan, scheme, get_rank_stages(job.stages, rank))
+    if plan.training.objective == "ppo":
+        critic_plan, stages = get_role_stages(plan, job.stages, "critic")
+        critic_states = _model_state_bytes(critic_plan, scheme, get_rank_stages(stages, rank))
+        states = ModelStateBytes(*map(add, states, critic_states))
+    return states._replace(weights=states.weights + reference_weight_bytes(plan, job.stages, rank))
 
 
 def _model_state_bytes(

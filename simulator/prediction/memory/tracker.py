@@ -35,6 +35,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
 from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
 from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
+from rehearsal.simulator.prediction.memory.other_models import objective_bytes_by_stage
 from rehearsal.simulator.prediction.memory.pass_memory import (
     LayerWithMemory,
     MemorySnapshot,
@@ -43,6 +44,9 @@ from rehearsal.simulator.prediction.memory.pass_memory import (
 )
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes
+
+OBJECTIVE_LAYER = "log-probabilities"
+"""Where a peak is that the reference model or the loss of a post-training objective causes."""
 
 
 def apply_offloading(plan: ResolvedPlan, layer: Layer, memory: LayerMemory) -> LayerMemory:
@@ -96,6 +100,7 @@ class MemoryTracker:
         retained_output_bytes: Each stage's output, if it is kept after the send.
         workspaces: Convolution workspace bytes.
         new_grad_bytes: The gradients that each layer's backward pass allocates.
+        objective_bytes: What a reference model and the loss need after each stage's forward pass.
     """
 
     plan: ResolvedPlan
@@ -107,6 +112,7 @@ class MemoryTracker:
     retained_output_bytes: Mapping[int, Bytes]
     workspaces: Mapping[tuple[Layer, PassKind], Bytes]
     new_grad_bytes: Mapping[Layer, Bytes]
+    objective_bytes: Mapping[int, Bytes]
     effect_cache: dict[tuple[object, ...], PassMemoryChange] = field(default_factory=dict)
 
     @classmethod
@@ -142,6 +148,7 @@ class MemoryTracker:
             retained_outputs,
             workspaces,
             new_grad_bytes,
+            objective_bytes_by_stage(plan, stages),
         )
 
     def lazy_grad_bytes(self, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
@@ -227,6 +234,8 @@ class MemoryTracker:
         if self.early_input_bytes and not skips_recompute:
             early_input = self.early_input_bytes[stage] if last_layer == last_index else 0.0
         retained_output = self.retained_output_bytes.get(stage) if first_layer == 0 else None
+        ends_forward = kind == "F" and last_layer == last_index
+        objective_bytes = self.objective_bytes.get(stage) if ends_forward else None
         cache_key = (
             segment_layers,
             kind,
@@ -234,6 +243,7 @@ class MemoryTracker:
             skips_recompute,
             early_input,
             retained_output,
+            objective_bytes,
         )
         memory_change = self.effect_cache.get(cache_key)
         if memory_change is None:
@@ -254,6 +264,8 @@ class MemoryTracker:
                     _retained_output_entry(layer_memories[0].layer, retained_output),
                     *layer_memories,
                 )
+            if objective_bytes:
+                layer_memories = (*layer_memories, _objective_entry(layers[-1], objective_bytes))
             memory_change = compute_pass_memory_change(
                 layer_memories, kind, self.workspaces, has_separate_wgrads=has_separate_wgrads
             )
@@ -282,6 +294,12 @@ def _retained_output_entry(layer: Layer, size: Bytes) -> LayerWithMemory:
     """Model a stage output that stays allocated as an extra layer before the first one."""
     memory = LayerMemory(size, 0.0, 0.0, 0.0, 0.0, 0.0)  # only `saved`
     return LayerWithMemory(replace(layer, name="output"), memory)
+
+
+def _objective_entry(layer: Layer, size: Bytes) -> LayerWithMemory:
+    """Model the reference model and the loss as an extra layer that saves nothing."""
+    memory = LayerMemory(0.0, 0.0, 0.0, 0.0, 0.0, 0.0, forward_peak=size)
+    return LayerWithMemory(replace(layer, name=OBJECTIVE_LAYER), memory)
 
 
 def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:

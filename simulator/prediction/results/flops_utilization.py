@@ -14,6 +14,7 @@ from rehearsal.models.attention_softmax import MaskedSoftmax
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
+from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -22,8 +23,16 @@ from rehearsal.simulator.lowering.layers.recompute_early_stop import (
     operators_until_early_stop,
     uses_early_stop,
 )
+from rehearsal.simulator.lowering.library_parallelism import without_unused_input_gradient
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.objectives import (
+    Role,
+    runs_reference_in_step,
+    sequences_per_sample,
+)
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
@@ -59,18 +68,49 @@ def peak_flop_rate(job: ScheduledPlan) -> float:
 
 
 def model_flop(job: ScheduledPlan) -> Flop:
-    """Return the model FLOP of one step, excluding padding."""
-    if job.resolved.batch.mean_length is None:
-        return job.resolved.batch.global_ * _sample_flop(job.model)
-    token_fraction, attention_fraction = non_padding_work_fractions(job.resolved)
-    shard = ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
-    return job.resolved.batch.global_ * sum(
+    """Return the model FLOP of one step, with a reference model's and without padding."""
+    plan = job.resolved
+    flop = training_flop(plan)
+    if runs_reference_in_step(plan.training):
+        flop += forward_flop(plan, "reference")
+    return _num_sequences(plan) * flop
+
+
+def training_flop(plan: ResolvedPlan) -> Flop:
+    """Return the forward and backward FLOP of the trained model for an average sequence."""
+    model = plan.built_model
+    if plan.training.objective != "supervised":
+        model = without_unused_input_gradient(plan, model)
+    elif plan.batch.mean_length is None:
+        return _sample_flop(model)
+    shard = _mean_sequence(plan)
+    return sum(
         count * kernel.flop
-        for layer, count in Counter(job.model.layers).items()
+        for layer, count in model.layer_counts.items()
         for op in layer.operators
         for get_kernels in (op.forward, op.backward_input, op.backward_weight)
         for kernel in get_kernels(shard)
     )
+
+
+def forward_flop(plan: ResolvedPlan, role: Role) -> Flop:
+    """Return the FLOP of one model's forward pass for an average sequence."""
+    shard = _mean_sequence(plan)
+    return sum(
+        count * kernel.flop
+        for layer, count in derive_role_plan(plan, role).built_model.layer_counts.items()
+        for op in layer.operators
+        for kernel in op.forward(shard)
+    )
+
+
+def _mean_sequence(plan: ResolvedPlan) -> ShardSpec:
+    token_fraction, attention_fraction = non_padding_work_fractions(plan)
+    return ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
+
+
+def _num_sequences(plan: ResolvedPlan) -> int:
+    return plan.batch.global_ * sequences_per_sample(plan.training)
 
 
 @lru_cache(maxsize=64)
@@ -121,15 +161,17 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
         for layer, count in layer_counts.items()
     )
     if job.resolved.batch.mean_length is not None:
-        recomputed_flop *= model_flop(job) / (job.resolved.batch.global_ * _sample_flop(job.model))
-    return model_flop(job) + job.resolved.batch.global_ * recomputed_flop
+        recomputed_flop *= training_flop(job.resolved) / _sample_flop(job.model)
+    return model_flop(job) + _num_sequences(job.resolved) * recomputed_flop
 
 
 def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop:
     """Return the FLOP per sample that a layer recomputes in its backward pass."""
+    shard = ShardSpec(samples=1)
+    if logits := find_tiled_logits(layer):
+        return sum(kernel.flop for kernel in logits.forward(shard))
     if layer.role != "block" or recompute == "none":
         return 0.0
-    shard = ShardSpec(samples=1)
     if recompute in PER_OP_RECOMPUTE_MODES:
         recomputed_ops = [op for op, _ in iter_recomputed_operators(layer, shard, recompute)]
     elif recompute == "selective":

@@ -8,6 +8,7 @@ from dataclasses import fields, replace
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
@@ -82,6 +83,7 @@ def build_prediction(
     tokens_per_sample = (
         job.model.tokens_per_sample * non_padding_work_fractions(plan).token_fraction
     )
+    tokens_per_sample *= sequences_per_sample(plan.training)
     get_peak = compute_once(
         lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
     )

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.node_devices import (
     mean_peak_flops,
     with_smallest_devices,
 )
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
@@ -163,6 +164,7 @@ def _build_run_prediction(
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)
     padded_tokens = plan.batch.global_ * step.job.model.tokens_per_sample
+    padded_tokens *= sequences_per_sample(plan.training)
     fits = memory.total <= device.memory
     peak_ratio = peak_flops(context.cluster.device, plan.training.precision) / mean_peak_flops(plan)
     return replace(

@@ -98,12 +98,14 @@ class UnitSpan(NamedTuple):
     Fields:
         first_layer, last_layer: Inclusive indices within the stage.
         completes_grads: Whether its backward pass completes the unit's gradients.
+        is_reference: Whether the layers are those of the stage's reference model.
     """
 
     unit: ShardingUnit
     first_layer: int
     last_layer: int
     completes_grads: bool = True
+    is_reference: bool = False
 
 
 def get_unit_spans(

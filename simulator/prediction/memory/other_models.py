@@ -1,0 +1,142 @@
+"""The memory of a reference model or teacher, and of forward passes without gradients.
+
+Such a pass saves nothing, so it needs only the tensors of its largest operator and, under FSDP, its
+all-gathered units. TRL runs the reference after the policy's forward pass, while the policy's
+activations and logits are live.
+
+The reference is sharded like the policy under TP, PP, EP and ZeRO-3, and is otherwise replicated.
+
+Limits: trainers that score the whole batch before the policy runs need less. TRL under FSDP2 wraps
+the reference as a single unit, and needs more; the report says how much.
+
+Source: TRL 1.20.0, `DPOTrainer._compute_loss`, `prepare_deepspeed` and `prepare_fsdp`.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.cache import get_role_stages
+from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.objectives import (
+    has_reference,
+    reference_shares_weights,
+    runs_reference_in_step,
+)
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.memory.layer_memory import activation_grad_bytes
+from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup, objective_loss_bytes
+from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
+from rehearsal.topologies.units import Bytes
+
+_LIVE_HIDDEN_STATES = 4
+"""The embeddings, the block's input, the residual stream and the normalized input."""
+
+
+def reference_weight_bytes(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], rank: int
+) -> Bytes:
+    """Return the bytes of the reference's own weights on one GPU of a pipeline rank."""
+    training = plan.training
+    is_shared = reference_shares_weights(plan.model, training)
+    if not has_reference(training) or is_shared or training.offload_parameters:
+        return 0.0
+    _, reference_stages = get_role_stages(plan, stages, "reference")
+    rank_stages = tuple(lowered for lowered in reference_stages if rank in lowered.ranks)
+    sharding, num_params = get_sharding_config(plan), 0.0
+    for zero_stage, (total, experts) in count_params_by_zero_stage(rank_stages).items():
+        if sharding and zero_stage == 3:
+            num_params += (total - experts) / sharding.num_shards
+            num_params += experts / sharding.num_expert_shards
+        else:
+            num_params += total
+    return num_params * get_dtype_bytes("fp32" if _is_cast(plan) else training.precision)
+
+
+def _is_cast(plan: ResolvedPlan) -> bool:
+    """Return whether the reference is loaded in fp32, as the policy is, and runs under autocast."""
+    training = plan.training
+    is_fp32 = training.parameter_precision == "fp32" and plan.model.adapter_rank is None
+    return training.autocast and is_fp32 and get_dtype_bytes(training.precision) < 4
+
+
+def objective_bytes_by_stage(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
+) -> dict[int, Bytes]:
+    """Return what the reference and the loss add to the saved activations of a forward pass."""
+    if plan.training.objective == "supervised":
+        return {}
+    reference_bytes = [0.0] * len(stages)
+    if runs_reference_in_step(plan.training):
+        reference_plan, reference_stages = get_role_stages(plan, stages, "reference")
+        is_shared = reference_shares_weights(plan.model, plan.training)
+        for index, snapshot in enumerate(forward_only_peaks(reference_plan, reference_stages)):
+            # Shared weights use the policy's all-gather buffers.
+            reference_bytes[index] = snapshot.working + (0.0 if is_shared else snapshot.buffers)
+    head = stages[-1].stage.layers[-1]
+    held_bytes, peak_bytes = objective_loss_bytes(
+        head, build_shard_spec(plan), get_loss_setup(plan)
+    )
+    reference_bytes[-1] = held_bytes + max(peak_bytes, reference_bytes[-1])
+    return dict(enumerate(reference_bytes))
+
+
+def forward_only_peaks(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
+) -> list[MemorySnapshot]:
+    """Return each stage's transient memory at the peak of a forward pass without gradients."""
+    shard = build_shard_spec(plan)
+    layers = {layer for lowered in stages for layer in lowered.stage.layers}
+    working = {layer: _forward_only_bytes(plan, layer, shard) for layer in layers}
+    peaks = []
+    for lowered in stages:
+        buffers = _gathered_bytes_by_layer(plan, lowered)
+        snapshots = (
+            MemorySnapshot(working=working[layer], buffers=size, layer=layer.name)
+            for layer, size in dict.fromkeys(zip(lowered.stage.layers, buffers, strict=True))
+        )
+        peaks.append(max(snapshots, key=lambda snapshot: snapshot.total, default=MemorySnapshot()))
+    return peaks
+
+
+def _forward_only_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the tensors that are live while a layer's largest operator runs."""
+    shape = plan.built_model.shape
+    assert shape is not None
+    shard = apply_layer_overrides(plan.parallelism, layer, shard)
+    stream_bytes = 4.0 if shape.kernels == "huggingface-autocast" else shard.dtype_bytes
+    hidden_bytes = stream_bytes * shard.samples * shape.sequence_length * shape.hidden
+    hidden_bytes /= shard.sp_size
+    if layer.role == "head":
+        return hidden_bytes + objective_loss_bytes(layer, shard, get_loss_setup(plan))[1]
+    cp_method = resolve_layer_settings(plan.parallelism, layer).context_method
+    # An operator's inputs and outputs are as large as their gradients.
+    return _LIVE_HIDDEN_STATES * hidden_bytes + max(
+        activation_grad_bytes(operator, operator_shard, cp_method)
+        for operator, operator_shard in iter_operator_shards(layer, shard)
+    )
+
+
+def _gathered_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:
+    """Return the unsharded weights while each layer runs: the root, its unit and the next."""
+    sharding, layers = get_sharding_config(plan), lowered.stage.layers
+    if sharding is None or sharding.zero_stage < 3:
+        is_copied = plan.training.offload_parameters
+        return [2 * weight_shard_bytes(plan, layer) if is_copied else 0.0 for layer in layers]
+    spans = get_unit_spans(plan, sharding, (lowered,))[lowered.stage.index]
+    root = next((span.unit.num_gathered_params for span in spans if span.unit.is_root), 0.0)
+    sizes = [0.0 if span.unit.is_root else span.unit.num_gathered_params for span in spans]
+    gathered = []
+    for index, span in enumerate(spans):
+        num_params = root + sum(sizes[index : index + 1 + sharding.prefetch])
+        num_layers = span.last_layer + 1 - span.first_layer
+        gathered += [sharding.param_dtype_bytes * num_params] * num_layers
+    return gathered

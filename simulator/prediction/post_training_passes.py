@@ -1,0 +1,129 @@
+"""Time and peak memory of the trainer's phases in RL: scoring passes and updates.
+
+Every function takes the plan of one policy update. A scoring pass computes log-probabilities or
+values without gradients. It is lowered like a training step, from the forward passes of the plan's
+schedule. All models stay on the trainer's GPUs throughout.
+
+Limits: scoring uses the micro-batch size of the update, and the critic the layout of the policy.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.simulator.lowering.cache import get_role_stages
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
+from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.prediction.memory.other_models import forward_only_peaks
+from rehearsal.simulator.prediction.memory.peak import find_step_peak, rank_state_bytes
+from rehearsal.simulator.prediction.results.timed_step import run_ops, time_step
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, lower_and_time, partition_plan
+from rehearsal.topologies.units import Count, Seconds
+
+
+def scoring_roles(plan: ResolvedPlan) -> tuple[Role, ...]:
+    """Return the models that score each batch of responses before the updates."""
+    policy, *critic = trained_roles(plan)
+    return (policy, "reference", *critic) if has_reference(plan.training) else (policy, *critic)
+
+
+def trained_roles(plan: ResolvedPlan) -> tuple[Role, ...]:
+    """Return the models that are updated."""
+    return ("policy", "critic") if plan.training.objective == "ppo" else ("policy",)
+
+
+def time_scoring_pass(plan: ResolvedPlan, role: Role, num_sequences: Count) -> Seconds:
+    """Return the time of one model's forward pass over `num_sequences`, across all replicas.
+
+    The policy also computes the entropy. Two short passes are simulated, and a longer one is
+    extrapolated from them.
+    """
+    job, pp_size = _partition_role(plan, role), plan.parallelism.pipeline
+    per_microbatch = plan.batch.micro * plan.parallelism.data * sequences_per_sample(plan.training)
+    num_microbatches = max(num_sequences / per_microbatch, 1.0)
+    # Every schedule accepts a multiple of twice the pipeline's depth.
+    round_size = 2 * pp_size if pp_size > 1 else 1
+    short_time = _time_forward_passes(job, round_size)
+    if num_microbatches == round_size:
+        return short_time
+    round_time = _time_forward_passes(job, 2 * round_size) - short_time
+    return short_time + (num_microbatches / round_size - 1) * round_time
+
+
+def _time_forward_passes(job: ScheduledPlan, num_microbatches: int) -> Seconds:
+    schedule = build_plan_schedule(job.resolved, num_microbatches=num_microbatches)
+    forwards = tuple(tuple(action for action in rank if action.kind == "F") for rank in schedule)
+    return max(run_ops(lower_and_time(job.with_schedule(forwards))).times.end)
+
+
+def time_update(plan: ResolvedPlan, role: Role) -> Seconds:
+    """Return the time of one optimizer step of the policy or the critic."""
+    job = partition_plan(plan) if role == "policy" else _partition_role(plan, role)
+    return time_step(job).step_time
+
+
+def scoring_peak(plan: ResolvedPlan, role: Role) -> PeakMemory:
+    """Return the peak GPU memory of one model's scoring pass, with all resident model states."""
+    policy, job = partition_plan(plan), _partition_role(plan, role)
+    snapshots, profile = forward_only_peaks(job.resolved, job.stages), plan.profile
+    states = [_idle_state_bytes(policy, rank) for rank in range(plan.parallelism.pipeline)]
+    rank, snapshot = max(
+        (
+            (rank, snapshot)
+            for lowered, snapshot in zip(job.stages, snapshots, strict=True)
+            for rank in lowered.ranks
+        ),
+        key=lambda candidate: sum(states[candidate[0]]) + candidate[1].total,
+    )
+    working, buffers = (profile.transient_scale * x for x in (snapshot.working, snapshot.buffers))
+    breakdown = MemoryBreakdown(
+        **states[rank]._asdict(),
+        activations=0.0,
+        working=working,
+        workspace=0.0,
+        buffers=buffers,
+        allocator=profile.allocator_share * (sum(states[rank]) + working + buffers),
+        overhead=profile.device_overhead,
+    )
+    return PeakMemory(breakdown, rank, f"forward pass of the {role} ({snapshot.layer})")
+
+
+def update_peak(plan: ResolvedPlan, role: Role) -> PeakMemory:
+    """Return the peak GPU memory of the policy's or the critic's update, with all model states."""
+    policy = partition_plan(plan)
+    if role == "policy":
+        return find_step_peak(policy)
+    critic = _partition_role(plan, role)
+    own, rank, location = find_step_peak(critic)
+    all_states, own_states = rank_state_bytes(policy, rank), rank_state_bytes(critic, rank)
+    weights, gradients, optimizer = (a - b for a, b in zip(all_states, own_states, strict=True))
+    gradients *= not frees_gradients(plan)
+    breakdown = replace(
+        own,
+        weights=own.weights + weights,
+        gradients=own.gradients + gradients,
+        optimizer=own.optimizer + optimizer,
+        allocator=own.allocator + plan.profile.allocator_share * (weights + gradients + optimizer),
+    )
+    return PeakMemory(breakdown, rank, f"critic's {location}")
+
+
+def resident_bytes(plan: ResolvedPlan) -> ModelStateBytes:
+    """Return the states of all models that the fullest GPU holds between updates."""
+    job = partition_plan(plan)
+    return max((_idle_state_bytes(job, rank) for rank in range(plan.parallelism.pipeline)), key=sum)
+
+
+def _idle_state_bytes(job: ScheduledPlan, rank: int) -> ModelStateBytes:
+    states = rank_state_bytes(job, rank)
+    return states._replace(gradients=0.0) if frees_gradients(job.resolved) else states
+
+
+def _partition_role(plan: ResolvedPlan, role: Role) -> ScheduledPlan:
+    policy = partition_plan(plan)
+    role_plan, stages = get_role_stages(plan, policy.stages, role)
+    return ScheduledPlan(role_plan, policy.cost_model, stages, ())
