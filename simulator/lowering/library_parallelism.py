@@ -16,7 +16,7 @@ from rehearsal.topologies.units import Bytes, parse_quantity
 
 _MIB = parse_quantity("1 MiB", "B")
 _DDP_DEFAULT_BUCKET_MIB = 25
-_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger"})
+_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 _TORCHTITAN_0_2 = frozenset({"torchtitan", "torchtitan-compiled"})
 _WITHOUT_DTENSOR = frozenset({"deepspeed", "internevo", "llm-foundry", "fms-fsdp", "maxtext"})
 """Libraries that may count as native PyTorch, but have FSDP1 or sharding code of their own."""

@@ -175,7 +175,12 @@ class TrainingSection(Section):
     optimizer: Optimizer = Field(
         default="adam",
         description="Optimizer. It determines the size of the optimizer state and the"
-        " memory traffic of the optimizer step.",
+        " memory traffic of the optimizer step. `adam-bf16` keeps both moments in bf16.",
+    )
+    ema: bool = Field(
+        default=False,
+        description="Whether each step updates an exponential moving average (EMA) of the"
+        " trainable weights: a copy in their dtype, which is sharded only as they are.",
     )
     offload: bool = Field(
         default=False,
