@@ -28,7 +28,7 @@ from bench_utils import (
     time_process,
 )
 
-from rehearsal.simulator.analyses.scaling.sweep import scale
+from rehearsal.simulator.analyses.scaling import scale
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine

@@ -21,18 +21,19 @@ if TYPE_CHECKING:
     from rehearsal.calibration.capture.capturing import Capture, capture
     from rehearsal.calibration.from_run.calibrate_runs import calibrate
     from rehearsal.calibration.from_run.result import Calibration
+    from rehearsal.calibration.from_run.trace_diagnosis import compare_trace
     from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
     from rehearsal.simulator.analyses.comparing import Comparison, compare
     from rehearsal.simulator.analyses.learning import learn
     from rehearsal.simulator.analyses.scaling import Scaling, scale
     from rehearsal.simulator.analyses.search import Search, search
-    from rehearsal.simulator.analyses.traces import compare_trace
     from rehearsal.simulator.api import Result, simulate
     from rehearsal.simulator.errors import PlanError, RehearsalError
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank
     from rehearsal.simulator.interop.importing import import_plan
     from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
+    from rehearsal.simulator.output.reporting.catalogue_listing import catalog
     from rehearsal.simulator.planning.plan import Plan
 else:
     _MODULE_BY_NAME = {
@@ -47,8 +48,9 @@ else:
         "Search": "rehearsal.simulator.analyses.search",
         "calibrate": "rehearsal.calibration.from_run.calibrate_runs",
         "capture": "rehearsal.calibration.capture.capturing",
+        "catalog": "rehearsal.simulator.output.reporting.catalogue_listing",
         "compare": "rehearsal.simulator.analyses.comparing",
-        "compare_trace": "rehearsal.simulator.analyses.traces",
+        "compare_trace": "rehearsal.calibration.from_run.trace_diagnosis",
         "export_one_rank": "rehearsal.simulator.interop.exporting.one_rank",
         "export_plan": "rehearsal.simulator.interop.exporting",
         "import_plan": "rehearsal.simulator.interop.importing",
@@ -86,6 +88,7 @@ __all__ = [
     "Search",
     "calibrate",
     "capture",
+    "catalog",
     "compare",
     "compare_trace",
     "export_one_rank",

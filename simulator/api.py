@@ -1,27 +1,38 @@
 """The public entry point: `simulate(plan) -> Result`."""
 
+# ruff: noqa: PLC0415 - matplotlib is heavy, and optional parts load only when asked for
+
 from __future__ import annotations
 
 from dataclasses import fields
 from functools import partial
-from html import escape
-from os import PathLike
-from typing import TYPE_CHECKING, Any
+from os import PathLike, fspath
+from typing import TYPE_CHECKING, Any, overload
 
+from typing_extensions import override
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
+from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+    from rehearsal.simulator.output.reporting.benchmark_prediction import BenchmarkPrediction
 
 _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 
@@ -29,7 +40,7 @@ _PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 class Result(Unread, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
-    __slots__ = ("_unread",)  # required by `Unread`
+    __slots__ = ("_trials", "_unread")  # `Unread` requires the second
 
     @property
     def notes(self) -> list[str]:
@@ -38,22 +49,66 @@ class Result(Unread, Prediction):
         notes = plan_notes(get_resolved_plan(self), self.engine, seed)
         return [*notes, *plausibility_warnings(self)]
 
+    @property
+    def trials(self) -> dict[str, Any] | None:
+        """Median, 5th and 95th percentile of each figure over the trials; None without `trials`."""
+        return getattr(self, "_trials", None)
+
+    def text(self, *, explain: bool = False, sources: bool = False) -> str:
+        """Return the report that `simulate` prints.
+
+        Args:
+            explain: add the critical path, and how each operation on it was estimated.
+            sources: add the sources of the hardware and calibration constants.
+        """
+        sections = format_optional_sections(self, explain=explain, sources=sources)
+        return "\n\n".join(
+            filter(None, [text_report(self), *sections.values(), _format_trials(self)])
+        )
+
+    @override
+    def to_json(self) -> dict[str, Any]:
+        """Return the object that `--json` prints, in SI base units, without `notes`."""
+        trials = {"replicas": self.trials} if self.trials else {}
+        return super().to_json() | guesses_to_json(self) | trials
+
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
         """Plot the step time and memory breakdown, and save it to `path` if given.
 
         Raises:
             UnknownFormat: `path` does not end in `.svg` or `.png`.
         """
-        from rehearsal.simulator.output.plot import plot_breakdown  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.output.plot import plot_breakdown
 
         return plot_breakdown(self, path)
+
+    def plot_network(self, path: str | PathLike[str] | None = None) -> Figure:
+        """Plot the network topology with the load on each link, and save it to `path` if given.
+
+        Raises:
+            NoNetwork: the plan has no topology graph.
+        """
+        from rehearsal.simulator.output.plot import plot_network
+        from rehearsal.simulator.prediction.results.links import utilization
+
+        link_utilization = utilization(self) if self.routed else None
+        if self.run is not None and self.run.link_usage is not None:
+            link_utilization = self.run.link_usage.utilization
+        seed = int(self.provenance["seed"])
+        return plot_network(self.plan, path, utilization=link_utilization, seed=seed)
+
+    def save_trace(self, path: str | PathLike[str]) -> None:
+        """Save the timeline as a Chrome trace for Perfetto, gzipped if `path` ends in `.gz`."""
+        from rehearsal.simulator.output.reporting.chrome_trace import write_trace
+
+        write_trace(self, fspath(path))
 
     def to_html(self, path: str | PathLike[str] | None = None) -> str:
         """Return a self-contained HTML report, and save it to `path` if given.
 
         The sensitivity chart and the sliders simulate up to 100 variants of the plan.
         """
-        from rehearsal.simulator.output.page import render_page  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.output.page import render_page
 
         html = render_page(self)
         if path is not None:
@@ -69,52 +124,129 @@ class Result(Unread, Prediction):
         return to_data_frame([row.to_json() for row in self.messages[0]])
 
     def _repr_html_(self) -> str:
-        """Render the text report in a notebook."""
-        return f"<pre>{escape(text_report(self))}</pre>"
+        """Render the summary of the HTML report in a notebook."""
+        from rehearsal.simulator.output.page.notebook_summary import render_summary
+
+        notes = plan_notes(get_resolved_plan(self), self.engine, int(self.provenance["seed"]))
+        return render_summary(self, text_report(self), notes, _format_trials(self))
 
 
-def simulate(  # noqa: PLR0913 - public API
-    plan: Plan | str | PathLike[str],
+@overload
+def simulate(
+    plan: Plan,
     *,
+    overrides: Overrides | None = None,
     engine: Engine = "event",
     seed: int = 0,
+    trials: int | None = None,
     is_folded: bool = True,
     is_expanded: bool = False,
     profile: Profile | None = None,
-) -> Result:
+) -> Result: ...
+
+
+@overload
+def simulate(
+    plan: PlanSource,
+    *,
+    overrides: Overrides | None = None,
+    engine: Engine = "event",
+    seed: int = 0,
+    trials: int | None = None,
+    is_folded: bool = True,
+    is_expanded: bool = False,
+    profile: Profile | None = None,
+) -> Result | Any: ...
+
+
+def simulate(  # noqa: PLR0913 - public API
+    plan: PlanSource,
+    *,
+    overrides: Overrides | None = None,
+    engine: Engine = "event",
+    seed: int = 0,
+    trials: int | None = None,
+    is_folded: bool = True,
+    is_expanded: bool = False,
+    profile: Profile | None = None,
+) -> Result | BenchmarkPrediction:
     """Predict the time, throughput and peak memory of one training step.
 
+    A file or dict with `[collective]` or `[similarity_search]` gives a `BenchmarkPrediction`.
+
     Args:
-        plan: a `Plan`, or the path of a plan file.
+        plan: a `Plan`, the path of a plan file, or a dict of the arguments of `Plan(...)`.
+        overrides: values by key, as for `Plan.replace`, or `KEY=VALUE` strings as for `--set`.
         engine: `event` for the discrete-event simulator, or `analytical` for the
             critical-path model, which ignores link contention.
         seed: random seed, for ECMP hashing, jitter and pauses.
+        trials: number of Monte Carlo trials, each with its own seed; see `Result.trials`.
         is_folded: simulate one representative of each group of identical ranks.
         is_expanded: on a topology graph, simulate each point-to-point message of a
             collective separately. Slow; meant for checking the collective model.
         profile: calibration constants. Default: the plan's or the device's profile.
 
     Raises:
+        PlanError: the plan is invalid.
         ValueError: the engine is unknown.
         DeadlockError: the pipeline schedule deadlocks.
     """
-    prediction = predict(
-        plan if isinstance(plan, Plan) else Plan.load(plan),
-        engine=engine,
-        seed=to_builtin_types(seed),
-        is_folded=is_folded,
-        is_expanded=is_expanded,
-        profile=profile,
-    )
-    return wrap_prediction(prediction)
+    loaded_plan, (seed, trials) = to_any_plan(plan, overrides), to_builtin_types((seed, trials))
+    if not isinstance(loaded_plan, Plan):
+        from rehearsal.simulator.output.reporting.benchmark_prediction import predict_benchmark
+
+        if trials is not None or profile is not None:
+            name = "profile" if trials is None else "trials"
+            raise PlanError([PlanIssue(name, "requires a training plan")], "the request")
+        return predict_benchmark(loaded_plan, seed)
+    options: dict[str, Any] = {"engine": engine, "is_folded": is_folded, "is_expanded": is_expanded}
+    if trials is not None:
+        from rehearsal.simulator.prediction.trials import check_num_trials
+
+        check_num_trials(loaded_plan, trials, "trials")
+    with show_elapsed_time("simulating"):
+        prediction = predict(loaded_plan, seed=seed, profile=profile, **options)
+    return wrap_prediction(prediction, trials, options)
 
 
-def wrap_prediction(prediction: Prediction) -> Result:
-    """Add plots, tables and HTML output to a prediction."""
+def wrap_prediction(
+    prediction: Prediction, num_trials: int | None = None, options: dict[str, Any] | None = None
+) -> Result:
+    """Add plots, tables and HTML output to a prediction, and run its further trials.
+
+    `options` are the keyword arguments of `predict` for those trials.
+    """
+    trials = None
+    if num_trials:
+        from rehearsal.simulator.prediction.trials import summarize_monte_carlo
+
+        seed = int(prediction.provenance["seed"])
+        trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
     # Fields are forwarded on first access, because most are computed lazily.
-    return Result.made(
-        {}, {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
-    )
+    getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
+    return Result.made({"_trials": trials}, getters)
+
+
+def format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:
+    """Return the texts for `explain` and `sources`, by option name."""
+    texts = {}
+    if explain:
+        from rehearsal.simulator.output.reporting.critical_path import format_critical_path
+
+        texts["explain"] = format_critical_path(result)
+    if sources:
+        from rehearsal.simulator.output.reporting.citations import format_sources
+
+        texts["sources"] = format_sources(result)
+    return texts
+
+
+def _format_trials(result: Result) -> str:
+    if not result.trials:
+        return ""
+    from rehearsal.simulator.prediction.results.trial_statistics import format_trial_summary
+
+    return format_trial_summary(result.trials)
 
 
 def _get_field(prediction: Prediction, name: str, _: Result) -> Any:

@@ -21,7 +21,7 @@ A `PlanError` carries every `PlanIssue` found, so that all can be fixed at once.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from typing_extensions import override
@@ -48,6 +48,7 @@ class PlanIssue:
             the value came from the file.
         related_keys: If `key` is unset, the error is located at the first of these keys that is set
             on the command line or in the file.
+        shown_key: The spelling of `key` in the message, if it differs.
     """
 
     key: str
@@ -57,14 +58,16 @@ class PlanIssue:
     column: int | None = None
     override: str = ""
     related_keys: tuple[str, ...] = ()
+    shown_key: str = field(default="", compare=False)
 
     def format(self, source: str = "") -> str:
         """Format the error as `source:line:column: key: problem; hint`."""
         location = self.override
         if not location and source and source not in _NON_FILE_SOURCES:
             location = f"{source}:{self.line or 1}:{self.column or 1}"
-        is_key_in_location = self.override.partition("=")[0].endswith(f" {self.key}")
-        subject = "" if is_key_in_location else self.key
+        key = self.shown_key or self.key
+        is_key_in_location = self.override.partition("=")[0].endswith(f" {key}")
+        subject = "" if is_key_in_location else key
         message = f"{self.problem}; {self.hint}" if self.hint else self.problem
         return ": ".join(part for part in (location, subject, message) if part)
 

@@ -31,8 +31,9 @@ from rehearsal.calibration.from_run.stored_runs import (
 )
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     get_calibration_runs,
     site_variances,
@@ -52,9 +53,10 @@ _ERROR_SOURCE = "the request"
 
 
 def calibrate(
-    runs: Iterable[tuple[Plan | str | os.PathLike[str], MeasurementSource]],
+    runs: Iterable[tuple[PlanSource, MeasurementSource]],
     *,
-    target: Plan | None = None,
+    overrides: Overrides | None = None,
+    target: PlanSource | None = None,
     trust_runs: bool = False,
     num_steps: int | None = None,
 ) -> Calibration:
@@ -64,10 +66,11 @@ def calibrate(
     are fitted again with the new ones; a new run replaces an old one of the same plan.
 
     Args:
-        runs: pairs of a plan, or its path, and a measurement: a step time in seconds,
+        runs: pairs of a plan and a measurement: a step time in seconds,
             a text such as `"4.1 s"` or `"4.1 s, 62 GiB"`, or the path of a training
             log, a profiler trace, a folder of traces, or the JSON of `simulate run`
             or of a one-rank job.
+        overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
             the plan of a one-rank job, or else the largest run on 32 times the nodes.
         trust_runs: rule out faults of these runs, such as a stalled data loader,
@@ -81,10 +84,9 @@ def calibrate(
     >>> calibrate([("plan.toml", "4.1 s")]).save("site.toml")  # doctest: +SKIP
     """
     plans_and_sources = [
-        (check_and_resolve(plan if isinstance(plan, Plan) else Plan.load(plan)), source)
-        for plan, source in runs
+        (check_and_resolve(to_plan(plan, overrides)), source) for plan, source in runs
     ]
-    resolved_target = check_and_resolve(target) if target else None
+    resolved_target = None if target is None else check_and_resolve(to_plan(target))
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
     new_runs, notes = [], []
     for plan, source in plans_and_sources:

@@ -25,13 +25,21 @@ def get_run(point: SweepPoint) -> RunFigures | None:
 
 
 def build_verdict_columns(metrics: PointMetrics | None, *, has_run: bool) -> dict[str, Any]:
-    """Return the columns that end every row: the memory verdict and, with `[run]`, its figures."""
+    """Return the columns that end every row: verdicts, the figures of `[run]`, and the noise."""
     columns: dict[str, Any] = {
         "fits": metrics and metrics.memory_verdict,
         "has_measured_rates": metrics and metrics.has_measured_rates,
     }
     run = (metrics and metrics.run) or RunFigures()
-    return columns | run._asdict() if has_run else columns
+    columns |= run._asdict() if has_run else {}
+    return columns | {"standard_error_s": metrics and metrics.standard_error_s}
+
+
+def format_standard_error(metrics: PointMetrics | None) -> str:
+    """Format the standard error as a share of the step time; empty if it was not estimated."""
+    if metrics is None or metrics.standard_error_s is None:
+        return ""
+    return f"{metrics.standard_error_s / metrics.step_time_s:.1%}"
 
 
 def format_run_cells(metrics: PointMetrics, *, energy: bool = False) -> dict[str, str]:

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -19,20 +19,9 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
 # Spelled out here so that `--help` need not import the catalogues.
-_CATEGORIES = {
-    "models": "model presets, for model.name",
-    "devices": "GPUs and other accelerators, for cluster.device",
-    "links": "interconnects, for cluster.fabric and cluster.network.link",
-    "topologies": "topologies, for cluster.network.topology and cluster.node.topology",
-    "schemes": "data-parallel synchronization, for synchronization.scheme",
-    "profiles": "calibration profiles, for cluster.profile",
-    "regions": "grid carbon intensity, for run.region",
-}
-
-# Columns that are too wide for a terminal or redundant; --json has them.
-_JSON_ONLY_COLUMNS = frozenset(
-    {"source", "topology", "parameters", "bisection is"}
-    | {"memory_bytes", "memory_bandwidth_bytes_per_s", "peak_flop_per_s", "power_w"}
+_CATEGORIES = (
+    *("models", "devices", "links", "topologies", "schemes", "profiles", "regions"),
+    *("examples", "keys"),
 )
 
 
@@ -89,48 +78,16 @@ def schema(markdown: bool) -> None:
 
 
 @click.command(name="list")
-@click.argument("kind", type=click.Choice(tuple(_CATEGORIES)), required=False)
+@click.argument("kind", type=click.Choice(_CATEGORIES), required=False)
 @json_option
 def list_(kind: str | None, as_json: bool) -> None:
     """List the built-in models, devices, links and other presets.
 
     Without an argument, list the categories.
     """
-    from rehearsal.simulator.output.reporting.catalogue_listing import (
-        format_catalogue,
-        get_catalogue_rows,
-    )
+    from rehearsal.simulator.output.reporting.catalogue_listing import catalog
 
-    rows = get_catalogue_rows(kind) if kind else _category_rows()
-    kind = kind or "kinds"
     if as_json:
-        print_json({"kind": kind, kind: rows})
+        print_json(catalog(kind).to_json())
     else:
-        display_rows = [_with_parameter_count(row) for row in rows] if kind == "models" else rows
-        click.echo(format_catalogue(display_rows, omit=_JSON_ONLY_COLUMNS))
-
-
-def _with_parameter_count(row: dict[str, Any]) -> dict[str, Any]:
-    """Add a model's parameter count, as in `8.03 B`, after its name."""
-    from rehearsal.topologies.units import format_count
-
-    return {"name": row["name"], "params": format_count(row["parameters"]), **row}
-
-
-def _category_rows() -> list[dict[str, Any]]:
-    """Return the name, entry count and description of each `simulate list` category."""
-    from typing import get_args
-
-    from rehearsal.simulator.output.reporting.catalogue_listing import get_catalogue_rows
-    from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
-
-    # Count topologies by name, since building their rows takes a second.
-    num_topologies = len(get_args(Topology)) + len(get_args(NodeTopology))
-    return [
-        {
-            "name": kind,
-            "entries": num_topologies if kind == "topologies" else len(get_catalogue_rows(kind)),
-            "holds": description,
-        }
-        for kind, description in _CATEGORIES.items()
-    ]
+        click.echo(catalog(kind).text())

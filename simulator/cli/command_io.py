@@ -24,22 +24,9 @@ if TYPE_CHECKING:
 
 def load_plan(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | SimilaritySearchPlan:
     """Load a plan of any kind and apply the `--set` overrides."""
-    from rehearsal.simulator.planning.text.overrides import parse_override
-    from rehearsal.simulator.planning.text.parser import load_toml
+    from rehearsal.simulator.prediction.any_plan import to_any_plan
 
-    overrides = [parse_override(change) for change in changes]
-    text, content = load_toml(path)
-    if "collective" in content:
-        from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-
-        return CollectivePlan.from_text(text, content, path, overrides)
-    if "similarity_search" in content:
-        from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-
-        return SimilaritySearchPlan.from_text(text, content, path, overrides)
-    from rehearsal.simulator.planning.plan import Plan
-
-    return Plan.from_text(text, content, path, overrides)
+    return to_any_plan(path, changes)
 
 
 def load_training_plan(path: str, changes: Sequence[str], command: str) -> Plan:

@@ -6,10 +6,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,19 +21,17 @@ from rehearsal.simulator.cli.command_io import (
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
+    check_output_paths,
     debug_option,
     engine_option,
     json_option,
     set_option,
 )
-from rehearsal.simulator.errors import PlanError
 
 if TYPE_CHECKING:
+    from rehearsal.simulator.analyses.comparing import Comparison
     from rehearsal.simulator.analyses.traces import TraceComparison
-    from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.results.prediction import Engine
-
-_ONE_RANK_NOTE = "one rank ran alone, but the prediction includes communication and bubbles"
 
 
 @click.command()
@@ -47,9 +44,8 @@ _ONE_RANK_NOTE = "one rank ran alone, but the prediction includes communication 
     type=click.IntRange(min=1),
     help="Number of training steps in the trace, if it has no step markers.",
 )
-@click.option(
-    "--plot", type=OUTPUT_FILE, help="With a trace: save a plot of measured and predicted times."
-)
+@click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the comparison.")
 @debug_option
 @json_option
 def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -58,6 +54,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     changes: Sequence[str],
     engine: Engine,
     steps: int | None,
+    csv: Path | None,
     plot: Path | None,
     as_json: bool,
 ) -> None:
@@ -71,95 +68,43 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     explain a difference. A profiler trace gives the time per kernel class, and a
     directory with one trace per rank also separates waiting from transfer.
     """
+    check_plot_path(plot)
+    check_output_paths(filter(None, (first, second)), csv, plot)
+    comparison: Comparison | TraceComparison
     if second is not None and is_trace(second):
         plan = load_training_plan(first, changes, "compare")
-        check_plot_path(plot)
-        measured = _compare_measurement(plan, second, steps, engine)
-        _print_with_diagnosis(plan, second, measured, as_json=as_json)
-        if plot:
-            with output_file(plot) as file:
-                measured.plot(file)
-        return
-    if steps or plot:
-        raise click.UsageError(f"{'--steps' if steps else '--plot'} requires a trace file")
-    if second is None and not changes:
+        # Imported by name, because `calibration` is a layer above `simulator`.
+        compare_trace = import_module(
+            "rehearsal.calibration.from_run.trace_diagnosis"
+        ).compare_trace
+        comparison = compare_trace(plan, second, num_steps=steps, engine=engine)
+    elif steps:
+        raise click.UsageError("--steps requires a trace file")
+    elif second is None and not changes:
         raise click.UsageError(
             "nothing to compare: pass a second plan, a trace, or --set KEY=VALUE"
         )
-    before = load_training_plan(first, changes if second else (), "compare")
-    after = load_training_plan(second or first, changes, "compare")
-    from rehearsal.simulator.analyses.comparing import compare as compare_plans
+    else:
+        before = load_training_plan(first, changes if second else (), "compare")
+        after = load_training_plan(second or first, changes, "compare")
+        from rehearsal.simulator.analyses.comparing import compare as compare_plans
 
-    comparison = compare_plans(before, after, engine)
+        comparison = compare_plans(before, after, engine)
     if as_json:
         print_json(comparison.to_json())
     else:
-        click.echo(comparison.text())
-
-
-def _compare_measurement(
-    plan: Plan, path: str, steps: int | None, engine: Engine
-) -> TraceComparison:
-    """Compare a plan with a trace, or else with the step time of any log that calibration reads."""
-    from rehearsal.simulator.analyses.traces import TraceComparison, compare_trace
-    from rehearsal.simulator.analyses.traces.traced_step import build_step_without_breakdown
-    from rehearsal.simulator.api import simulate
-    from rehearsal.simulator.prediction.resolve import resolve_plan
-
-    def read_log() -> Any:
-        # Imported by name, because `calibration` is a layer above `simulator`.
-        reader = import_module("rehearsal.calibration.from_run.measurement_reader")
-        return reader.read_measurement(path, resolve_plan(plan))
-
-    try:
-        comparison = compare_trace(plan, path, num_steps=steps, engine=engine)
-    except PlanError as trace_error:
-        try:
-            log = read_log()
-        except PlanError as log_error:
-            contradicts_plan = log_error.faults[0].key not in {"measurement", "trace"}
-            if contradicts_plan or (_is_log(path) and os.path.isfile(path)):  # noqa: PTH113 - Path raises on long names
-                raise
-            raise trace_error from None
-        notes = (*log.notes, *[_ONE_RANK_NOTE] * log.is_one_rank)
-        step = build_step_without_breakdown(log.origin, 1, log.step_time)
-        step = replace(step, is_median=True, notes=notes)
-        executed_plan = log.plan.source if log.plan and not log.is_one_rank else plan
-        return TraceComparison(step, simulate(executed_plan, engine=engine))
-    trace = comparison.trace
-    if not trace.is_median:
-        return comparison
-    # Calibration picks the plan's job from a log of several. Show the time that it diagnoses.
-    try:
-        log = read_log()
-    except PlanError as error:
-        # The comparison itself notes another world size.
-        issues = (issue for issue in error.faults if issue.key != "cluster" or not trace.world_size)
-        notes = tuple("the log " * (issue.key == "measurement") + issue.problem for issue in issues)
-        return replace(comparison, trace=replace(trace, notes=notes))
-    return replace(comparison, trace=replace(trace, step_time_s=log.step_time, notes=log.notes))
-
-
-def _print_with_diagnosis(
-    plan: Plan, path: str, comparison: TraceComparison, *, as_json: bool
-) -> None:
-    """Print a comparison, followed by the causes that calibration would find."""
-    trace, diagnosis = comparison.trace, None
-    # A diagnosis from the total alone could contradict the parts that Rehearsal's own traces show.
-    if trace.is_profiled or trace.compute_s is None:
-        diagnose = import_module("rehearsal.calibration.from_run.diagnosis").diagnose
-        diagnosis = diagnose(plan, path if trace.is_median else trace)
-    if as_json:
-        print_json(comparison.to_json() | (diagnosis.to_json() if diagnosis else {}))
-    else:
-        print_result("\n\n".join(part.text() for part in (comparison, diagnosis) if part))
-
-
-def _is_log(path: str) -> bool:
-    return path.removesuffix(".gz").endswith((".log", ".out", ".txt"))
+        print_result(comparison.text())
+    if csv:
+        with output_file(csv) as file:
+            file.write_text(comparison.to_csv(), encoding="utf-8")
+    if plot:
+        with output_file(plot) as file:
+            comparison.plot(file)
 
 
 def is_trace(path: str) -> bool:
     """Whether a path is a directory or has the extension of a trace or log."""
+    from rehearsal.simulator.analyses.traces.trace_comparison import is_log_path
+
     is_directory = os.path.isdir(path)  # noqa: PTH112 - Path raises on long names
-    return is_directory or _is_log(path) or path.removesuffix(".gz").endswith(".json")
+    return is_directory or is_log_path(path) or path.removesuffix(".gz").endswith(".json")

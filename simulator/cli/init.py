@@ -23,7 +23,9 @@ def init(name: str | None, is_list: bool) -> None:
     if is_list:
         if name:
             raise click.UsageError("--list does not take an example name")
-        click.echo(_format_example_list(examples))
+        from rehearsal.simulator.output.reporting.catalogue_listing import catalog
+
+        click.echo(catalog("examples").text())
         return
     stem = _DEFAULT_EXAMPLE if name is None else name.removesuffix(".toml")
     if stem not in examples:
@@ -41,18 +43,6 @@ def init(name: str | None, is_list: bool) -> None:
         _copy_example_file(file)
     _copy_example_file(examples[stem])
     click.echo(f"next: simulate {plan}", err=True)
-
-
-def _format_example_list(examples: dict[str, Path]) -> str:
-    """List the name and title of each example."""
-    import tomllib
-
-    from rehearsal.simulator.output.reporting.table_formatting import align_columns
-
-    rows = [
-        (name, tomllib.loads(path.read_text("utf-8"))["title"]) for name, path in examples.items()
-    ]
-    return "\n".join(align_columns([("name", "title"), *rows], num_left=2))
 
 
 def _referenced_files(plan: Path) -> list[Path]:

@@ -5,9 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -26,10 +24,6 @@ from rehearsal.simulator.cli.options import (
     set_option,
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
-from rehearsal.simulator.errors import PlanError
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.planning.plan import Plan
 
 _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
 
@@ -117,24 +111,24 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
     Simulated workers compute real gradients of the task, at the step and communication
     times predicted for each plan. The result is loss against simulated time.
     """
+    from rehearsal.simulator.analyses.learning import learn as run_learning
+    from rehearsal.simulator.analyses.learning.learn import vary_scheme
+
     sweep_values = parse_over_options(over)
     loaded_plans = [
         plan
         for path in plans
-        for plan in _scheme_variants(load_training_plan(path, changes, "learn"), schemes)
+        for plan in vary_scheme(load_training_plan(path, changes, "learn"), schemes, "--scheme")
     ]
     check_plot_path(plot)
-    from rehearsal.simulator.analyses.learning import Hyperparameters
-    from rehearsal.simulator.analyses.learning import learn as run_learning
-
-    hyperparameters = Hyperparameters(is_divided=by_staleness, outer_momentum=outer_momentum)
     result = run_learning(
         loaded_plans,
         over=sweep_values,
         problem=problem,
         target=target,
         rates=rates,
-        others=hyperparameters,
+        by_staleness=by_staleness,
+        outer_momentum=outer_momentum,
         batches=batches,
         seed=seed,
     )
@@ -145,27 +139,3 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
     if plot:
         with output_file(plot) as file:
             result.plot(file)
-
-
-def _scheme_variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
-    """Return one variant of `plan` per `--scheme` option; `[plan]` if there is none."""
-    import shlex
-
-    from rehearsal.simulator.planning.text.overrides import parse_override
-
-    variants = []
-    for text in schemes:
-        try:
-            name, *assignments = shlex.split(text)
-        except ValueError:
-            example = "use e.g. --scheme 'local-sgd period=16'"
-            raise click.UsageError(f"--scheme {text!r} does not name a scheme; {example}") from None
-        overrides = [parse_override(assignment, "--scheme") for assignment in assignments]
-        section = {"scheme": name, **{override.key: override.value for override in overrides}}
-        try:
-            variants.append(plan.replace({"title": text, "synchronization": section}))
-        except PlanError as error:
-            option_text = f"--scheme {text}"
-            issues = [replace(issue, override=option_text) for issue in error.faults]
-            raise PlanError(issues, "the command line") from None
-    return variants or [plan]

@@ -81,7 +81,6 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     )
     check_plot_path(plot)
     check_output_paths(plans, csv, plot)
-    from rehearsal.simulator.analyses.scaling import run_study
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
@@ -97,8 +96,8 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
         )
         points = scaling.points
     else:
-        scaling = run_study(
-            loaded_plans, sweep_values, engine, weak=weak, on=on, fresh=fresh, on_progress=autosave
+        scaling = run_sweep(
+            loaded_plans, sweep_values, engine, weak=weak, on=on, fresh=fresh, keep=autosave
         )
         points = tuple(point for plan_scaling in scaling.scalings for point in plan_scaling.points)
     if as_json:

@@ -127,7 +127,6 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     node_counts = None if nodes is None else _parse_node_counts(nodes)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search
-    from rehearsal.simulator.analyses.search import search_hardware
     from rehearsal.simulator.analyses.search.search_input import SearchInput
     from rehearsal.simulator.planning.text.overrides import parse_override
     from rehearsal.simulator.planning.text.parser import TRAINING_PLAN, load_toml
@@ -143,8 +142,9 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     settings = {override.key: override.value for override in overrides}
     result: Search | HardwareSearch
     if sweep_values:
-        result = search_hardware(search_input, sweep_values, objective, **options)
-        settings |= result.best_settings
+        clusters = run_search(search_input, objective, over=sweep_values, **options)
+        settings |= {str(key): value for key, value in clusters.best_settings.items()}
+        result = clusters
     else:
         result = run_search(search_input, objective, **options)
     if as_json:

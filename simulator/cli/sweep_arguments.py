@@ -18,7 +18,7 @@ RANGE_HELP = "4..64 means 4,8,16,32,64 and 4..64:4 means 4,8,12,...,64"
 def parse_over_options(
     over: Sequence[str], *, allow_joined_keys: bool = False
 ) -> dict[Any, list[Any]]:
-    """Return the values of each `--over` option, by key.
+    """Return the values of each `--over` option, by key as written.
 
     Args:
         over: Option values such as `cluster.nodes=4..64`.
@@ -28,19 +28,22 @@ def parse_over_options(
     Raises:
         PlanError: lists every invalid option.
     """
-    from rehearsal.simulator.planning.tables.key_aliases import canonical_key
+    from rehearsal.simulator.planning.tables.short_keys import expand_value_key
 
     values_by_key: dict[Any, list[Any]] = {}
     issues: list[PlanIssue] = []
+    earlier_keys: list[str] = []
     for text in over:
         name, _, values = text.partition("=")
-        keys = tuple(map(canonical_key, name.split("+") if allow_joined_keys else [name]))
+        names = tuple(name.split("+") if allow_joined_keys else [name])
+        keys = tuple(map(expand_value_key, names))
         option_text = f"--over {text}"
-        new_issues = [*_iter_key_issues(keys, values_by_key, option_text)]
+        new_issues = [*_iter_key_issues(keys, earlier_keys, option_text)]
         if not new_issues:
-            new_issues = [*_iter_value_issues(keys, values, option_text)]
+            new_issues = [*_iter_value_issues(names, values, option_text)]
         issues += new_issues
-        key = keys[0] if len(keys) == 1 else keys
+        earlier_keys += keys
+        key = names[0] if len(names) == 1 else names
         values_by_key[key] = [] if new_issues else list(_iter_values(values, len(keys)))
     if issues:
         raise PlanError(issues, "the command line")
@@ -48,18 +51,13 @@ def parse_over_options(
 
 
 def _iter_key_issues(
-    keys: tuple[str, ...], values_by_key: dict[Any, list[Any]], option_text: str
+    keys: tuple[str, ...], earlier_keys: list[str], option_text: str
 ) -> Iterator[PlanIssue]:
-    from rehearsal.simulator.planning.tables.section_registry import plan_keys
+    from rehearsal.simulator.planning.tables.short_keys import is_plan_key
     from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 
-    earlier_keys = [
-        key
-        for key_group in values_by_key
-        for key in ([key_group] if isinstance(key_group, str) else key_group)
-    ]
     for index, key in enumerate(keys):
-        if key not in plan_keys():
+        if not is_plan_key(key):
             yield replace(unknown_dotted_key_issue(key), override=option_text)
         elif key in earlier_keys or key in keys[:index]:
             yield PlanIssue(key, "is given twice", override=option_text)

@@ -95,6 +95,9 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         # The default network is that of `cluster.device`; another may have none.
         nics = {"link": network.link, "adapters_per_node": network.adapters_per_node}
         changes["cluster.network"] = nics
+    elif network and "link" not in network.model_fields_set:
+        changes["cluster.network.link"] = network.link
+        changes["cluster.network.adapters_per_node"] = network.adapters_per_node
     return plan.replace(changes)
 
 

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from pydantic import Field, PrivateAttr
+from typing_extensions import override
 
-from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import key_and_aliases, resolve_aliases
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
-from rehearsal.simulator.planning.tables.section_registry import TEXT_KEYS, plan_keys
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
+from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
     resolve_paths,
     section_files,
     snapshot_files,
 )
+from rehearsal.simulator.planning.text.key_spelling import respell_issues
 from rehearsal.simulator.planning.text.overrides import (
     Override,
+    Overrides,
     attribute_to_overrides,
     overrides_from_mapping,
-    parse_override,
+    to_overrides,
 )
 from rehearsal.simulator.planning.text.parser import (
     PlanKind,
@@ -31,8 +36,10 @@ from rehearsal.simulator.planning.text.parser import (
     locate_issues,
     parse_sections,
 )
+from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.text.toml_writer import drop_empty_arrays
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
 
 
@@ -53,8 +60,27 @@ class PlanFile(SettledSection):
     title: str = Field(default="", description="Title shown in reports.")
     description: str = Field(default="", description="Free-form description of the plan.")
 
+    def __init__(self, /, **arguments: Any) -> None:
+        """Build a plan from tables, or from keys as `replace` takes them.
+
+        Raises:
+            PlanError: with every error.
+
+        >>> Plan(model="llama3-8b", batch={"global": 64}, gpu="h100")  # doctest: +SKIP
+        """
+        # A subclass may declare further fields, which pydantic validates.
+        own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}
+        own_values = {name: arguments.pop(name) for name in own_names & arguments.keys()}
+        tables, overrides = split_arguments(arguments)
+        with ignore_pinned_files(), _describe_errors(tables, overrides):
+            super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
+            self._files = snapshot_files(vars(self))
+
+    # Without this flag, pydantic would call `__init__` to validate a plan inside another model.
+    __init__.__pydantic_base_init__ = True  # type: ignore[attr-defined]
+
     @classmethod
-    def load(cls, path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Self:
+    def load(cls, path: str | os.PathLike[str], overrides: Overrides = ()) -> Self:
         """Load a plan from a TOML file.
 
         Paths in the file are relative to the file's directory. Paths in overrides are
@@ -62,12 +88,12 @@ class PlanFile(SettledSection):
 
         Args:
             path: the TOML file.
-            overrides: `KEY=VALUE` strings as for `--set`, such as `cluster.nodes=4`.
+            overrides: values by key, as for `replace`, or `KEY=VALUE` strings as for `--set`.
 
         Raises:
             PlanError: with every error and its line in the file.
         """
-        parsed_overrides = [parse_override(text) for text in overrides]
+        parsed_overrides = to_overrides(overrides)
         return cls.from_text(*load_toml(path), path, parsed_overrides)
 
     @classmethod
@@ -82,48 +108,64 @@ class PlanFile(SettledSection):
         try:
             with ignore_pinned_files():
                 tables = resolve_paths(resolve_aliases(content), Path(path).parent)
-                return cls._from_tables(tables, requests)
+                return cls._from_tables(tables, requests, content)
         except PlanError as error:
             issues = locate_issues(error.faults, text)
             raise PlanError(issues, os.fspath(path)) from None
 
     @classmethod
-    def from_mapping(
-        cls, mapping: Mapping[str, Any], overrides: Mapping[str, Any] | None = None
-    ) -> Self:
+    def from_mapping(cls, mapping: Mapping[str, Any], overrides: Overrides | None = None) -> Self:
         """Build a plan from nested dictionaries with the same layout as the TOML file.
 
         Args:
             mapping: tables by name; quantities are strings with a unit.
-            overrides: values by dotted key; None removes a key.
+            overrides: values by key, as for `replace`.
 
         Raises:
             PlanError: with every error.
         """
         with ignore_pinned_files():
             tables = to_builtin_types(mapping)
-            return cls._from_tables(tables, overrides_from_mapping(overrides or {}))
+            return cls._from_tables(tables, to_overrides(overrides), tables)
 
     @classmethod
-    def _from_tables(cls, mapping: Mapping[str, Any], overrides: list[Override]) -> Self:
-        sections = parse_sections(mapping, overrides, cls.kind)
-        try:
-            plan = cls(**sections)
-        except PlanError as error:
-            raise PlanError(attribute_to_overrides(overrides, error.faults)) from None
+    def _from_arguments(cls, arguments: Mapping[str, Any], overrides: Overrides | None) -> Self:
+        """Build a plan from a dict of the constructor's arguments."""
+        tables, requests = split_arguments(arguments, overrides)
+        with ignore_pinned_files():
+            return cls._from_tables(tables, requests, tables)
+
+    @classmethod
+    def _from_tables(
+        cls,
+        mapping: Mapping[str, Any],
+        overrides: list[Override],
+        as_written: Mapping[str, Any] | None = None,
+    ) -> Self:
+        """Build a plan; errors spell keys as in `overrides` and the tables `as_written`."""
+        overrides = [cls._within_own_tables(request) for request in overrides]
+        with _describe_errors(as_written or {}, overrides):
+            plan = cls.model_validate(parse_sections(mapping, overrides, cls.kind))
         if files := snapshot_files(vars(plan)):
-            plan._files = files
+            plan._files = files  # noqa: SLF001 - its own class
         return plan
 
-    def replace(self, overrides: Mapping[str, Any] | None = None, **named: Any) -> Self:
+    @classmethod
+    def _within_own_tables(cls, request: Override) -> Override:
+        """Prefer this plan type's key if a short key also exists in a table that it forbids."""
+        if request.key.partition(".")[0] not in cls.kind.forbidden_tables:
+            return request
+        return request._replace(key=expand_key(request.raw_key, cls.model_fields))
+
+    def replace(self, overrides: Overrides | None = None, **named: Any) -> Self:
         """Return a copy with some keys changed; a value of None removes a key.
 
-        Derived values, such as an unset `parallelism.data`, are derived again.
+        A key is dotted (`cluster.nodes`), an alias (`cluster.num_nodes`), or the end of either
+        (`nodes`). Derived values, such as an unset `parallelism.data`, are derived again.
 
         Args:
-            overrides: values by dotted key or dotted alias.
-            named: values by alias, or by the last part of a key if that is unique.
-                Write `global_` for `batch.global`.
+            overrides: values by key, or `KEY=VALUE` strings as for `--set`.
+            named: more values by key. Write `global_` for `batch.global`.
 
         Raises:
             PlanError: with every error.
@@ -131,21 +173,30 @@ class PlanFile(SettledSection):
         >>> plan.replace({"cluster.nodes": 4})  # doctest: +SKIP
         >>> plan.replace(nodes=4, gpus_per_node=8)  # doctest: +SKIP
         """
-        issues: list[PlanIssue] = []
-        changes = dict(overrides or {})
-        for name, value in named.items():
-            keys = self._find_keys_by_name(name.removesuffix("_"))
-            if len(keys) == 1:
-                changes[keys[0]] = value
-            elif keys:
-                hint = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
-                problem = f"is ambiguous: it could be {' or '.join(keys)}"
-                issues.append(PlanIssue(name, problem, hint))
-            else:
-                issues.append(unknown_dotted_key_issue(name))
-        if issues:
-            raise PlanError(issues, "the request")
-        return self._from_tables(self._tables_to_override(changes), overrides_from_mapping(changes))
+        requests = [self._within_own_tables(request) for request in to_overrides(overrides)]
+        if named:
+            by_name = [*map(self._within_own_tables, _overrides_from_keywords(named))]
+            if unknown := [
+                unknown_dotted_key_issue(request.raw_key)
+                for request in by_name
+                if not is_plan_key(request.key) and request.key not in SECTIONS
+            ]:
+                raise PlanError(unknown, "the request")
+            requests = _merge_overrides(requests, by_name)
+        tables = self._tables_to_override(request.key for request in requests)
+        return self._from_tables(tables, requests)
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write the keys that are set to a TOML file, which loads back as an equal plan."""
+        write_text(path, f"{self}\n")
+
+    @override
+    def __repr__(self) -> str:
+        """Return the keys that are set, as TOML."""
+        tables = self.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+        return to_short_toml(self.written(tables)).rstrip()
+
+    __str__ = __repr__
 
     def _tables_to_override(self, changed_keys: Iterable[str]) -> dict[str, Any]:
         """Return the plan's user-set sections, reusing those that no changed key touches.
@@ -167,16 +218,6 @@ class PlanFile(SettledSection):
         # Use the declared order, so that the result does not depend on which tables were reused.
         return {name: all_tables[name] for name in type(self).model_fields if name in all_tables}
 
-    def _find_keys_by_name(self, name: str) -> list[str]:
-        """Return the dotted keys and aliases of this plan type that end in `name`."""
-        section_names = type(self).model_fields
-        return [
-            key
-            for canonical in plan_keys()
-            for key in key_and_aliases(canonical)
-            if key.rpartition(".")[2] == name and key.partition(".")[0] in section_names
-        ]
-
     def written(self, tables: Mapping[str, Any]) -> dict[str, Any]:
         """Return the non-empty TOML sections in file order, title and description first."""
         non_empty = {
@@ -185,3 +226,36 @@ class PlanFile(SettledSection):
             if table not in ({}, "")
         }
         return {key: non_empty[key] for key in (*TEXT_KEYS, *non_empty) if key in non_empty}
+
+
+def split_arguments(
+    arguments: Mapping[str, Any], overrides: Overrides | None = None
+) -> tuple[dict[str, Any], list[Override]]:
+    """Split the arguments of `Plan(...)` into tables and single keys, and add `overrides`."""
+    tables, single_keys = {}, {}
+    for name, value in to_builtin_types(arguments).items():
+        (request,) = _overrides_from_keywords({str(name): value})
+        if "." in request.key:
+            single_keys[str(name)] = value
+        elif value is not None:
+            tables[name] = value
+    return tables, _merge_overrides(_overrides_from_keywords(single_keys), to_overrides(overrides))
+
+
+def _overrides_from_keywords(named: Mapping[str, Any]) -> list[Override]:
+    return overrides_from_mapping({name.removesuffix("_"): value for name, value in named.items()})
+
+
+def _merge_overrides(earlier: list[Override], later: list[Override]) -> list[Override]:
+    later_keys = {request.key for request in later}
+    return [*(request for request in earlier if request.key not in later_keys), *later]
+
+
+@contextmanager
+def _describe_errors(tables: Mapping[str, Any], overrides: list[Override]) -> Iterator[None]:
+    """Name the override behind each error of a plan, and spell its keys as the user did."""
+    try:
+        yield
+    except PlanError as error:
+        issues = attribute_to_overrides(overrides, error.faults)
+        raise PlanError(respell_issues(issues, tables, overrides)) from None

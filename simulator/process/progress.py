@@ -2,7 +2,7 @@
 
 The line appears only on a terminal and only after two seconds. It is cleared at the end, so logs,
 pipes and quick commands never see it. Every command runs under a `Heartbeat`. Work with a known
-number of steps shows a `Progress` instead.
+number of steps shows a `Progress` instead. In a notebook, both are tqdm bars.
 """
 
 from __future__ import annotations
@@ -10,17 +10,20 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextvars import ContextVar
 from shutil import get_terminal_size
 from typing import Self, TextIO, cast
 
+from rehearsal.simulator.process.notebook_progress import NotebookBar, is_notebook_stream
 from rehearsal.topologies.units import Seconds, format_quantity
 
 _INITIAL_DELAY: Seconds = 2.0  # faster work shows no progress line
 _REFRESH_INTERVAL: Seconds = 0.1
 _HEARTBEAT_INTERVAL: Seconds = 0.5
 _MIN_INTEGER_RATE = 10  # rates [1/s] from here on are shown as integers
+_open_progress: ContextVar[Progress | None] = ContextVar("_open_progress", default=None)
 
 
 class Progress:
@@ -29,6 +32,8 @@ class Progress:
         with Progress("scaling", len(points)) as progress:
             for num_done, point in enumerate(points):
                 progress.update(num_done, str(point))
+
+    Inside another `Progress`, it draws no line of its own but adds its count to the outer one.
 
     Args:
         stream: Output stream. Defaults to stderr.
@@ -49,14 +54,23 @@ class Progress:
         self._is_terminal = self._stream.isatty()
         self._start_time = self._last_update_time = clock()
         self._line_width = 0
+        is_notebook = is_notebook_stream(self._stream)
+        self._bar = NotebookBar(label, total, self._stream) if is_notebook else None
+        self._outer: Progress | None = None
+        self._last_update = (0, "", 0)
 
     def __enter__(self) -> Self:
         """Start timing the work, for the progress rate."""
+        self._outer = _open_progress.get()
+        _open_progress.set(self)
         self._start_time = self._last_update_time = self._clock()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         """Clear the progress line, even after an exception."""
+        _open_progress.set(self._outer)
+        if self._bar:
+            self._bar.clear()
         if self._line_width:
             self._write("")
             self._stream.write("\r")
@@ -71,11 +85,26 @@ class Progress:
             detail: Description of the current item.
             num_cached: Completed items that took no time and do not count for the rate.
         """
+        self._last_update = (num_done, detail, num_cached)
+        self._draw()
+
+    def _draw(self, inner_detail: str = "") -> None:
+        num_done, detail, num_cached = self._last_update
+        detail = "; ".join(filter(None, (detail, inner_detail)))
+        if self._outer:
+            count = f"{self._label}: {num_done} of {self._total}" * (self._total > 1)
+            self._outer._draw(": ".join(filter(None, (count, detail))))  # noqa: SLF001 - its own class
+            return
         now = self._clock()
+        has_drawn = self._last_update_time > self._start_time
         is_too_soon = now - self._start_time < _INITIAL_DELAY or (
-            self._line_width > 0 and now - self._last_update_time < _REFRESH_INTERVAL
+            has_drawn and now - self._last_update_time < _REFRESH_INTERVAL
         )
-        if not self._is_terminal or is_too_soon:
+        if is_too_soon or not (self._is_terminal or self._bar):
+            return
+        self._last_update_time = now
+        if self._bar:
+            self._bar.draw(num_done, detail, now - self._start_time, num_cached)
             return
         line = f"{self._label}: {num_done} of {self._total}"
         if num_done > num_cached:
@@ -86,7 +115,6 @@ class Progress:
                 f", {rate_text} per second, about {format_quantity(remaining_time, 's', 2)} left"
             )
         self._write(f"{line}: {detail}" if detail else line)
-        self._last_update_time = now
 
     def _write(self, line: str) -> None:
         """Overwrite the progress line on the terminal with `line`."""
@@ -95,6 +123,31 @@ class Progress:
         self._stream.write(f"\r{line.ljust(self._line_width)}")
         self._stream.flush()
         self._line_width = len(line) or self._line_width
+
+
+@contextmanager
+def show_elapsed_time(label: str) -> Iterator[None]:
+    """In a notebook, show the elapsed time of work that has no known number of steps.
+
+    On a terminal, the command's `Heartbeat` does that.
+    """
+    if not is_notebook_stream(sys.stderr) or _open_progress.get():
+        yield
+        return
+    stop_event = threading.Event()
+    with Progress(label, 0) as progress:
+
+        def redraw_until_stopped() -> None:
+            while not stop_event.wait(_HEARTBEAT_INTERVAL):
+                progress.update(0)
+
+        thread = threading.Thread(target=redraw_until_stopped, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop_event.set()
+            thread.join()
 
 
 class Heartbeat:

@@ -211,7 +211,7 @@ def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     options += [f"--keep={key}" for key in KEEP_LAYOUT]
     code, text, _ = simulate("search", str(path), *options, f"--plot={plot}", f"--write={best}")
     assert code == 0
-    assert "Best: device = b200" in text
+    assert "Best: gpu = b200" in text
     assert predict(best).cost.price == 0.1
     assert "Pareto front" in plot.read_text("utf-8")
     code, text, _ = simulate("search", str(path), *options, "--within", "cost=0.01")

@@ -55,7 +55,7 @@ def test_text_json_and_html_have_every_plan(study_result):
     ):
         assert "AlexNet" in text
         assert "GPT 1.3B" in text
-    assert repr(study_result) == "<Study: AlexNet, GPT 1.3B, 16 points>"
+    assert repr(study_result) == "<ScalingStudy: AlexNet, GPT 1.3B, 16 points>"
 
 
 def test_plot_has_a_panel_per_plan_and_link_and_a_line_per_topology(study_result, tmp_path):

@@ -187,7 +187,7 @@ def test_from_mapping_errors_have_keys_but_no_line_numbers():
         f"batch: expected a table, got 3; its keys are: {keys}",
         (
             "cluster: the table is missing; add [cluster] with device = "
-            '"a100-sxm4-80gb", nodes and devices_per_node'
+            '"a100-sxm4-80gb", nodes and gpus_per_node'
         ),
         "2 problems in the plan",
     ]

@@ -555,8 +555,8 @@ def test_sweep_gives_a_speedup_between_precisions_of_the_same_model(resnet):
 @pytest.mark.parametrize(
     ("key", "message"),
     [
-        ("tp", "did you mean parallelism.tensor?"),
-        ("nodes", "did you mean cluster.nodes?"),
+        ("tp_size", "did you mean parallelism.tensor?"),
+        ("nodse", "did you mean cluster.nodes?"),
         ("cluster.network", "use one of its keys: cluster.network.topology"),
         ("parallelism.pp_size", "did you mean parallelism.pipeline?"),
         ("parallel.lr", "remove it"),

@@ -26,6 +26,7 @@ from rehearsal.calibration.torch_engine.plan_key_support import KeyChange, forma
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.interop.exporting import export_plan
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -133,14 +134,14 @@ class _ExportedJob(NamedTuple):
     versions: Mapping[str, str]
 
 
-def validate_in_library(plan: Plan | str | os.PathLike[str]) -> LibraryRun:
+def validate_in_library(plan: PlanSource) -> LibraryRun:
     """Run a plan's exported job in its training library on fake tensors, and compare.
 
     This is `simulate validate plan.toml --library`. One rank runs at full size, without a GPU.
     Print the result, or read its `is_comm_as_predicted`, `peak_memory` or `to_json()`.
 
     Args:
-        plan: a plan, or the path of one. Its `training.library` selects Transformers with
+        plan: as for `simulate`. Its `training.library` selects Transformers with
             accelerate, or torchtitan.
 
     Raises:
@@ -149,8 +150,8 @@ def validate_in_library(plan: Plan | str | os.PathLike[str]) -> LibraryRun:
 
     >>> validate_in_library("plan.toml").peak_memory.error  # doctest: +SKIP
     """
-    named_plan = ("plan", plan) if isinstance(plan, Plan) else (os.fspath(plan), Plan.load(plan))
-    return validate_plans([named_plan]).runs[0]
+    name = os.fspath(plan) if isinstance(plan, str | os.PathLike) else "plan"
+    return validate_plans([(name, to_plan(plan))]).runs[0]
 
 
 def validate_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[LibraryRun]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import astuple, fields
+from dataclasses import astuple, fields, replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.comparing.comparison import (
@@ -18,9 +18,11 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     shapley_values,
 )
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
-from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -28,11 +30,12 @@ from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics
+from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]
 _NUM_STEP_METRICS = len(fields(StepMetrics))
 
-_METADATA_KEYS = {"title", "description", "expect"}
+_METADATA_KEYS = {"title", "description", "expect", "imported"}
 _DP_SIZE_KEY = "parallelism.data"  # derived from the other parallel sizes
 _AUTOMATIC_KEYS = {
     "batch.micro": ("parallelism.zero", "parallelism.shard", "parallelism.recompute"),
@@ -127,20 +130,39 @@ def _iter_unequal_values(
             yield key, second_value
 
 
-def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
-    """Attribute the change in step time and memory to the keys that differ.
+def compare(
+    first: PlanSource,
+    second: PlanSource | None = None,
+    engine: Engine = "event",
+    *,
+    overrides: Overrides | None = None,
+) -> Comparison:
+    """Attribute the change in step time, memory and cost to the keys that differ.
 
     Keys that only form a valid plan when changed together count as one difference. The
     contributions sum to the total change.
 
     Args:
         first: the baseline plan.
-        second: the changed plan.
+        second: the changed plan. Default: `first` with `overrides`.
         engine: `event` or `analytical`, as in `simulate`.
+        overrides: values by key. With two plans, they apply to both.
 
     Raises:
         Infeasible: one of the plans cannot run.
+
+    >>> compare(plan, overrides={"gpu": "h200", "precision": "fp8"})  # doctest: +SKIP
     """
+    if second is None and not overrides:
+        issue = PlanIssue("second", "nothing to compare", "pass a second plan, or overrides={...}")
+        raise PlanError([issue], "the request")
+    before = to_plan(first, None if second is None else overrides)
+    after = to_plan(first if second is None else second, overrides)
+    with show_elapsed_time("comparing"):
+        return _compare_plans(before, after, engine)
+
+
+def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
     pinned_plans = pin_automatic_defaults(first, second)
     changes = diff_plans(*pinned_plans)
     evaluator = _SubsetEvaluator(*pinned_plans, changes, engine)
@@ -222,7 +244,14 @@ class _SubsetEvaluator:
     def get_totals(self) -> tuple[PointMetrics, PointMetrics]:
         """Return the verdicts, intervals and runs of both plans, once they are evaluated."""
         before, after = (self._point_metrics[_step_keys(keys)] for keys in ((), self._changes))
-        return with_run_figures(before, self._first), with_run_figures(after, self._second)
+        return self._complete(before, self._first), self._complete(after, self._second)
+
+    def _complete(self, metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
+        if plan.is_run:
+            from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
+
+            metrics = replace(metrics, standard_error_s=estimate_standard_error(plan, self._engine))
+        return with_run_figures(metrics, plan)
 
     def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
         if keys == self._changes.keys():

@@ -11,12 +11,16 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
-from rehearsal.simulator.analyses.run_table import build_verdict_columns, describe_run
+from rehearsal.simulator.analyses.run_table import (
+    build_verdict_columns,
+    describe_run,
+    format_run_cells,
+    format_standard_error,
+)
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
-from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
@@ -275,9 +279,13 @@ class Comparison(Tabular):
         lines = [_format_summary(self)]
         for name, metrics in zip(("before", "after"), self._totals, strict=False):
             if metrics.run:
+                interval = format_run_cells(metrics)["90 % interval"]
                 lines.append(
-                    f"The run {name}: {describe_run(metrics)}; fits: {metrics.memory_verdict}."
+                    f"The run {name}: {describe_run(metrics)}; fits: {metrics.memory_verdict};"
+                    f" 90 % interval: {interval}."
                 )
+            if error := format_standard_error(metrics):
+                lines.append(f"Standard error of the step time {name}: {error}.")
         notes = (metrics.run.run_note for metrics in self._totals if metrics.run)
         return [*lines, *(f"Note: {note}." for note in dict.fromkeys(notes) if note)]
 
@@ -287,10 +295,6 @@ class Comparison(Tabular):
             return {}
         cost = run.money if has_prices(self) else None
         return {"duration_s": run.time_s, "cost_usd": cost, "goodput": run.goodput}
-
-    def to_csv(self) -> str:
-        """Return `rows` as CSV with a header line."""
-        return format_csv(self.rows)
 
     @property
     @override

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import product
 from math import inf
 from typing import Any
 
@@ -19,10 +18,17 @@ from rehearsal.simulator.analyses.learning.schemes.registry import (
     ALGORITHMS,
     iter_unsupported_settings,
 )
-from rehearsal.simulator.analyses.learning.training_task import Hyperparameters, TrainingTask
+from rehearsal.simulator.analyses.learning.training_task import (
+    OUTER_MOMENTUM,
+    Hyperparameters,
+    TrainingTask,
+)
+from rehearsal.simulator.analyses.scaling.sweep import expand_sweep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+from rehearsal.simulator.planning.text.overrides import Overrides, parse_override
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
@@ -36,12 +42,16 @@ _DEFAULT_HYPERPARAMETERS = Hyperparameters()
 
 
 def learn(  # noqa: PLR0913 - public API
-    plans: Plan | str | os.PathLike[str] | Iterable[Plan | str | os.PathLike[str]],
+    plans: PlanSource | Iterable[PlanSource],
     *,
+    overrides: Overrides | None = None,
+    schemes: Sequence[str] = (),
     over: Mapping[str, Sequence[Any]] | None = None,
     problem: str | Problem = "digits",
     target: float | None = None,
     rates: Sequence[float] = (),
+    by_staleness: bool = False,
+    outer_momentum: float = OUTER_MOMENTUM,
     others: Hyperparameters = _DEFAULT_HYPERPARAMETERS,
     batches: int = 300,
     batch: int | None = None,
@@ -54,14 +64,19 @@ def learn(  # noqa: PLR0913 - public API
     parameters that it holds at that simulated time.
 
     Args:
-        plans: the plans to compare, or paths to plan files.
-        over: maps dotted keys to values; the comparison is repeated for each.
+        plans: one plan or several to compare.
+        overrides: as for `simulate`; they apply to every plan.
+        schemes: synchronization schemes with their keys, such as `"local-sgd period=16"`.
+            Each plan is trained with each of them in place of its own.
+        over: maps keys to values; the comparison is repeated for each.
         problem: `digits`, `quadratic`, `logistic`, `completion` or a custom `Problem`
             (see `calibration.modules.problem`).
         target: target loss. Default: the problem's target.
         rates: learning rates to try; each plan is reported at its best one. Default: a
             range around the problem's default.
-        others: scheme-specific hyperparameters, such as DiLoCo's outer momentum.
+        by_staleness: divide the learning rate by each gradient's staleness.
+        outer_momentum: momentum of DiLoCo's outer optimizer.
+        others: further hyperparameters of the schemes.
         batches: number of global batches to train on.
         batch: samples per global batch. Default: the plan's global batch size, at most
             the size of the dataset.
@@ -73,12 +88,17 @@ def learn(  # noqa: PLR0913 - public API
     """
     if isinstance(problem, str) and problem not in PROBLEMS:
         raise ValueError(f"unknown problem '{problem}'; available: {', '.join(PROBLEMS)}")
-    if isinstance(plans, Plan | str | os.PathLike):
-        plans = [plans]
-    loaded_plans = [plan if isinstance(plan, Plan) else Plan.load(plan) for plan in plans]
-    sweep = to_builtin_types(over) or {}
+    loaded_plans = [
+        variant
+        for source in list_sources(plans)
+        for variant in vary_scheme(to_plan(source, overrides), schemes)
+    ]
     target, rates, batches, batch, seed = to_builtin_types((target, rates, batches, batch, seed))
-    settings = [dict(zip(sweep, values, strict=True)) for values in product(*sweep.values())]
+    settings = expand_sweep(over) if over else [{}]
+    if by_staleness:
+        others = replace(others, is_divided=True)
+    if outer_momentum != OUTER_MOMENTUM:
+        others = replace(others, outer_momentum=outer_momentum)
     issues = [issue for plan in loaded_plans for issue in iter_unsupported_settings(plan)]
     if issues:
         raise PlanError(issues)
@@ -86,8 +106,8 @@ def learn(  # noqa: PLR0913 - public API
     learning_rates = rates or [problem_instance.rate * multiplier for multiplier in _LR_MULTIPLIERS]
     target_loss = problem_instance.target if target is None else target
 
-    def train(plan: Plan, overrides: Mapping[str, Any]) -> TrainingResult:
-        plan = plan.replace(overrides)
+    def train(plan: Plan, changes: Mapping[str, Any]) -> TrainingResult:
+        plan = plan.replace(changes)
         # Timing does not depend on the learning rate, so one recording serves all rates.
         run_context = record_run(plan, batches, seed)
         assert run_context.history is not None
@@ -105,15 +125,36 @@ def learn(  # noqa: PLR0913 - public API
         lr, curve = min(trials, key=lambda trial: _curve_sort_key(trial[1], target_loss))
         return TrainingResult(
             plan=plan,
-            settings=overrides,
+            settings=changes,
             workers=run_context.workers.num_workers,
             lr=lr,
             curve=curve,
             lr_trials=trials,
         )
 
-    results = tuple(train(plan, overrides) for overrides in settings for plan in loaded_plans)
+    results = tuple(train(plan, changes) for changes in settings for plan in loaded_plans)
     return Learning(problem=problem_instance.name, target=target_loss, plans=results)
+
+
+def vary_scheme(plan: Plan, schemes: Sequence[str], option: str = "scheme") -> list[Plan]:
+    """Return one variant of `plan` per scheme, or `[plan]`; errors call a scheme `option`."""
+    variants = []
+    for text in [schemes] if isinstance(schemes, str) else schemes:
+        origin = f"{option} {text}"
+        try:
+            name, *assignments = shlex.split(text)
+        except ValueError:
+            hint = f"use e.g. {option} 'local-sgd period=16'"
+            issue = PlanIssue("", "does not name a scheme", hint, override=f"{option} {text!r}")
+            raise PlanError([issue], "the request") from None
+        changes = [parse_override(assignment, option) for assignment in assignments]
+        section = {"scheme": name, **{change.raw_key: change.value for change in changes}}
+        try:
+            variants.append(plan.replace({"title": text, "synchronization": section}))
+        except PlanError as error:
+            issues = [replace(issue, override=origin) for issue in error.faults]
+            raise PlanError(issues, "the request") from None
+    return variants or [plan]
 
 
 def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:

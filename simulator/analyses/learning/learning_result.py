@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
+from html import escape
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
+from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_rate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -69,7 +71,7 @@ class TrainingResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Learning:
+class Learning(Tabular):
     """Result of `learn`: one loss curve per plan on the same task.
 
     Fields:
@@ -96,6 +98,19 @@ class Learning:
                 name = f"{title} ({len(panel) + 1})"
             panel[name] = result
         return panels
+
+    @property
+    @override
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per plan and combination of swept values, in SI base units."""
+        nested = {"settings", "curve", "tried"}
+        return [
+            {
+                **result.settings,
+                **{k: v for k, v in result.to_json(self.target).items() if k not in nested},
+            }
+            for result in self.plans
+        ]
 
     def text(self) -> str:
         """Return the table that `simulate learn` prints."""
@@ -153,3 +168,6 @@ class Learning:
     @override
     def __repr__(self) -> str:
         return f"<Learning: {self.problem}, {len(self.plans)} plans>"
+
+    def _repr_html_(self) -> str:
+        return f"<pre>{escape(self.text())}</pre>"

@@ -1,12 +1,13 @@
 """Plot the scaling efficiency of several plans as a grid, with one row per plan.
 
 Among the swept keys that do not change the device count, the last one selects the column and the
-others select the line within a panel. A single such key selects the line.
+others select the line within a panel. A single such key selects the line. With `[run]`, two
+further columns show the duration and the cost of each plan's run.
 """
 
 from __future__ import annotations
 
-from itertools import product
+from itertools import cycle, product
 from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
@@ -14,12 +15,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
+from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.prediction.sweeping.points import short_names
-from rehearsal.topologies.units import convert_to_unit
+from rehearsal.topologies.units import convert_to_unit, format_dollars
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy
@@ -32,6 +34,9 @@ _PANEL_WIDTH, _PANEL_HEIGHT = 2.35, 2.1  # inches
 _TITLE_CHARS_PER_INCH = 9.0
 _LEGEND_ENTRY_WIDTH = 1.7  # inches
 _MAX_EFFICIENCY_PERCENT = 112.0
+_RUN_PANELS = {"duration_s": "duration [days]", "cost_usd": "cost"}
+_RUN_LABEL_WIDTH = 1.0  # inches
+_LINE_STYLES = ("solid", "dashed", "dotted", "dashdot")
 _Selection = tuple[tuple[str, Any], ...]
 
 
@@ -44,22 +49,27 @@ def draw_scaling_study(study: ScalingStudy) -> Figure:
     num_line_keys = len(non_size_keys) - (len(non_size_keys) > 1)
     line_settings = _value_combinations(scalings, non_size_keys[:num_line_keys])
     column_settings = _value_combinations(scalings, non_size_keys[num_line_keys:])
+    has_runs = any(get_run(point) for scaling in scalings for point in scaling.points)
+    num_panels = len(column_settings) + len(_RUN_PANELS) * has_runs
     figure = Figure(
         figsize=(
-            1.2 + _PANEL_WIDTH * len(column_settings),
+            1.2 + _PANEL_WIDTH * num_panels + _RUN_LABEL_WIDTH * has_runs,
             0.9 + _PANEL_HEIGHT * max(1, len(scalings)),
         ),
         layout="constrained",
     )
-    panels = figure.subplots(
-        max(1, len(scalings)), len(column_settings), sharex=True, sharey=True, squeeze=False
-    )
+    panels = figure.subplots(max(1, len(scalings)), num_panels, sharex=True, squeeze=False)
     for row, scaling in enumerate(scalings):
         for column, panel_settings in enumerate(column_settings):
             axes = panels[row][column]
             _draw_panel(axes, scaling, panel_settings, line_settings)
+            axes.tick_params(labelleft=column == 0)
             if row == 0:
-                axes.set_title(_format_values(panel_settings))
+                axes.set_title(_format_values(panel_settings) or "efficiency" * has_runs)
+        for axes, name in zip(panels[row][len(column_settings) :], _RUN_PANELS, strict=False):
+            _draw_run_panel(axes, scaling, name, column_settings, line_settings)
+            if row == 0:
+                axes.set_title(_RUN_PANELS[name] + _format_line_styles(column_settings))
         panels[row][0].set_ylabel(_truncate(plan_name(scaling.plan)))
     for axes in panels[-1]:
         axes.set_xlabel(f"{device_noun}s")
@@ -114,6 +124,43 @@ def _draw_panel(
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0f}%"))
     axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
     axes.set_axisbelow(True)
+
+
+def _draw_run_panel(
+    axes: Axes, scaling: Scaling, name: str, columns: list[_Selection], lines: list[_Selection]
+) -> None:
+    """Draw a field of `RunFigures`; colours are as in the efficiency panels."""
+    for (index, line), (column_index, column) in product(enumerate(lines), enumerate(columns)):
+        curve = sorted(
+            (point.devices or 0, value)
+            for point in scaling.points
+            if point.is_feasible
+            and all(point.settings[key] == setting for key, setting in (*column, *line))
+            and (value := getattr(get_run(point), name, None)) is not None
+        )
+        axes.plot(
+            [num_devices for num_devices, _ in curve],
+            [value if name == "cost_usd" else convert_to_unit(value, "d") for _, value in curve],
+            color=LINE_COLOURS[index % len(LINE_COLOURS)],
+            marker=_MARKERS[index % len(_MARKERS)],
+            markersize=4,
+            linestyle=_LINE_STYLES[column_index % len(_LINE_STYLES)],
+        )
+    if not any(line.get_xydata().size for line in axes.lines):  # type: ignore[union-attr]
+        reason = "no price" if any(map(get_run, scaling.points)) else "no [run]"
+        axes.text(0.5, 0.5, reason, ha="center", color=MUTED_COLOUR, transform=axes.transAxes)
+        axes.set_yticks([])
+        return
+    axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
+    if name == "cost_usd":
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_dollars(value)))
+    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+
+
+def _format_line_styles(columns: list[_Selection]) -> str:
+    """Name the line style that stands for each column of efficiency panels."""
+    styles = zip(columns, cycle(_LINE_STYLES)) if len(columns) > 1 else ()
+    return "".join(f"\n{style}: {_format_values(column)}" for column, style in styles)
 
 
 def _format_values(selection: _Selection) -> str:

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues, scale
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class ScalingStudy(Tabular):
-    """The scaling curves of several plans, each with its own baseline.
+    """Result of `scale` for a list of plans: their scaling curves, each with its own baseline.
 
     Fields:
         scalings: One result per plan, in order. The last one may be interrupted.
@@ -54,10 +53,6 @@ class ScalingStudy(Tabular):
         """Return the scaling reports of all plans as one text."""
         return "\n\n\n".join(scaling.text(energy=energy) for scaling in self.scalings)
 
-    def to_csv(self) -> str:
-        """Return `rows` as CSV with a header line."""
-        return format_csv(self.rows)
-
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
         return {
@@ -80,7 +75,7 @@ class ScalingStudy(Tabular):
     @override
     def __repr__(self) -> str:
         names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
-        return f"<Study: {names}, {len(self.rows)} points>"
+        return f"<ScalingStudy: {names}, {len(self.rows)} points>"
 
     def _repr_html_(self) -> str:
         return "".join(scaling._repr_html_() for scaling in self.scalings)
@@ -89,7 +84,7 @@ class ScalingStudy(Tabular):
 def run_study(  # noqa: PLR0913 - as `scale`
     plans: Iterable[Plan],
     over: SweepValues,
-    engine: Engine = "analytical",
+    engine: Engine = "event",
     *,
     weak: bool = False,
     on: str | None = None,
@@ -114,7 +109,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
 
     for plan in plans:
         scalings.append(
-            scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=report_progress)
+            sweep_plan(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=report_progress)
         )
         if scalings[-1].is_interrupted:
             break

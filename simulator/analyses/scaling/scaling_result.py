@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.run_table import (
     build_verdict_columns,
     format_run_cells,
@@ -32,8 +33,8 @@ from rehearsal.simulator.output.reporting.table_formatting import (
     format_rate,
     format_seconds,
 )
-from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.points import (
     CLUSTER_SIZE_KEYS,
@@ -95,6 +96,10 @@ def _build_cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str
         for column in _COLUMNS
         if column[1] != "tokens_per_s" or any(row[column[1]] for row in point_rows)
     ]
+    if any(row["standard_error_s"] is not None for row in point_rows):
+        table_columns.insert(
+            table_columns.index(_COLUMNS[0]) + 1, ("std. error", "standard_error_s", format_seconds)
+        )
     headings = [*(heading for heading, _, _ in table_columns), "status", "90 % interval"]
     body = [
         ([*_format_cells(row, table_columns), *_format_status(row)], row["reason"])
@@ -265,7 +270,7 @@ class Scaling(Tabular):
     def title(self) -> str:
         """Heading of the report and the plot."""
         kind = "weak scaling" if self.is_weak else "scaling"
-        return f"{plan_name(self.plan)}: {kind} over {', '.join(self.keys)}"
+        return f"{plan_name(self.plan)}: {kind} over {', '.join(map(display_key, self.keys))}"
 
     @property
     def reference(self) -> PointMetrics | None:
@@ -281,7 +286,9 @@ class Scaling(Tabular):
     def answer(self) -> str:
         """The conclusion as text: how far each curve scales, its bottleneck, and the best runs."""
         scaling_text = format_conclusion(self.points, is_interrupted=self.is_interrupted)
-        return "\n".join([scaling_text, *format_run_conclusion(self.points)])
+        outcomes = [(point.settings, point.is_feasible) for point in self.points if point.measures]
+        limits = format_memory_limits(outcomes)
+        return "\n".join([scaling_text, *limits, *format_run_conclusion(self.points)])
 
     @property
     @override
@@ -368,10 +375,6 @@ class Scaling(Tabular):
         run_table = [line and f"  {line}" for line in run_table]
         sections = [heading, _format_table(self), footnotes, run_table, conclusion]
         return "\n\n".join("\n".join(section) for section in sections if section)
-
-    def to_csv(self) -> str:
-        """Return `rows` as CSV with a header line."""
-        return format_csv(self.rows)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""

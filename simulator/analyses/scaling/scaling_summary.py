@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import isclose
+from math import hypot, isclose
 
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
@@ -28,6 +28,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _TIE_TOLERANCE: Ratio = 5e-4  # the precision that a conclusion is printed with
+_SIGNIFICANT_ERRORS = 2  # standard errors
 _INTERRUPTED_PREFIX = "Interrupted; among the completed points:"
 _BOTTLENECK_LABELS = {
     "compute_s": "Compute efficiency drops",
@@ -229,6 +230,11 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         runner_up_point, runner_up = ranked[1 + len(tied_points)]
         advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
         text += f"; {advantage:.1%} faster than {format_settings(runner_up_point.settings)}"
+        noise = hypot(
+            *((row.standard_error_s or 0) / row.step_time_s for row in (fastest, runner_up))
+        )
+        if advantage < _SIGNIFICANT_ERRORS * noise:
+            text += ", which is within the simulation's noise"
     return f"{text}."
 
 

@@ -1,4 +1,4 @@
-"""`scale`: predict a plan for every combination of the swept values."""
+"""Predict a plan for every combination of the swept values."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from itertools import chain, product
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
-from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
+from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -23,48 +25,26 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_se
 from rehearsal.simulator.process.progress import Progress
 
 SweepValues = Mapping[Any, Sequence[Any]]
-"""Values by dotted key, or by a tuple of keys that change together."""
+"""Values by key, or by a tuple of keys that change together."""
 
+_SWEEP_EXAMPLE = 'use e.g. {"cluster.nodes": [8, 16]}'
 _ZERO_KEY = "parallelism.zero"
 _DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
 _CLUSTER_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
 _MODEL_PARALLEL_KEYS = ("parallelism.tensor", "parallelism.pipeline")
 
 
-def scale(  # noqa: PLR0913 - public API
+def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     plan: Plan,
     over: SweepValues,
-    engine: Engine = "analytical",
+    engine: Engine = "event",
     *,
     weak: bool = False,
     on: str | None = None,
     fresh: bool = False,
     keep: Callable[[Scaling], None] | None = None,
 ) -> Scaling:
-    """Predict `plan` for every combination of the values in `over`.
-
-    By default the global batch size is fixed (strong scaling). The plan's
-    `parallelism.data` is ignored if the swept keys determine it, and ZeRO options are
-    ignored at stages where they do not apply. An invalid combination stays in the table
-    with its error. Ctrl-C returns the completed points and sets `is_interrupted`.
-
-    Args:
-        plan: the base plan.
-        over: maps dotted keys to the values to sweep; the last key varies fastest. A
-            tuple of keys varies together and takes tuples of values.
-        engine: `event` or `analytical`, as in `simulate`.
-        weak: keep the batch size per GPU constant (weak scaling).
-        on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
-            all local CPU cores.
-        fresh: ignore cached predictions from earlier sweeps.
-        keep: callback that receives the partial result after each point.
-
-    Raises:
-        PlanError: a key is unknown or has no values.
-        NoCluster: the cluster at `on` cannot be reached.
-
-    >>> scale(plan, {"cluster.nodes": [8, 16, 32]})  # doctest: +SKIP
-    """
+    """Predict one plan for every combination of the values in `over`; see `scale`."""
     settings = expand_sweep(over, weak=weak)
     swept_keys = tuple(settings[0])
     common_changes, notes = _common_plan_overrides(plan, swept_keys, weak=weak)
@@ -93,21 +73,29 @@ def scale(  # noqa: PLR0913 - public API
         )
 
     is_interrupted = False
-    with Progress("scaling", len(settings)) as progress, SweepExecutor(on) as executor:
+    with SweepExecutor(on) as executor:
         evaluator = PointEvaluator(plan, executor, is_fresh=fresh)
         try:
-            # Points arrive in completion order; `build_result` restores the sweep order.
-            for position, point in evaluator.evaluate(list(requests.values())):
-                points[request_indices[position]] = point
-                # Invalid points took no time either, so they count as cached for the progress rate.
-                num_cached = len(settings) - len(requests) + evaluator.num_cached
-                progress.update(len(points), format_settings(point.settings), num_cached=num_cached)
-                if keep:
-                    keep(build_result(is_interrupted=True))
+            with Progress("scaling", len(settings)) as progress:
+                # Points arrive in completion order; `build_result` restores the sweep order.
+                for position, point in evaluator.evaluate(list(requests.values())):
+                    points[request_indices[position]] = point
+                    # Invalid points took no time either, so they count as cached.
+                    num_cached = len(settings) - len(requests) + evaluator.num_cached
+                    progress.update(
+                        len(points), format_settings(point.settings), num_cached=num_cached
+                    )
+                    if keep:
+                        keep(build_result(is_interrupted=True))
+            with_errors = add_standard_errors(
+                [*points.values()], executor, engine=engine, is_fresh=fresh
+            )
+            points.update(zip([*points], with_errors, strict=True))
         except KeyboardInterrupt:
             is_interrupted = True
             notes.append(f"interrupted after {len(points)} of {len(settings)} points")
-    notes += automatic_default_notes(*(point.plan for point in points.values() if point.plan))
+    plans = [point.plan for point in points.values() if point.plan]
+    notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
     return build_result(is_interrupted=is_interrupted)
 
 
@@ -117,6 +105,9 @@ def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any
     Raises:
         PlanError: a key is unknown or has no values.
     """
+    if not isinstance(over, Mapping):
+        problem = f"must be a dict of values by key, got {type(over).__name__}"
+        raise PlanError([PlanIssue("over", problem, _SWEEP_EXAMPLE)], "the request")
     over = to_builtin_types(over)
     if issues := list(_iter_sweep_issues(over, weak=weak)):
         raise PlanError(issues, "the request")
@@ -130,15 +121,16 @@ def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any
 
 def _canonical_keys(group: str | Iterable[str]) -> tuple[str, ...]:
     """Return the canonical names of one key, or of keys that vary together."""
-    return tuple(map(canonical_key, [group] if isinstance(group, str) else group))
+    names = [group] if isinstance(group, str) else group
+    return tuple(WrittenKey(expand_value_key(name), name) for name in names)
 
 
 def _iter_sweep_issues(over: SweepValues, *, weak: bool) -> Iterator[PlanIssue]:
     if not over:
-        yield PlanIssue("over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}')
+        yield PlanIssue("over", "has no key to sweep", _SWEEP_EXAMPLE)
     swept_keys = [key for group in over for key in _canonical_keys(group)]
     for key in dict.fromkeys(swept_keys):
-        if key not in plan_keys() and not key.startswith("run.prices."):
+        if not is_plan_key(key):
             yield unknown_dotted_key_issue(key)
         elif swept_keys.count(key) > 1:
             yield PlanIssue(key, "is given twice")

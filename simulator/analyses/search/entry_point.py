@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, overload
 
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues
@@ -13,16 +13,22 @@ from rehearsal.simulator.analyses.search.layout_search import DEFAULT_MEMORY_MAR
 from rehearsal.simulator.analyses.search.request import Objective
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.analyses.standard_errors import add_standard_errors
+from rehearsal.simulator.planning.plan_source import PlanSource
+from rehearsal.simulator.planning.tables.short_keys import expand_key
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.topologies.units import Ratio, Seconds
 
 
 @overload
 def search(
-    plan: Plan | SearchInput | str | os.PathLike[str],
+    plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
     over: None = None,
+    overrides: Overrides | None = None,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
     margin: Ratio = DEFAULT_MEMORY_MARGIN,
@@ -36,10 +42,11 @@ def search(
 
 @overload
 def search(
-    plan: Plan | SearchInput | str | os.PathLike[str],
+    plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
     over: SweepValues,
+    overrides: Overrides | None = None,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
     margin: Ratio = DEFAULT_MEMORY_MARGIN,
@@ -52,10 +59,11 @@ def search(
 
 
 def search(  # noqa: PLR0913 - public API
-    plan: Plan | SearchInput | str | os.PathLike[str],
+    plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
     over: SweepValues | None = None,
+    overrides: Overrides | None = None,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
     margin: Ratio = DEFAULT_MEMORY_MARGIN,
@@ -70,31 +78,41 @@ def search(  # noqa: PLR0913 - public API
     The model, global batch size, precision, optimizer and synchronization scheme do not change.
 
     Args:
-        plan: a plan, or the path of a plan file, which needs no valid layout.
+        plan: as for `simulate`. A file or dict needs no valid layout.
         objective: `time` (fastest step), `throughput` (most samples per second per GPU), `devices`
             (fewest GPUs), or the run with the least `days`, `cost` (or `money`) or
             `energy`.
-        over: values by dotted key, as for `scale`. Each combination is searched, and the result
+        over: values by key, as for `scale`. Each combination is searched, and the result
             is a `HardwareSearch` that compares their best layouts.
         nodes: node counts to try. Default: the plan's. With `over`, each row shows its best
             count; sweep `cluster.nodes` instead for a row per count.
-        keep: dotted keys that keep the plan's value, such as `parallelism.zero`.
+        keep: keys that keep the plan's value, such as `zero`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
         within: limits on the whole run, such as
             `{"days": 30, "cost": 250000, "energy": "500 MWh"}`.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
-        on, fresh: as for `scale`.
+        overrides, on, fresh: as for `scale`.
 
     Raises:
         NoCluster: no scheduler answers at `on`.
         PlanError: an invalid argument or plan.
 
-    >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
+    >>> search(plan, keep=["zero"]).best  # doctest: +SKIP
     """
+    nodes, keep = to_builtin_types((nodes, keep))
+    nodes = [nodes] if isinstance(nodes, int) else nodes
+    keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
+    search_input = SearchInput.from_source(plan, overrides, keep)
     options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin, "within": within}
     options |= {"budget": budget, "any_library": any_library, "on": on, "fresh": fresh}
-    if over is None:
-        return search_layouts(plan, objective, **options)
-    return search_hardware(plan, over, objective, **options)
+    if over is not None:
+        return search_hardware(search_input, over, objective, **options)
+    result = search_layouts(search_input, objective, **options)
+    if result.is_interrupted or not search_input.plan.is_run:
+        return result
+    with SweepExecutor(on) as executor:
+        points = add_standard_errors(result.points, executor, is_fresh=fresh)
+    own = next(new for old, new in zip(result.points, points, strict=True) if old is result.own)
+    return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)

@@ -6,11 +6,13 @@ from textwrap import wrap
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses.difference_error import difference_error
+from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.run_table import (
     describe_run,
     format_run_cells,
     format_run_notes,
     format_run_table,
+    format_standard_error,
     get_run,
 )
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
@@ -74,7 +76,9 @@ def _build_rows(search: HardwareSearch, *, energy: bool) -> list[tuple[_Cells, _
     shown, front_ids = list_shown_results(search), {*map(id, search.front)}
     notes = {id(result): "equal" for result in search.equal}
     notes |= {id(result): "best" for result in search.ranked[:1]}
-    has_noise = any(_format_standard_error(result) for result in shown)
+    has_noise = any(
+        result.point and format_standard_error(result.point.measures) for result in shown
+    )
     rows = []
     for number, result in enumerate(shown, 1):
         assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
@@ -92,16 +96,9 @@ def _build_rows(search: HardwareSearch, *, energy: bool) -> list[tuple[_Cells, _
             summary |= {"step": layout["step"], "fits": metrics.memory_verdict}
             summary["90 % interval"] = " … ".join(map(format_duration, metrics.interval_s))
         if has_noise:
-            summary["std. error"] = _format_standard_error(result) or "-"
+            summary["std. error"] = format_standard_error(metrics) or "-"
         rows.append((summary, layout))
     return rows
-
-
-def _format_standard_error(result: HardwareResult) -> str:
-    metrics = result.point and result.point.measures
-    if not metrics or metrics.standard_error_s is None:
-        return ""
-    return f"{metrics.standard_error_s / metrics.step_time_s:.1%}"
 
 
 def _format_legend(search: HardwareSearch) -> list[str]:
@@ -119,7 +116,14 @@ def format_hardware_conclusion(search: HardwareSearch) -> list[str]:
         lines = [*_format_winner(search.ranked[0], search), *_compare_with_winner(search)]
     else:
         lines = ["No cluster is within the limits."] if points else []
+    # A search that stopped early may have missed a layout that fits.
+    outcomes = [
+        (result.settings, result.point is not None)
+        for result in search.results
+        if result.search and (result.point or result.search.is_complete)
+    ]
     return [
+        *format_memory_limits(outcomes),
         *lines,
         *format_run_notes(points),
         *(

@@ -24,7 +24,6 @@ from rehearsal.simulator.analyses.search.search_result import (
     get_shown_layout,
 )
 from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -135,10 +134,6 @@ class HardwareSearch(Tabular):
         """Return the report of `simulate search` with `--over`; `energy` adds that column."""
         return format_hardware_search(self, energy=energy)
 
-    def to_csv(self) -> str:
-        """Return `rows` as CSV with a header line."""
-        return format_csv(self.rows)
-
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
         return {
@@ -190,7 +185,7 @@ class HardwareSearch(Tabular):
 
     @override
     def __repr__(self) -> str:
-        return f"<Machines: {len(self.results)}>"
+        return f"<HardwareSearch: {len(self.results)} clusters>"
 
     def _repr_html_(self) -> str:
         return format_hardware_html(self)

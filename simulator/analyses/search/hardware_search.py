@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
 from rehearsal.simulator.analyses.search.hardware_result import HardwareResult, HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import search_layouts, to_search_input
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, get_resolved_point_plan
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import Objective
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search, get_shown_layout
@@ -20,10 +20,13 @@ from rehearsal.simulator.analyses.search.training_budget import (
     canonical_metric,
     list_exceeded_limits,
 )
+from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.points import format_settings
+from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Seconds
 
 _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
@@ -58,22 +61,30 @@ def search_hardware(
     )
     results: list[HardwareResult] = []
     limits: dict[str, float] = {}
-    for num_done, (settings, variant) in enumerate(zip(all_settings, variants, strict=True)):
-        if isinstance(variant, str):
-            results.append(HardwareResult(settings=settings, search=None, error=variant))
-            continue
-        search_budget = budget
-        if budget is not None and budget > 0:
-            remaining_time = budget - (time.monotonic() - start_time)
-            # Time that earlier searches did not use goes to the remaining ones.
-            search_budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
-        lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
-        goal, own_limits = _without_cost(objective, within) if lacks_price else (objective, within)
-        search = search_layouts(variant, goal, within=own_limits, budget=search_budget, **kwargs)
-        limits |= search.request.limits
-        results.append(_build_result(settings, search, lacks_price=lacks_price))
-        if search.is_interrupted:
-            break
+    with Progress("searching clusters", len(variants)) as progress:
+        for num_done, (settings, variant) in enumerate(zip(all_settings, variants, strict=True)):
+            progress.update(num_done, format_settings(settings))
+            if isinstance(variant, str):
+                results.append(HardwareResult(settings=settings, search=None, error=variant))
+                continue
+            search_budget = budget
+            if budget is not None and budget > 0:
+                remaining_time = budget - (time.monotonic() - start_time)
+                # Time that earlier searches did not use goes to the remaining ones.
+                search_budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
+            lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
+            goal, own_limits = (
+                _without_cost(objective, within) if lacks_price else (objective, within)
+            )
+            search = search_layouts(
+                variant, goal, within=own_limits, budget=search_budget, **kwargs
+            )
+            limits |= search.request.limits
+            result = _build_result(settings, search, lacks_price=lacks_price)
+            if search.is_interrupted:
+                results.append(result)
+                break
+            results.append(_with_standard_error(result, is_fresh=kwargs.get("fresh", False)))
     return HardwareSearch(results=tuple(results), limits=limits)
 
 
@@ -84,7 +95,9 @@ def _apply_settings(
     try:
         return search_input.replace({LAYOUT_KEYS["data"]: None, **settings}, keep)
     except PlanError as error:
-        return "; ".join(f"{issue.key}: {issue.problem}" for issue in error.faults)
+        return "; ".join(
+            f"{issue.shown_key or issue.key}: {issue.problem}" for issue in error.faults
+        )
 
 
 def _without_cost(
@@ -108,16 +121,12 @@ def _build_result(
         excluded = "no price"
     elif exceeded := list_exceeded_limits(point, search.request.limits):
         excluded = f"over {', '.join(exceeded)}"
-    if not search.is_interrupted:
-        point = _with_standard_error(point)
     return HardwareResult(settings=settings, search=search, point=point, excluded=excluded)
 
 
-def _with_standard_error(point: SweepPoint) -> SweepPoint:
-    """Add the standard error of the step time if the point's workers are not in lockstep."""
-    if not (point.plan and point.plan.is_run and point.measures):
-        return point
-    from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
-
-    error = estimate_standard_error(get_resolved_point_plan(point))
-    return replace(point, measures=replace(point.measures, standard_error_s=error))
+def _with_standard_error(result: HardwareResult, *, is_fresh: bool) -> HardwareResult:
+    if result.point is None:
+        return result
+    with SweepExecutor() as executor:
+        (point,) = add_standard_errors([result.point], executor, is_fresh=is_fresh)
+    return replace(result, point=point)

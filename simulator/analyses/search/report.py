@@ -5,7 +5,11 @@ from __future__ import annotations
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.analyses.run_table import format_run_cells, format_run_table
+from rehearsal.simulator.analyses.run_table import (
+    format_run_cells,
+    format_run_table,
+    format_standard_error,
+)
 from rehearsal.simulator.analyses.search.layout_formatting import (
     format_gpu_count,
     format_schedule,
@@ -150,6 +154,7 @@ def _build_run_rows(search: Search, *, energy: bool) -> list[dict[str, str]]:
 
 def _build_layout_rows(search: Search) -> list[dict[str, str]]:
     pareto_ids = {id(point) for point in search.front}
+    has_noise = any(format_standard_error(point.measures) for point in search.points)
     layout_rows = []
     for rank, point in enumerate(search.points, 1):
         if point.plan is None:
@@ -157,7 +162,8 @@ def _build_layout_rows(search: Search) -> list[dict[str, str]]:
         rank_label = "yours" if point is search.own else str(rank)
         rank_label += "*" * (len(pareto_ids) > 1 and id(point) in pareto_ids)
         rank_label += "?" * is_unvalidated(point)
-        layout_rows.append(
-            {"": rank_label, **format_layout_cells(point), "note": bottleneck_label(search, point)}
-        )
+        cells = {"": rank_label, **format_layout_cells(point)}
+        if has_noise:
+            cells["std. error"] = format_standard_error(point.measures) or "-"
+        layout_rows.append(cells | {"note": bottleneck_label(search, point)})
     return layout_rows

@@ -16,8 +16,8 @@ from rehearsal.simulator.analyses.search.training_budget import (
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
@@ -86,7 +86,7 @@ def make_search_request(  # noqa: PLR0913 - the arguments of `search`
     any_library: bool = False,
 ) -> SearchRequest:
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
-    keep = [canonical_key(key) for key in keep]
+    keep = [expand_key(key) for key in keep]
     objective = "money" if objective == "cost" else objective
     limits, issues = parse_run_limits(within or {})
     issues += [*_iter_plan_issues(plan), *_iter_node_issues(nodes, keep), *_iter_keep_issues(keep)]

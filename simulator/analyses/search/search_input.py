@@ -11,15 +11,20 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
+from rehearsal.simulator.planning.plan_file import split_arguments
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
     Override,
+    Overrides,
     apply_overrides,
     overrides_from_mapping,
+    to_overrides,
 )
-from rehearsal.simulator.planning.text.parser import parse_sections
+from rehearsal.simulator.planning.text.parser import load_toml, parse_sections
 
 # Keys that are an error once the parallel size that they configure is removed.
 _DEPENDENT_KEYS = ("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes")
@@ -35,6 +40,26 @@ class SearchInput(NamedTuple):
 
     plan: Plan
     layout_error: str = ""
+
+    @classmethod
+    def from_source(
+        cls, source: PlanSource | SearchInput, overrides: Overrides | None, keep: Sequence[str]
+    ) -> SearchInput:
+        """Convert any input that `search` accepts; see `to_plan`.
+
+        Raises:
+            PlanError: the plan has an error that no other layout fixes.
+        """
+        if isinstance(source, str | os.PathLike):
+            return cls.from_text(*load_toml(source), source, to_overrides(overrides), keep)
+        if isinstance(source, Mapping):
+            try:
+                return cls(to_plan(source, overrides))
+            except PlanError as error:
+                return _with_placeholder_layout(*split_arguments(source, overrides), keep, error)
+        search_input = source if isinstance(source, SearchInput) else cls(to_plan(source))
+        changes = {request.raw_key: request.value for request in to_overrides(overrides)}
+        return search_input.replace(changes, keep) if changes else search_input
 
     @classmethod
     def from_text(
@@ -77,7 +102,7 @@ def _with_placeholder_layout(
 ) -> SearchInput:
     """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
     content, issues = apply_overrides(plan_sections, overrides)
-    for changes in () if issues else _iter_placeholder_changes({*map(canonical_key, keep)}):
+    for changes in () if issues else _iter_placeholder_changes({*map(expand_key, keep)}):
         with suppress(PlanError):
             # The placeholder is validated with a batch that suits it.
             sections = parse_sections(content, overrides_from_mapping(changes))
@@ -89,7 +114,8 @@ def _with_placeholder_layout(
             valid_plan = Plan.from_mapping(content, {**changes, "batch.global": batch_size})
             actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
             plan = valid_plan.model_copy(update={"batch": actual_batch})  # skips validation
-            return SearchInput(plan, f"{error.faults[0].key}: {error.faults[0].problem}")
+            issue = error.faults[0]
+            return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}")
     raise error
 
 

@@ -29,7 +29,6 @@ from rehearsal.simulator.analyses.search.search_summary import (
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -139,10 +138,6 @@ class Search(Tabular):
         With `[run]`, `energy` adds that column to the table of whole runs.
         """
         return format_search(self, energy=energy)
-
-    def to_csv(self) -> str:
-        """Return `rows` as CSV with a header line."""
-        return format_csv(self.rows)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""

@@ -1,5 +1,5 @@
 """Compare a profiler trace with the prediction for the same plan."""
 
-from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison, compare_trace
+from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison
 
-__all__ = ["TraceComparison", "compare_trace"]
+__all__ = ["TraceComparison"]

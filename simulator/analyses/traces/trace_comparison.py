@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from html import escape
 from typing import TYPE_CHECKING, Any
@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.traces.findings import find_plan_contradiction
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
@@ -36,7 +37,7 @@ _CLASS_LABELS = {
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
-class TraceComparison:
+class TraceComparison(Tabular):
     """Result of `compare_trace`: measured and predicted times of one step.
 
     Fields:
@@ -47,8 +48,10 @@ class TraceComparison:
 
     trace: TracedStep
     prediction: Result
+    _diagnose: Callable[[], Any] | None = None  # returns a `Diagnosis`, or None
 
     @property
+    @override
     def rows(self) -> list[dict[str, Any]]:
         """Measured and predicted seconds per component; None where not available."""
         return [{"part": name, **_pair_times(*times)} for name, *times in self._iter_components()]
@@ -103,7 +106,8 @@ class TraceComparison:
                 + ", without waiting" * bool(trace.ranks)
             )
         notes = [f"note: {note}" for note in self.notes]
-        return "\n\n".join([self._heading, *tables, "\n".join([*notes, *legend])])
+        causes = [diagnosis.text()] if (diagnosis := self._diagnosis) else []
+        return "\n\n".join([self._heading, *tables, "\n".join([*notes, *legend]), *causes])
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -113,6 +117,7 @@ class TraceComparison:
             "parts": self.rows,
             "kernel_classes": self.kernel_classes,
             "notes": self.notes,
+            **(diagnosis.to_json() if (diagnosis := self._diagnosis) else {}),
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -132,6 +137,10 @@ class TraceComparison:
 
     def _repr_html_(self) -> str:
         return f"<pre>{escape(self.text())}</pre>"
+
+    @property
+    def _diagnosis(self) -> Any:
+        return self._diagnose and self._diagnose()
 
     @property
     def _heading(self) -> str:
@@ -173,25 +182,15 @@ class TraceComparison:
             yield f"{kind} under way", measured, predicted.under_way_s.get(kind, 0.0)
 
 
-def compare_trace(
-    plan: Plan,
-    trace: str | os.PathLike[str],
-    *,
-    num_steps: int | None = None,
-    engine: Engine = "event",
+def is_log_path(path: str) -> bool:
+    """Return whether a path has the extension of a training log."""
+    return path.removesuffix(".gz").endswith((".log", ".out", ".txt"))
+
+
+def compare_with_trace(
+    plan: Plan, trace: str | os.PathLike[str], num_steps: int | None, engine: Engine
 ) -> TraceComparison:
-    """Compare a profiler trace with the prediction for the same job.
-
-    Args:
-        plan: the plan of the traced job.
-        trace: path to a PyTorch profiler trace or a directory with one per rank, a trace that
-            Rehearsal wrote, a Horovod Timeline or a Megatron log.
-        num_steps: number of steps in the trace, if it has no step markers.
-        engine: `event` or `analytical`, as in `simulate`.
-
-    Raises:
-        PlanError: the file is not a supported trace.
-    """
+    """Compare a trace with its prediction; `compare_trace` adds logs and the diagnosis."""
     traced = read_trace(trace, to_builtin_types(num_steps))
     return TraceComparison(traced, simulate(plan, engine=engine))
 

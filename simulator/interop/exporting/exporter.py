@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -28,7 +27,9 @@ from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_F
 from rehearsal.simulator.planning.libraries.supported_layouts import MEGATRON
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -125,7 +126,11 @@ _MODEL_OPTIONS = ("mtp_layers", "adapter_rank", "fused_loss", "loss_chunks")
 
 
 def export_plan(
-    plan: Plan | str | os.PathLike[str], to: str | None = None, *, slurm: bool = False
+    plan: PlanSource,
+    to: str | None = None,
+    *,
+    overrides: Overrides | None = None,
+    slurm: bool = False,
 ) -> str:
     """Return the launch script or configuration file that runs a plan.
 
@@ -134,7 +139,7 @@ def export_plan(
     kept and the remaining unset keys take that library's defaults.
 
     Args:
-        plan: a plan, or the path of one.
+        plan, overrides: as for `simulate`.
         to: `megatron-lm`, `torchtitan` (0.2.2), `torchtitan-0.4`, `transformers`, `deepspeed`,
             `accelerate`, or a value of `training.library` that one of them launches.
             Default: the plan's library.
@@ -145,7 +150,7 @@ def export_plan(
 
     >>> print(export_plan("plan.toml", "deepspeed"))  # doctest: +SKIP
     """
-    job = create_job(plan if isinstance(plan, Plan) else Plan.load(plan), to, slurm=slurm)
+    job = create_job(to_plan(plan, overrides), to, slurm=slurm)
     text = _FORMATS[job.target].render(job)
     raise_issues(job)
     return text

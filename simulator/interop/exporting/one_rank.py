@@ -28,8 +28,10 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
 )
 from rehearsal.simulator.interop.exporting.torchtitan import find_job_flavor
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
+from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Ratio
@@ -59,7 +61,11 @@ class OneRankJob(NamedTuple):
 
 
 def export_one_rank(
-    plan: Plan | str | os.PathLike[str], to: str | None = None, *, module: str | None = None
+    plan: PlanSource,
+    to: str | None = None,
+    *,
+    overrides: Overrides | None = None,
+    module: str | None = None,
 ) -> str:
     """Return a Bash script that measures one rank of a plan on one GPU, in the real library.
 
@@ -67,7 +73,7 @@ def export_one_rank(
     `calibrate` takes as a measurement of the plan.
 
     Args:
-        plan: a plan, or the path of one.
+        plan, overrides: as for `simulate`.
         to: the library, as for `export_plan`. Default: the plan's library.
         module: `FILE.py:FUNCTION` that builds your own module, of which the plan has a capture.
 
@@ -76,7 +82,7 @@ def export_one_rank(
 
     >>> Path("one-rank.sh").write_text(export_one_rank("plan.toml"))  # doctest: +SKIP
     """
-    job = build_one_rank_job(plan if isinstance(plan, Plan) else Plan.load(plan), to, module)
+    job = build_one_rank_job(to_plan(plan, overrides), to, module)
     lines = ["#!/bin/bash", *(f"# {comment}".rstrip() for comment in job.comments)]
     lines += ["set -euo pipefail", "JOB=$(mktemp -d)", "trap 'rm -rf \"$JOB\"' EXIT"]
     files = {JOB_FILE: json.dumps(job.description, indent=2), **job.programs}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -57,6 +58,7 @@ STYLE: dict[Any, Any] = {
     "ytick.color": MUTED_COLOUR,
     "ytick.labelcolor": TEXT_COLOUR,
 }
+_NOTEBOOK_DPI = 100
 # Without the date, the same figure gives the same bytes.
 _METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
 
@@ -86,7 +88,16 @@ def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | Non
             metadata = _METADATA_BY_SUFFIX[Path(path).suffix.lower()]
             with atomic_write(Path(path)) as file:
                 figure.savefig(file, metadata=metadata, facecolor="white")
+    # IPython displays a plain figure only after pyplot has loaded its inline backend.
+    figure._repr_png_ = partial(_render_png, figure)  # type: ignore[attr-defined]
     return figure
+
+
+def _render_png(figure: Figure) -> bytes:
+    buffer = io.BytesIO()
+    with mpl.rc_context(STYLE):
+        figure.savefig(buffer, format="png", dpi=_NOTEBOOK_DPI, facecolor="white")
+    return buffer.getvalue()
 
 
 def set_figure_title(figure: Figure, title: str, x: float = 0.012) -> None:

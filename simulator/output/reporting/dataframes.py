@@ -7,6 +7,8 @@ from importlib import import_module
 from typing import Any
 
 from rehearsal.simulator.errors import MissingOptional
+from rehearsal.simulator.output.reporting.text_encoding import format_csv
+from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 
 
 def to_data_frame(rows: list[dict[str, Any]]) -> Any:
@@ -23,7 +25,7 @@ def to_data_frame(rows: list[dict[str, Any]]) -> Any:
 
 
 class Tabular:
-    """Base class of results that can be converted to a pandas DataFrame."""
+    """Base class of results that can be converted to CSV or a pandas DataFrame."""
 
     __slots__ = ()
 
@@ -32,10 +34,19 @@ class Tabular:
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per row, in SI base units."""
 
+    def to_csv(self) -> str:
+        """Return `rows` as CSV with a header line."""
+        return format_csv(self.rows)
+
     def to_pandas(self) -> Any:
-        """Return `rows` as a pandas DataFrame.
+        """Return `rows` as a pandas DataFrame; a swept key also has a column as you spelled it.
 
         Raises:
             MissingOptional: pandas is not installed.
         """
-        return to_data_frame(self.rows)
+        return to_data_frame([*map(_with_written_keys, self.rows)])
+
+
+def _with_written_keys(row: dict[str, Any]) -> dict[str, Any]:
+    written = {key.spelling: value for key, value in row.items() if isinstance(key, WrittenKey)}
+    return written | {str(key): value for key, value in row.items()}

@@ -6,8 +6,9 @@ resolved when a plan is read, so dumps and hashes contain only canonical keys.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Self
 
 ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.layers": ("num_layers", "num_hidden_layers"),
@@ -77,6 +78,17 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
 }
 """Aliases by canonical dotted key."""
 
+USUAL_NAMES: Mapping[str, str] = {
+    key: ALIASES[key][0]
+    for key in (
+        *("model.adapter_rank", "model.adapter_matrices", "model.head_width", "model.query_rank"),
+        *("model.kv_rank", "model.plain_width", "model.rotary_width", "model.value_width"),
+        *("parallelism.recompute_divided", "training.scale_group", "cluster.devices_per_node"),
+        *("cluster.switch_sums", "cluster.node.adapters_on", "cluster.network.adapters_per_node"),
+    )
+}
+"""The aliases that tables and messages show in place of canonical keys that few people know."""
+
 BOOLEAN_ALIASES: Mapping[str, Mapping[bool, str]] = {
     "parallelism.recompute": {True: "full", False: "none"}
 }
@@ -88,6 +100,56 @@ _KEY_BY_ALIAS = {
     for alias in aliases
 }
 _SECTIONS_WITH_ALIASES = frozenset(key.rpartition(".")[0] for key in ALIASES)
+_UNUSUAL_NAME = re.compile(
+    # Quoted words are the user's.
+    rf"(?<![\w'/-])({'|'.join(key.rpartition('.')[2] for key in USUAL_NAMES)})\b"
+)
+_KEY_BY_UNUSUAL_NAME = {key.rpartition(".")[2]: key for key in USUAL_NAMES}
+
+
+class WrittenKey(str):  # noqa: SLOT000 - it has an attribute
+    """A canonical dotted key that remembers how the user spelled it.
+
+    It equals the canonical key, so it passes through settings and rows to the table that shows it.
+    """
+
+    spelling: str
+
+    def __new__(cls, key: str, spelling: str = "") -> Self:
+        """Create the canonical `key`, which the user wrote as `spelling`."""
+        written = super().__new__(cls, key)
+        written.spelling = spelling or key
+        return written
+
+
+def display_key(key: str) -> str:
+    """Return a key as the user wrote it or, if that is unknown, by its usual name.
+
+    >>> display_key("model.adapter_rank"), display_key(WrittenKey("cluster.device", "gpu"))
+    ('model.lora_rank', 'gpu')
+    """
+    if isinstance(key, WrittenKey):
+        return key.spelling
+    return f"{key.rpartition('.')[0]}.{USUAL_NAMES[key]}" if key in USUAL_NAMES else key
+
+
+def shortest_name(key: str) -> str:
+    """Return the end of `display_key(key)` that heads a column.
+
+    >>> shortest_name("cluster.network.adapters_per_node"), shortest_name("run.prices.h100")
+    ('nics_per_node', 'prices.h100')
+    """
+    num_parts = 2 if key.startswith("run.prices.") else 1
+    return ".".join(display_key(key).split(".")[-num_parts:])
+
+
+def respell_text(text: str, names: Mapping[str, str] = USUAL_NAMES) -> str:
+    """Replace the keys of `USUAL_NAMES` in a message with their names in `names`.
+
+    >>> respell_text("cluster.devices_per_node is not set")
+    'cluster.gpus_per_node is not set'
+    """
+    return _UNUSUAL_NAME.sub(lambda match: names[_KEY_BY_UNUSUAL_NAME[match[1]]], text)
 
 
 def canonical_key(key: str) -> str:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import canonical_key, resolve_aliases
+from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, resolve_aliases
+from rehearsal.simulator.planning.tables.short_keys import expand_key, expand_value_key
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+
+Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
+"""Values by key, or `KEY=VALUE` strings as for `--set`."""
 
 
 class Override(NamedTuple):
@@ -19,7 +23,7 @@ class Override(NamedTuple):
     Fields:
         key: The canonical dotted key, such as `parallelism.tensor`.
         origin: The request as shown in errors, such as `--set parallelism.tensor=4`.
-        raw_key: The key as the user wrote it, which may be an alias.
+        raw_key: The key as the user wrote it, which may be short or an alias.
     """
 
     key: str
@@ -52,14 +56,29 @@ def parse_override(text: str, option: str = "--set") -> Override:
         hint = f"for example, {option} parallelism.tensor=4"
         issue = PlanIssue("", "is not of the form KEY=VALUE", hint, override=origin)
         raise PlanError([issue], "the command line")
-    key = key.strip()
-    return Override(canonical_key(key), parse_value(value), origin, key)
+    return _make_override(key.strip(), parse_value(value), origin)
 
 
 def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:
     """Convert a `{dotted key: value}` mapping to a list of plan overrides."""
-    pairs = to_builtin_types(values).items()
-    return [Override(canonical_key(k), v, f"override {k}={format_value(v)}", k) for k, v in pairs]
+    pairs = (
+        (key.spelling if isinstance(key, WrittenKey) else str(key), value)
+        for key, value in to_builtin_types(values).items()
+    )
+    return [_make_override(k, v, f"override {k}={format_value(v)}") for k, v in pairs]
+
+
+def to_overrides(overrides: Overrides | None) -> list[Override]:
+    """Convert the `overrides` argument of a public function to a list."""
+    if isinstance(overrides, Mapping):
+        return overrides_from_mapping(overrides)
+    texts = [overrides] if isinstance(overrides, str) else overrides or ()
+    return [parse_override(text) for text in texts]
+
+
+def _make_override(raw_key: str, value: Any, origin: str) -> Override:
+    expand = expand_value_key if isinstance(value, str) else expand_key
+    return Override(expand(raw_key), value, origin, raw_key)
 
 
 def apply_overrides(

@@ -1,0 +1,84 @@
+"""`scale`: sweep plan keys for one plan or several."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, overload
+
+from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
+from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.results.prediction import Engine
+
+
+@overload
+def scale(
+    plan: PlanSource,
+    over: SweepValues,
+    engine: Engine = "event",
+    *,
+    overrides: Overrides | None = None,
+    weak: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+    keep: Callable[[Scaling], None] | None = None,
+) -> Scaling: ...
+
+
+@overload
+def scale(
+    plan: list[Any] | tuple[PlanSource, ...],
+    over: SweepValues,
+    engine: Engine = "event",
+    *,
+    overrides: Overrides | None = None,
+    weak: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+    keep: Callable[[ScalingStudy], None] | None = None,
+) -> ScalingStudy: ...
+
+
+def scale(  # noqa: PLR0913 - public API
+    plan: PlanSource | list[Any] | tuple[PlanSource, ...],
+    over: SweepValues,
+    engine: Engine = "event",
+    *,
+    overrides: Overrides | None = None,
+    weak: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+    keep: Callable[[Any], None] | None = None,
+) -> Scaling | ScalingStudy:
+    """Predict `plan` for every combination of the values in `over`.
+
+    By default the global batch size is fixed (strong scaling). The plan's
+    `parallelism.data` is ignored if the swept keys determine it, and ZeRO options are
+    ignored at stages where they do not apply. An invalid combination stays in the table
+    with its error. Ctrl-C returns the completed points and sets `is_interrupted`.
+
+    Args:
+        plan: the base plan. A list of plans gives a `ScalingStudy`.
+        over: maps keys to the values to sweep; the last key varies fastest. A tuple of
+            keys varies together and takes tuples of values.
+        engine, overrides: as for `simulate`.
+        weak: keep the batch size per GPU constant (weak scaling).
+        on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
+            all local CPU cores.
+        fresh: ignore cached predictions from earlier sweeps.
+        keep: callback that receives the partial result after each point.
+
+    Raises:
+        PlanError: a key is unknown or has no values.
+        NoCluster: the cluster at `on` cannot be reached.
+
+    >>> scale(plan, {"nodes": [8, 16, 32]})  # doctest: +SKIP
+    """
+    plans = [to_plan(source, overrides) for source in list_sources(plan)]
+    if isinstance(plan, Plan | str | os.PathLike | Mapping):
+        return sweep_plan(plans[0], over, engine, weak=weak, on=on, fresh=fresh, keep=keep)
+    return run_study(plans, over, engine, weak=weak, on=on, fresh=fresh, on_progress=keep)

@@ -1,0 +1,38 @@
+"""Render a prediction for a notebook: the summary of the HTML report, with the details folded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from rehearsal.simulator.output.page import report_sections
+from rehearsal.simulator.output.page.html_elements import render_collapsible, render_paragraph
+from rehearsal.simulator.prediction.results.prediction import Prediction
+
+
+def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: str) -> str:
+    """Render an HTML fragment whose styles affect nothing outside it.
+
+    Args:
+        result: The prediction.
+        text: The text report.
+        notes: The notes on the plan.
+        trials: The summary of Monte Carlo trials, if any.
+    """
+    style = Path(__file__).with_name("notebook.css").read_text("utf-8")
+    parts = (
+        # The notebook's table of contents must not list the result.
+        report_sections.render_headline(result).replace("h1>", "b>"),
+        render_paragraph(trials.strip()),
+        *(render_paragraph(f"Note: {note}.", "note") for note in notes),
+        _fold(report_sections.render_run_cost(result)),
+        _fold(report_sections.render_breakdown(result)),
+        _fold(report_sections.render_memory(result)),
+        render_collapsible("Text report", text),
+    )
+    return f'<style>{style}</style><div class="rehearsal">{"".join(parts)}</div>'
+
+
+def _fold(section: str) -> str:
+    """Turn a section into a collapsed element whose summary is the section's heading."""
+    return section.replace("section>", "details>").replace("h2>", "summary>")

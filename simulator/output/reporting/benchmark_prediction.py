@@ -1,0 +1,95 @@
+"""What `simulate` returns for a collective benchmark or a similarity search."""
+
+# ruff: noqa: PLC0415 - each kind of plan needs only its own modules
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import override
+
+from rehearsal.simulator.output.reporting.plan_notes import unused_key_notes
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.unused_keys import find_unused_keys_with
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class BenchmarkPrediction:
+    """Result of `simulate` for a plan with `[collective]` or `[similarity_search]`.
+
+    Fields:
+        plan: the plan.
+        prediction: the figures, such as `time_s` and `busbw` of a collective, or `query_time_s`
+            and `fits` of a similarity search.
+        notes: the keys that have no effect.
+    """
+
+    plan: CollectivePlan | SimilaritySearchPlan
+    prediction: Any
+    notes: tuple[str, ...]
+    _seed: int
+
+    def text(self) -> str:
+        """Return the report that `simulate` prints."""
+        if isinstance(self.plan, CollectivePlan):
+            from rehearsal.simulator.output.reporting.collective import format_collective_report
+
+            return format_collective_report(self.prediction)
+        from rehearsal.simulator.output.reporting.similarity_search import (
+            format_similarity_search_report,
+        )
+
+        return format_similarity_search_report(self.prediction)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data, in SI base units."""
+        from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
+
+        is_collective = isinstance(self.plan, CollectivePlan)
+        warnings = collective_warnings(self.prediction) if is_collective else ()
+        return {**self.prediction.to_json(), "notes": [*self.notes, *warnings]}
+
+    def plot_network(self, path: str | os.PathLike[str] | None = None) -> Any:
+        """Plot a collective's load on each link, and save it to `path` if given.
+
+        Raises:
+            NoNetwork: the plan has no topology graph.
+        """
+        from rehearsal.simulator.output.plot import NoNetwork, plot_network
+
+        if not isinstance(self.plan, CollectivePlan):
+            raise NoNetwork("a similarity search has no network to plot")
+        network = self.prediction.network
+        utilization = network.utilization(self.prediction.time_s) if network else None
+        return plot_network(self.plan, path, utilization=utilization, seed=self._seed)
+
+    @override
+    def __repr__(self) -> str:
+        return self.text()
+
+
+def predict_benchmark(
+    plan: CollectivePlan | SimilaritySearchPlan, seed: int
+) -> BenchmarkPrediction:
+    """Predict a collective benchmark or a similarity search."""
+    predict: Callable[[Any], Any]
+    if isinstance(plan, CollectivePlan):
+        from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+
+        predict = partial(predict_collective, seed=seed)
+    else:
+        from rehearsal.simulator.prediction.similarity_search.search_prediction import (
+            predict_search,
+        )
+
+        predict = predict_search
+    prediction = predict(plan)
+    unused_keys = find_unused_keys_with(plan, lambda variant: predict(variant).to_json())
+    return BenchmarkPrediction(plan, prediction, tuple(unused_key_notes(unused_keys)), seed)

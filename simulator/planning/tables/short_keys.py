@@ -1,0 +1,91 @@
+"""Short spellings of plan keys, such as `nodes` for `cluster.nodes`.
+
+A short key is the end of a dotted key or alias. It works in overrides and sweeps, but not in files,
+where a key stands in its table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
+
+EVERYDAY_KEYS = (
+    *("model.name", "model.sequence_length", "model.adapter_rank", "model.quantization"),
+    *("batch.global", "batch.micro", "batch.mean_length", "batch.padding"),
+    *("parallelism.tensor", "parallelism.pipeline", "parallelism.context", "parallelism.expert"),
+    *("parallelism.zero", "parallelism.shard", "parallelism.recompute", "parallelism.schedule"),
+    "parallelism.virtual_stages",
+    *("training.library", "training.precision", "training.optimizer", "training.offload"),
+    "synchronization.scheme",
+    *("cluster.device", "cluster.nodes", "cluster.devices_per_node", "cluster.profile"),
+    *("cluster.network.link", "cluster.network.adapters_per_node"),
+    *("run.tokens", "run.steps", "run.epochs", "run.dataset", "run.price", "run.prices"),
+    "run.node_mtbf",
+)
+"""The keys that most plans get by with."""
+
+PRICES_KEY = "run.prices"
+# These tables keep their short keys when another table has a key of the same name.
+_MAIN_TABLES = frozenset(
+    {"model", "batch", "parallelism", "training", "synchronization", "run", "expect"}
+    | {"cluster", "cluster.node", "cluster.network", "cluster.pauses", "stage_times", "device_step"}
+)
+
+
+def _index_keys_by_ending() -> dict[str, list[str]]:
+    keys_by_ending: dict[str, list[str]] = {}
+    for key in plan_keys():
+        for spelling in key_and_aliases(key):
+            parts = spelling.split(".")
+            for start in range(1, len(parts)):
+                keys_by_ending.setdefault(".".join(parts[start:]), []).append(key)
+    return keys_by_ending
+
+
+_KEYS_BY_ENDING = _index_keys_by_ending()
+
+
+def expand_key(name: str, tables: Collection[str] | None = None) -> str:
+    """Return the canonical dotted key that a short key or an alias stands for.
+
+    Unknown names are unchanged, and so are the names of tables.
+
+    Args:
+        name: The key as the user wrote it.
+        tables: The top-level tables that the key may belong to. Default: all.
+
+    Raises:
+        PlanError: several keys end in `name`.
+
+    >>> expand_key("nodes"), expand_key("network.nics_per_node"), expand_key("prices.h100")
+    ('cluster.nodes', 'cluster.network.adapters_per_node', 'run.prices.h100')
+    """
+    if name.startswith("prices."):
+        return f"run.{name}"
+    keys = _KEYS_BY_ENDING.get(name, [])
+    if tables is not None:
+        keys = [key for key in keys if key.partition(".")[0] in tables]
+    if not keys or name in SECTIONS:
+        return canonical_key(name)
+    keys = (
+        [key for key in keys if key in EVERYDAY_KEYS]
+        or [key for key in keys if key.rpartition(".")[0] in _MAIN_TABLES]
+        or keys
+    )
+    if len(keys) > 1:
+        problem = f"is ambiguous: it could be {' or '.join(keys)}"
+        raise PlanError([PlanIssue(name, problem, "use the dotted key")], "the request")
+    return keys[0]
+
+
+def expand_value_key(name: str) -> str:
+    """Expand a key that is known to hold a value, so that `model` stands for `model.name`."""
+    return "model.name" if name == "model" else expand_key(name)
+
+
+def is_plan_key(key: str) -> bool:
+    """Return whether a canonical dotted key holds a value."""
+    return key in plan_keys() or key.startswith(f"{PRICES_KEY}.")

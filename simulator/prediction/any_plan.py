@@ -1,0 +1,46 @@
+"""Load a plan of any kind: training, a collective benchmark or a similarity search."""
+
+# ruff: noqa: PLC0415 - a training plan does not need the other kinds
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, TypeAlias
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
+from rehearsal.simulator.planning.text.parser import load_toml
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+AnyPlan: TypeAlias = "Plan | CollectivePlan | SimilaritySearchPlan"
+
+
+def to_any_plan(source: PlanSource | AnyPlan, overrides: Overrides | None = None) -> AnyPlan:
+    """Like `to_plan`, but the tables of `source` decide the kind of plan."""
+    if isinstance(source, PlanFile):
+        return source.replace(overrides) if overrides else source
+    if isinstance(source, str | os.PathLike):
+        requests = to_overrides(overrides)
+        text, content = load_toml(source)
+        return _select_plan_class(content).from_text(text, content, source, requests)
+    if isinstance(source, Mapping):
+        return _select_plan_class(source)._from_arguments(source, overrides)  # noqa: SLF001 - not public API
+    return to_plan(source)
+
+
+def _select_plan_class(tables: Mapping[str, object]) -> type[AnyPlan]:
+    if "collective" in tables:
+        from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+
+        return CollectivePlan
+    if "similarity_search" in tables:
+        from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+        return SimilaritySearchPlan
+    return Plan

@@ -1,0 +1,54 @@
+"""A tqdm progress bar for Jupyter kernels, whose stderr is not a terminal.
+
+The bar is text rather than a widget, so it needs no extension and leaves nothing in a saved
+notebook.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, TextIO
+
+from rehearsal.topologies.units import Seconds
+
+_BAR_WIDTH = 110  # characters
+_COUNT_FORMAT = "{l_bar}{bar:20}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]"
+_ELAPSED_FORMAT = "{desc} [{elapsed}{postfix}]"
+
+
+def is_notebook_stream(stream: TextIO | None) -> bool:
+    """Return whether a stream writes to the cells of a Jupyter kernel."""
+    iostream = sys.modules.get("ipykernel.iostream")
+    return iostream is not None and isinstance(stream, iostream.OutStream)
+
+
+class NotebookBar:
+    """A bar that appears when it is first drawn. With a `total` of 0 it shows only the time."""
+
+    def __init__(self, label: str, total: int, stream: TextIO) -> None:
+        self._label, self._total, self._stream = label, total, stream
+        self._bar: Any = None
+
+    def draw(self, num_done: int, detail: str, elapsed: Seconds, num_cached: int = 0) -> None:
+        """Show the number of completed items; cached ones do not count for the rate."""
+        if self._bar is None:
+            from tqdm import tqdm  # noqa: PLC0415 - only notebooks need it
+
+            self._bar = tqdm(
+                desc=self._label,
+                total=self._total or None,
+                file=self._stream,
+                leave=False,
+                ncols=_BAR_WIDTH,
+                smoothing=0,
+                bar_format=_COUNT_FORMAT if self._total else _ELAPSED_FORMAT,
+            )
+            self._bar.start_t -= elapsed  # the work began before the bar appeared
+        self._bar.n, self._bar.initial = num_done, num_cached
+        self._bar.set_postfix_str(detail)
+
+    def clear(self) -> None:
+        """Remove the bar."""
+        if self._bar is not None:
+            self._bar.close()
+            self._bar = None
