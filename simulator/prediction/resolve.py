@@ -25,21 +25,20 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from math import inf
 from typing import Any
 
-from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
-from rehearsal.simulator.prediction.results.timed_step import time_step
+from rehearsal.simulator.prediction.memory.peak import find_step_peak, min_required_bytes
 from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds, parse_quantity
+from rehearsal.topologies.units import parse_quantity
 
 _SMALL_JOB_BYTES = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
 _OFFLOAD_KEY = "training.offload_activations"
@@ -114,16 +113,17 @@ def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     microbatch_sizes = microbatch_sizes or [plan.batch.micro]
     smallest_microbatch_plan = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
+    ranking = VariantRanking()
     for fits in (_fits_safely, fits_in_memory):
-        candidates = _fitting_candidates(plan, microbatch_sizes, fits)
+        candidates = _select_fitting([_with_micro_batches(plan, n) for n in microbatch_sizes], fits)
         if variants and (not candidates or not _is_small(smallest_microbatch_plan)):
-            candidates += [
-                candidate
-                for variant in variants
-                for candidate in _fitting_candidates(variant, microbatch_sizes, fits)
-            ]
+            for variant in variants:
+                sized = (_with_micro_batches(variant, size) for size in microbatch_sizes)
+                # Ruling a candidate out is cheaper than predicting its memory.
+                contenders = [each for each in sized if not ranking.is_ruled_out(each, candidates)]
+                candidates += _select_fitting(contenders, fits)
         if candidates:
-            return min(candidates, key=_ideal_step_time) if len(candidates) > 1 else candidates[0]
+            return ranking.find_fastest(candidates)
     return _recompute_if_needed(smallest_microbatch_plan)
 
 
@@ -150,37 +150,17 @@ def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
             yield _with_choice(plan, plan.source.with_divided_states(zero_stage, shard_size))
 
 
-def _fitting_candidates(
-    plan: ResolvedPlan, microbatch_sizes: list[int], fits: Callable[[ResolvedPlan], bool]
+def _select_fitting(
+    plans: list[ResolvedPlan], fits: Callable[[ResolvedPlan], bool]
 ) -> list[ResolvedPlan]:
-    """Return the plan at each micro-batch size that passes `fits`, largest first.
+    """Return the plans that pass `fits`, given in order of decreasing micro-batch size.
 
-    Memory grows with the size, so bisection finds the first one. The largest is tested separately:
-    without accumulation, gradients may be unallocated at the peak.
+    Memory grows with the size, so bisection finds the first one. A single micro-batch is tested
+    separately: without accumulation, gradients may be unallocated at the peak.
     """
-    largest, *smaller = (_with_micro_batches(plan, size) for size in microbatch_sizes)
-    fitting = smaller[bisect_left(smaller, True, key=fits) :]
-    return [largest, *fitting] if fits(largest) else fitting
-
-
-def _ideal_step_time(plan: ResolvedPlan) -> Seconds:
-    """Return the step time on identical nodes and an ideal non-blocking network [s].
-
-    That is fast to predict and gives all topologies the same defaults.
-    """
-    if plan.synchronization.spec.has_independent_workers:
-        return inf
-    network = plan.cluster.network
-    non_blocking_network = network and network.model_copy(update={"topology": "switch"})
-    no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
-    cluster = plan.cluster.model_copy(
-        update={"network": non_blocking_network, "node": None, **no_noise}
-    )
-    ideal_plan = plan.source.model_copy(update={"cluster": cluster})
-    try:
-        return time_step(partition_plan(freeze_plan(ideal_plan, model=plan.built_model))).step_time
-    except RehearsalError:
-        return inf
+    single = [plan for plan in plans if plan.num_microbatches == 1]
+    accumulating = plans[len(single) :]
+    return [*filter(fits, single), *accumulating[bisect_left(accumulating, True, key=fits) :]]
 
 
 def _recompute_if_needed(plan: ResolvedPlan) -> ResolvedPlan:
@@ -205,9 +185,8 @@ def _may_recompute(plan: ResolvedPlan) -> bool:
 
 
 def _is_small(plan: ResolvedPlan) -> bool:
-    return (
-        find_step_peak(partition_plan(plan), _SMALL_JOB_BYTES).breakdown.total <= _SMALL_JOB_BYTES
-    )
+    job, limit = partition_plan(plan), _SMALL_JOB_BYTES
+    return min_required_bytes(job) <= limit and find_step_peak(job, limit).breakdown.total <= limit
 
 
 def _is_certain_oom(plan: ResolvedPlan) -> bool:

@@ -112,7 +112,7 @@ class _LazyTimeline(Timeline):
     @override
     def activity(self) -> list[RankActivity]:
         times = self._times
-        if times is None or times.network_time or times.overlap_delay or times.contention_delay:
+        if times is None or times.network_time or times.contention_delay:
             return super().activity
         return _activity_from_times(self._job, times)
 
@@ -137,10 +137,13 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     timings = [job.timings[sequence] for sequence in order.sequences]
     compute_times = [float(timing.compute_time) for timing in timings]
     comm_times = [float(timing.comm_time) for timing in timings]
+    delays = times.overlap_delay
     activities = [RankActivity([], [], []) for _ in order.dependencies.ops_by_rank]
     for activity, program in zip(activities, order.dependencies.ops_by_rank, strict=True):
         for i in program:
             compute, communication = compute_times[sequence_index[i]], comm_times[sequence_index[i]]
+            if i in delays:
+                communication += delays[i]
             if is_compute[i]:
                 activity.compute_spans.append((ready[i], end[i], compute, communication))
             elif communication > 0:

@@ -24,6 +24,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     RunFigures,
     SweepPoint,
 )
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 
 class PointRequest(NamedTuple):
@@ -148,6 +149,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
     )
 
 
+@gc_disabled()
 def predict_point(
     plan: Plan,
     settings: Mapping[str, Any],

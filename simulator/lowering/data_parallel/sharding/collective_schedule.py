@@ -86,7 +86,10 @@ def build_sharded_segments(
             planner = _PassPlanner(sharding, action, *pass_flags, state)
             pass_cache[cache_key] = planner.plan_pass(spans_by_stage[stage]), planner.state
         pass_segments, state = pass_cache[cache_key]
-        # The planned segments may carry the action of another micro-batch.
+        if pass_segments[0].action == action:
+            segments += pass_segments
+            continue
+        # These segments were planned for another micro-batch.
         segments += [
             ShardedSegment(action, span, is_gathered, is_reduced, gathered_params, unsharded_grads)
             for _, span, is_gathered, is_reduced, gathered_params, unsharded_grads in pass_segments

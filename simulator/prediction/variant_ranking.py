@@ -1,0 +1,176 @@
+"""Find the fastest of several variants of a plan, simulating only those that are close.
+
+The variants differ in micro-batch size, recomputation and sharding. With the same sharding they
+send the same gradients and run the same optimizer, so the time of their passes mostly decides. A
+variant is ruled out if its passes take longer than another's by more than the other could lose in
+messages. The rest are simulated, on identical nodes and an ideal non-blocking network. That is fast
+and gives all topologies the same defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.lowering.pipeline_passes import boundary_activation_bytes
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.results.timed_step import time_step
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.topologies.units import Ratio, Seconds
+
+_MIN_LEAD: Ratio = 1.002  # for what a `_StepOutline` leaves out, such as the host's step overhead
+
+
+class _StepOutline(NamedTuple):
+    """The parts of a step that depend on the micro-batch size and on recomputation.
+
+    Fields:
+        min_passes, max_passes: Bounds on the time of all passes, with the pipeline bubble.
+        sends: The time of a rank's pipeline sends if none is hidden.
+        reduction: The time of one gradient all-reduce.
+        window: The time of the first and last passes, which can hide data-parallel messages.
+    """
+
+    min_passes: Seconds
+    max_passes: Seconds
+    sends: Seconds
+    reduction: Seconds
+    window: Seconds
+
+
+class VariantRanking:
+    """Compares variants of one plan by step time, and remembers what it has estimated."""
+
+    def __init__(self) -> None:
+        self._partitioned: dict[tuple[object, ...], ScheduledPlan] = {}
+        self._outlines: dict[tuple[object, ...], _StepOutline] = {}
+
+    def find_fastest(self, variants: Sequence[ResolvedPlan]) -> ResolvedPlan:
+        """Return the variant with the shortest step; the first of equally fast ones."""
+        close = [variant for variant in variants if not self.is_ruled_out(variant, variants)]
+        return close[0] if len(close) == 1 else min(close or variants, key=self._simulate)
+
+    def is_ruled_out(self, variant: ResolvedPlan, rivals: Iterable[ResolvedPlan]) -> bool:
+        """Return whether one of `rivals` is faster than `variant`, without simulating either."""
+        try:
+            return _can_outline(variant) and any(self._beats(rival, variant) for rival in rivals)
+        except RehearsalError:
+            return False
+
+    def _beats(self, rival: ResolvedPlan, variant: ResolvedPlan) -> bool:
+        if rival is variant or _get_sharding(rival) != _get_sharding(variant):
+            return False
+        if rival.batch.micro == variant.batch.micro:  # recomputation only adds kernels
+            return variant.parallelism.recompute == "full"
+        # ZeRO-2 and ZeRO-3 communicate in every micro-batch.
+        if rival.parallelism.zero > 1 and rival.batch.micro < variant.batch.micro:
+            return False
+        fast, slow = self._get_outline(rival), self._get_outline(variant)
+        possible_loss = (
+            max(fast.sends - slow.sends, 0.0)
+            + max(fast.reduction - slow.reduction, 0.0)
+            + min(max(slow.window - fast.window, 0.0), fast.reduction)
+        )
+        return _MIN_LEAD * fast.max_passes + possible_loss < slow.min_passes
+
+    def _get_outline(self, variant: ResolvedPlan) -> _StepOutline:
+        if (key := _get_key(variant)) not in self._outlines:
+            self._outlines[key] = _outline_step(self._get_partitioned(variant))
+        return self._outlines[key]
+
+    def _get_partitioned(self, variant: ResolvedPlan) -> ScheduledPlan:
+        if (key := _get_key(variant)) not in self._partitioned:
+            self._partitioned[key] = partition_plan(_on_ideal_cluster(variant))
+        return self._partitioned[key]
+
+    def _simulate(self, variant: ResolvedPlan) -> Seconds:
+        if variant.synchronization.spec.has_independent_workers:
+            return inf
+        try:
+            return time_step(self._get_partitioned(variant)).step_time
+        except RehearsalError:
+            return inf
+
+
+def _get_sharding(plan: ResolvedPlan) -> tuple[int, int]:
+    return plan.parallelism.zero, plan.parallelism.shard
+
+
+def _get_key(plan: ResolvedPlan) -> tuple[object, ...]:
+    return plan.batch.micro, plan.parallelism.recompute, *_get_sharding(plan)
+
+
+def _on_ideal_cluster(plan: ResolvedPlan) -> ResolvedPlan:
+    """Return the plan on identical nodes and a non-blocking network."""
+    cluster, network = plan.cluster, plan.cluster.network
+    is_switch = not cluster.node and (network is None or network.topology == "switch")
+    if is_switch and not (cluster.has_uneven_nodes or cluster.background):
+        return plan
+    non_blocking_network = network and network.model_copy(update={"topology": "switch"})
+    no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
+    cluster = cluster.model_copy(update={"network": non_blocking_network, "node": None, **no_noise})
+    return freeze_plan(plan.source.model_copy(update={"cluster": cluster}), model=plan.built_model)
+
+
+def _can_outline(plan: ResolvedPlan) -> bool:
+    """Return whether a step is plain passes in sequence, followed by an all-reduce."""
+    parallelism, cluster = plan.parallelism, plan.cluster
+    return plan.synchronization.scheme == "all-reduce" and not (
+        SCHEDULES[parallelism.schedule].splits_backward
+        or parallelism.overlaps_passes
+        or parallelism.layers
+        or plan.training.offloads
+        or plan.stage_times
+        or plan.device_step
+        or cluster.read_rate
+        or cluster.shared_cores
+    )
+
+
+def _time_micro_batch(job: ScheduledPlan, lowered: LoweredStage) -> Seconds:
+    """Return the time of a stage's forward and backward pass; see `emit_passes` for the waits."""
+    parallelism = job.resolved.parallelism
+    forward = job.cost_model.sequence_timing(lowered.sequences["F"])
+    backward = job.cost_model.sequence_timing(lowered.sequences["B"])
+    both = forward.followed_by(backward)
+    if parallelism.pipeline == 1:
+        return both.end_if_idle
+    if parallelism.overlaps_sends:
+        return max(both.device_time, both.host_time)
+    return forward.end_if_idle + backward.end_if_idle
+
+
+def _outline_step(job: ScheduledPlan) -> _StepOutline:
+    plan, cost_model = job.resolved, job.cost_model
+    pp_size, num_microbatches = plan.parallelism.pipeline, plan.num_microbatches
+    times = [_time_micro_batch(job, lowered) for lowered in job.stages]
+    # A rank waits for the first micro-batch to arrive, and the step for the last to return.
+    fill_times = accumulate(times[: pp_size - 1], initial=0.0)
+    min_passes = max(
+        fill_time + num_microbatches * sum(times[rank::pp_size])
+        for rank, fill_time in enumerate(fill_times)
+    )
+    # At worst, every rank keeps the pace of the slowest, in each of its virtual stages.
+    paces = [max(times[first : first + pp_size]) for first in range(0, len(times), pp_size)]
+    max_passes = num_microbatches * sum(paces) + (pp_size - 1) * max(paces)
+    send_bytes = boundary_activation_bytes(plan, job.stages[0])
+    sends = (Message("", "send", "pipeline", send_bytes, (r, r + 1)) for r in range(pp_size - 1))
+    send_time = max(map(cost_model.message_time, sends), default=0.0)
+    grad_bytes = max(
+        sum(lowered.grad_bytes for lowered in get_rank_stages(job.stages, rank))
+        for rank in range(pp_size)
+    )
+    return _StepOutline(
+        min_passes,
+        max_passes,
+        sends=2 * (num_microbatches * len(paces) + pp_size) * send_time,
+        reduction=cost_model.message_time(Message("", "all-reduce", "data", grad_bytes)),
+        window=min(num_microbatches, pp_size) * sum(paces),
+    )
