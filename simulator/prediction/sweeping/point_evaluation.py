@@ -190,4 +190,4 @@ def predict_point(
 def _format_issue(issue: PlanIssue) -> str:
     """Format a plan error as `key: problem; hint`, without its file location."""
     hint = f"; {issue.hint}" if issue.hint else ""
-    return f"{issue.key}: {issue.problem}{hint}"
+    return f"{issue.shown_key or issue.key}: {issue.problem}{hint}"

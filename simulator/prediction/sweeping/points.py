@@ -8,6 +8,7 @@ from math import isclose
 from typing import Any, Literal, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -159,14 +160,14 @@ def group_into_curves(
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:
-    """Map each dotted key to its last component, unless that is ambiguous.
+    """Map each dotted key to the last component of its spelling, unless that is ambiguous.
 
     >>> short_names(("cluster.nodes", "batch.micro"))
     {'cluster.nodes': 'nodes', 'batch.micro': 'micro'}
     """
-    suffixes = [key.rpartition(".")[2] for key in keys]
+    suffixes = [shortest_name(key) for key in keys]
     return {
-        key: name if suffixes.count(name) == 1 else key
+        key: name if suffixes.count(name) == 1 else display_key(key)
         for key, name in zip(keys, suffixes, strict=True)
     }
 
