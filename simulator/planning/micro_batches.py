@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.planning.tables.section_registry import BatchSection, ParallelismSection
 
 # With this many, the pipeline bubble is negligible (Huang et al., arXiv:1811.06965).
-_MIN_MICROBATCHES_PER_RANK = 4
+MIN_MICROBATCHES_PER_RANK = 4
 
 
 def iter_micro_batch_sizes(
@@ -24,7 +24,7 @@ def iter_micro_batch_sizes(
     if remainder:
         return
     pp_size = parallelism.pipeline
-    min_microbatches = _MIN_MICROBATCHES_PER_RANK * pp_size if pp_size > 1 else 1
+    min_microbatches = MIN_MICROBATCHES_PER_RANK * pp_size if pp_size > 1 else 1
     max_size = samples_per_rank // min_microbatches
     for size in reversed(sorted_divisors(samples_per_rank)):
         if size <= max_size and not any(

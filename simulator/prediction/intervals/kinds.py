@@ -30,6 +30,7 @@ IntervalKind = Literal[
     "assumed",
     "profile",
     "calibrated",
+    "rollout",
 ]
 
 WORDS: Mapping[IntervalKind, str] = {
@@ -44,7 +45,7 @@ WORDS: Mapping[IntervalKind, str] = {
     "profile": "training steps whose profile states its own error range",
     "calibrated": "training steps whose profile was calibrated on measured runs",
 }
-"""Description of each kind."""
+"""Description of each kind but `rollout`, whose interval is not derived with the others."""
 
 
 _PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})

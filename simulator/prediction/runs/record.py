@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
+from rehearsal.simulator.prediction.results.staleness import Staleness
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, spectral_gap
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
@@ -20,35 +20,6 @@ from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
-
-
-class Staleness(NamedTuple):
-    """The mean, percentiles and maximum of gradient staleness, counted in updates."""
-
-    mean: float
-    p50: float
-    p99: float
-    max: float
-
-    @classmethod
-    def from_histogram(cls, counts: Mapping[int, int]) -> Staleness:
-        """Summarize a histogram of staleness values."""
-        num_gradients = sum(counts.values())
-        if not num_gradients:
-            return cls(0.0, 0.0, 0.0, 0.0)
-        mean = sum(value * count for value, count in counts.items()) / num_gradients
-        median, p99 = (_quantile(counts, quantile * num_gradients) for quantile in (0.5, 0.99))
-        return cls(mean, median, p99, float(max(counts)))
-
-
-def _quantile(histogram: Mapping[int, int], target_count: float) -> float:
-    """Return the smallest histogram value whose cumulative count reaches `target_count`."""
-    cumulative = 0
-    for value in sorted(histogram):
-        cumulative += histogram[value]
-        if cumulative >= target_count:
-            return float(value)
-    return float(max(histogram))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -1,0 +1,279 @@
+"""Simulate the generators and the trainer of an RL job as SimPy processes around a queue.
+
+Step j trains on batch j, and then sends version j + 1 of the weights to the generators. Batch j is
+submitted once they hold version j - `max_staleness`, which bounds every sample's staleness: the
+steps between the weights of its first token and those that train on it. With a bound of 0, the two
+sides take turns, on the same GPUs or on their own.
+
+New weights wait until the generators have finished all submitted batches. In-flight updates
+instead pause them in the middle of their responses, which keep their KV cache.
+
+`FixedTimeGenerator` runs the same schemes with given phase times.
+
+Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Literal, NamedTuple, Protocol
+
+import simpy
+
+from rehearsal.topologies.units import Seconds
+
+TrainerPhase = Literal["logprob", "update", "weight_sync"]
+
+
+class GeneratedShare(NamedTuple):
+    """One generator's finished part of a batch, with its samples counted by weight version."""
+
+    step: int
+    versions: Mapping[int, int]
+
+
+class Generator(Protocol):
+    """An inference engine that produces its share of every batch."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all submitted shares are complete."""
+
+    def submit(self, step: int) -> None:
+        """Queue the generator's share of a step's batch."""
+
+    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShare]]:
+        """Generate until a share is complete or `duration` is up; return the time and shares."""
+
+
+class FixedTimeGenerator:
+    """A `Generator` that produces one batch after another, each in `batch_time`."""
+
+    def __init__(self, batch_time: Seconds, num_samples: int = 1) -> None:
+        self._batch_time, self._num_samples = batch_time, num_samples
+        self._steps: deque[int] = deque()
+        self._remaining_time = batch_time
+        self._version: int | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all submitted batches are complete."""
+        return not self._steps
+
+    def submit(self, step: int) -> None:
+        """Queue a step's batch."""
+        self._steps.append(step)
+
+    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShare]]:
+        """Work on the oldest batch until it is complete, or for `duration`."""
+        if self._version is None:
+            self._version = version
+        if duration < self._remaining_time:
+            self._remaining_time -= duration
+            return duration, []
+        share = GeneratedShare(self._steps.popleft(), {self._version: self._num_samples})
+        elapsed, self._remaining_time, self._version = self._remaining_time, self._batch_time, None
+        return elapsed, [share]
+
+
+class TrainerTimes(NamedTuple):
+    """The time of each of the trainer's phases in one RL step."""
+
+    logprob: Seconds
+    update: Seconds
+    weight_sync: Seconds
+
+
+class TrainerSpan(NamedTuple):
+    """One phase of one step on the trainer."""
+
+    phase: TrainerPhase
+    step: int
+    start: Seconds
+    end: Seconds
+
+
+class GeneratorSpan(NamedTuple):
+    """A time in which a generator was busy; `step` is its oldest unfinished batch."""
+
+    generator: int
+    step: int
+    start: Seconds
+    end: Seconds
+
+
+@dataclass(frozen=True, slots=True)
+class SchemeRun:
+    """The events of a simulated RL run. Its figures leave out the first `num_warmup_steps`.
+
+    Fields:
+        step_ends: When each step's weights had reached the generators.
+        staleness_by_step: The samples of each step, counted by staleness.
+    """
+
+    num_generators: int
+    num_warmup_steps: int
+    step_ends: tuple[Seconds, ...]
+    staleness_by_step: tuple[Counter[int], ...]
+    trainer_spans: tuple[TrainerSpan, ...]
+    generator_spans: tuple[GeneratorSpan, ...]
+
+    @property
+    def num_steps(self) -> int:
+        """The number of steps after the warm-up."""
+        return len(self.step_ends) - self.num_warmup_steps
+
+    @property
+    def start(self) -> Seconds:
+        """The end of the warm-up."""
+        return self.step_ends[self.num_warmup_steps - 1] if self.num_warmup_steps else 0.0
+
+    @property
+    def step_time(self) -> Seconds:
+        """The mean time of a step."""
+        return (self.step_ends[-1] - self.start) / self.num_steps
+
+    @property
+    def staleness(self) -> Counter[int]:
+        """All samples, counted by staleness."""
+        return sum(self.staleness_by_step[self.num_warmup_steps :], Counter())
+
+    @property
+    def generation_time(self) -> Seconds:
+        """The time per step in which any generator is busy."""
+        total, latest_end = 0.0, self.start
+        for start, end in sorted(self._iter_busy_intervals()):
+            total += max(end - max(start, latest_end), 0.0)
+            latest_end = max(latest_end, end)
+        return total / self.num_steps
+
+    @property
+    def mean_busy_time(self) -> Seconds:
+        """The time per step in which a generator is busy, averaged over the generators."""
+        total = sum(end - start for start, end in self._iter_busy_intervals())
+        return total / (self.num_steps * self.num_generators)
+
+    def _iter_busy_intervals(self) -> Iterator[tuple[Seconds, Seconds]]:
+        first, last = self.start, self.step_ends[-1]
+        for span in self.generator_spans:
+            if span.end > first and span.start < last:
+                yield max(span.start, first), min(span.end, last)
+
+
+def simulate_scheme(  # noqa: PLR0913 - the two sides, the scheme and the length of the run
+    generators: Sequence[Generator],
+    times: TrainerTimes,
+    *,
+    max_staleness: int,
+    has_in_flight_updates: bool,
+    num_steps: int,
+    num_warmup_steps: int = 0,
+) -> SchemeRun:
+    """Simulate `num_warmup_steps` and then `num_steps` RL steps."""
+    loop = _TrainingLoop(generators, times, max_staleness, has_in_flight_updates)
+    trainer = loop.env.process(loop.train(num_warmup_steps + num_steps))
+    for index in range(len(generators)):
+        loop.env.process(loop.generate(index))
+    loop.env.run(until=trainer)
+    return SchemeRun(
+        len(generators),
+        num_warmup_steps,
+        tuple(span.end for span in loop.trainer_spans if span.phase == "weight_sync"),
+        tuple(loop.staleness_by_step),
+        tuple(loop.trainer_spans),
+        tuple(loop.generator_spans),
+    )
+
+
+class _TrainingLoop:
+    """The processes of the trainer and the generators, and the state that they share."""
+
+    def __init__(
+        self,
+        generators: Sequence[Generator],
+        times: TrainerTimes,
+        max_staleness: int,
+        has_in_flight_updates: bool,
+    ) -> None:
+        self.env = simpy.Environment()
+        self.trainer_spans: list[TrainerSpan] = []
+        self.generator_spans: list[GeneratorSpan] = []
+        self.staleness_by_step: list[Counter[int]] = []
+        self._generators, self._times = generators, times
+        self._max_staleness, self._has_in_flight_updates = max_staleness, has_in_flight_updates
+        self._queue = simpy.FilterStore(self.env)
+        self._version = 0  # of the generators' weights, and the trainer's current step
+        self._unfinished_steps: list[set[int]] = [set() for _ in generators]
+        self._shares_by_step: dict[int, list[GeneratedShare]] = defaultdict(list)
+        self._pause_time = inf  # known once the trainer has its batch
+        self._new_weights, self._drained = self.env.event(), self.env.event()
+
+    def train(self, num_steps: int) -> Iterator[simpy.Event]:
+        """Take each batch from the queue in order, train on it and publish the new weights."""
+        self._submit(range(self._max_staleness + 1))
+        for step in range(num_steps):
+            request = self._queue.get(lambda batch: batch.step == self._version)
+            yield request
+            versions = request.value.versions
+            self.staleness_by_step.append(Counter({step - v: n for v, n in versions.items()}))
+            self._pause_time = self.env.now + self._times.logprob + self._times.update
+            yield self._run_phase("logprob", self._times.logprob)
+            yield self._run_phase("update", self._times.update)
+            if not self._has_in_flight_updates and any(self._unfinished_steps):
+                self._drained = self.env.event()
+                yield self._drained
+            yield self._run_phase("weight_sync", self._times.weight_sync)
+            self._version, self._pause_time = step + 1, inf
+            self._submit([self._version + self._max_staleness])
+
+    def generate(self, index: int) -> Iterator[simpy.Event]:
+        """Run one generator, and put each batch that it is the last to finish into the queue."""
+        generator, unfinished_steps = self._generators[index], self._unfinished_steps[index]
+        while True:
+            now = self.env.now
+            if generator.is_idle or (self._has_in_flight_updates and now >= self._pause_time):
+                yield self._new_weights
+                continue
+            elapsed, shares = generator.run(self._time_without_pause(index), self._version)
+            span = GeneratorSpan(index, min(unfinished_steps), now, now + elapsed)
+            self.generator_spans.append(span)
+            yield self.env.timeout(elapsed)
+            for share in shares:
+                unfinished_steps.remove(share.step)
+                self._collect(share)
+
+    def _time_without_pause(self, index: int) -> Seconds:
+        """Return how far a generator can be simulated ahead without missing a weight update."""
+        if not self._has_in_flight_updates or self._version in self._unfinished_steps[index]:
+            return inf
+        if self._pause_time < inf:
+            return self._pause_time - self.env.now
+        return self._times.logprob + self._times.update  # the trainer's batch may arrive now
+
+    def _run_phase(self, phase: TrainerPhase, time: Seconds) -> simpy.Event:
+        now = self.env.now
+        self.trainer_spans.append(TrainerSpan(phase, self._version, now, now + time))
+        return self.env.timeout(time)
+
+    def _submit(self, steps: Iterable[int]) -> None:
+        for step in steps:
+            for generator, unfinished in zip(self._generators, self._unfinished_steps, strict=True):
+                generator.submit(step)
+                unfinished.add(step)
+        self._new_weights.succeed()
+        self._new_weights = self.env.event()
+
+    def _collect(self, share: GeneratedShare) -> None:
+        shares = self._shares_by_step[share.step]
+        shares.append(share)
+        if len(shares) < len(self._generators):
+            return
+        versions: Counter[int] = Counter()
+        for part in self._shares_by_step.pop(share.step):
+            versions.update(part.versions)
+        self._queue.put(GeneratedShare(share.step, versions))
+        if not self._drained.triggered and not any(self._unfinished_steps):
+            self._drained.succeed()

@@ -1,0 +1,162 @@
+"""Validate `[rollout]` against the objective, the model, the batch and the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import gcd
+from typing import Any
+
+from rehearsal.models.kv_cache import block_shapes
+from rehearsal.models.model import Model
+from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.objectives import is_reinforcement_learning
+from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
+from rehearsal.simulator.planning.rollout_layout import find_trainer_size
+from rehearsal.simulator.planning.rules.model import check_model
+from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.tables.value_types import format_value
+
+MAX_GENERATED_SAMPLES = 524_288  # per step; the length of each is drawn
+
+
+def check_rollout(sections: Mapping[str, Any]) -> Iterator[PlanIssue]:
+    """Check `[rollout]`, if there is one, against those of the other sections that are valid."""
+    rollout: RolloutSection | None = sections.get("rollout")
+    if rollout is None:
+        return
+    training, cluster = sections.get("training"), sections.get("cluster")
+    if training and not is_reinforcement_learning(training):
+        problem = f"{format_value(training.objective)} generates nothing, but there is a [rollout]"
+        hint = 'use "grpo" or "ppo", or remove [rollout]'
+        yield PlanIssue("training.objective", problem, hint, related_keys=("rollout",))
+    yield from _check_lengths(rollout)
+    yield from _check_samples(rollout, sections.get("batch"))
+    yield from _check_scheme(rollout, cluster)
+    yield from _check_unsupported(sections)
+    section = sections.get("model")
+    if section and not any(check_model(section)):
+        yield from _check_model(rollout, build_model(section), cluster)
+
+
+def count_generator_gpus(rollout: RolloutSection, cluster: ClusterSection) -> int:
+    """Return the number of GPUs that generate."""
+    return rollout.gpus or cluster.num_devices
+
+
+def list_generator_tp_sizes(shape: TransformerShape, num_gpus: int) -> list[int]:
+    """Return the TP sizes that divide the GPUs and the heads. KV heads may be replicated."""
+    blocks = [block for block, _ in block_shapes(shape)]
+    return [
+        size
+        for size in sorted_divisors(gcd(num_gpus, *(block.heads for block in blocks)))
+        if all(block.kv_heads % size == 0 or size % block.kv_heads == 0 for block in blocks)
+    ]
+
+
+def _check_lengths(rollout: RolloutSection) -> Iterator[PlanIssue]:
+    mean, longest = rollout.response_length, rollout.max_response_length
+    file_key = "rollout.lengths_file"
+    if rollout.lengths_file is not None:
+        for name in ("response_length", "length_spread"):
+            if getattr(rollout, name) is not None:
+                problem = "cannot be combined with lengths_file, which also sets the lengths"
+                yield PlanIssue(
+                    f"rollout.{name}", problem, "remove one of them", related_keys=(file_key,)
+                )
+        try:
+            read_response_lengths(rollout.lengths_file)
+        except ValueError as error:
+            hint = "list response lengths in tokens, separated by spaces, commas or newlines"
+            yield PlanIssue(file_key, f"{rollout.lengths_file}: {error}", hint)
+    elif mean is None:
+        hint = "add response_length, the mean in tokens, or lengths_file"
+        yield PlanIssue("rollout", "the length of the responses is not set", hint)
+    elif mean > longest:
+        yield PlanIssue(
+            "rollout.response_length",
+            f"{mean:g} exceeds the maximum of {longest} tokens",
+            "lower it, or raise max_response_length",
+            related_keys=("rollout.max_response_length",),
+        )
+
+
+def _check_samples(rollout: RolloutSection, batch: Any) -> Iterator[PlanIssue]:
+    related_keys = ("rollout.prompts", "rollout.samples_per_prompt")
+    num_generated = rollout.num_generated_prompts * rollout.samples_per_prompt
+    if num_generated > MAX_GENERATED_SAMPLES:
+        problem = f"a step would generate {num_generated:,} responses"
+        hint = f"the limit is {MAX_GENERATED_SAMPLES:,}"
+        yield PlanIssue("rollout.prompts", problem, hint, related_keys=related_keys)
+    elif batch and rollout.num_samples % batch.global_:
+        problem = (
+            f"{batch.global_} samples per update do not divide the {rollout.prompts} x"
+            f" {rollout.samples_per_prompt} = {rollout.num_samples} samples of an RL step"
+        )
+        nearest = min(sorted_divisors(rollout.num_samples), key=lambda n: abs(n - batch.global_))
+        yield PlanIssue("batch.global", problem, f"try {nearest}", related_keys=related_keys)
+
+
+def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> Iterator[PlanIssue]:
+    if rollout.max_staleness and not rollout.gpus:
+        problem = "colocated generation cannot run ahead of training"
+        hint = "set rollout.gpus aside for generation, or use 0"
+        yield PlanIssue("rollout.max_staleness", problem, hint, related_keys=("rollout.gpus",))
+    if cluster is None or find_trainer_size(cluster, rollout):
+        return
+    if rollout.gpus >= cluster.num_devices:
+        problem = f"{rollout.gpus} leaves none of the {cluster.num_devices} GPUs for training"
+        hint = "use fewer, or remove it to colocate generation and training"
+    else:
+        problem = f"{rollout.gpus} GPUs are neither whole nodes nor equally many on each node"
+        hint = f"use a multiple of {cluster.devices_per_node} or of {cluster.nodes}"
+    related_keys = ("cluster.nodes", "cluster.devices_per_node")
+    yield PlanIssue("rollout.gpus", problem, hint, related_keys=related_keys)
+
+
+def _check_unsupported(sections: Mapping[str, Any]) -> Iterator[PlanIssue]:
+    """Reject what needs a trainer with independent workers or with measured times."""
+    sync, cluster = sections.get("synchronization"), sections.get("cluster")
+    if sync and sync.scheme != "all-reduce":
+        problem = f"{format_value(sync.scheme)} is not supported with [rollout]"
+        hint = 'use "all-reduce"; rollout.max_staleness makes RL asynchronous'
+        yield PlanIssue("synchronization.scheme", problem, hint, related_keys=("rollout",))
+    keys = [name for name in ("stage_times", "device_step") if sections.get(name)]
+    if cluster:
+        names = ("stragglers", "jitter", "pauses")
+        keys += [f"cluster.{name}" for name in names if getattr(cluster, name)]
+    for key in keys:
+        problem = "is not supported with [rollout]"
+        yield PlanIssue(key, problem, "remove it", related_keys=("rollout",))
+
+
+def _check_model(
+    rollout: RolloutSection, model: Model, cluster: ClusterSection | None
+) -> Iterator[PlanIssue]:
+    shape = model.shape
+    if shape is None or model.is_captured or shape.has_encoder or not shape.traits.is_causal:
+        problem = f"cannot model generation with {model.name}"
+        hint = "use a decoder-only transformer, by name, family or config.json"
+        yield PlanIssue("rollout", problem, hint, related_keys=("model",))
+        return
+    if model.tokens_per_sample < rollout.max_sample_length:
+        yield PlanIssue(
+            "model.sequence_length",
+            f"{model.tokens_per_sample} is shorter than a prompt with the longest response",
+            f"use at least {rollout.max_sample_length}, or remove it",
+            related_keys=("rollout.prompt_length", "rollout.max_response_length"),
+        )
+    if cluster is None or rollout.tensor is None:
+        return
+    num_gpus = count_generator_gpus(rollout, cluster)
+    sizes = list_generator_tp_sizes(shape, num_gpus)
+    if rollout.tensor not in sizes:
+        problem = (
+            f"{rollout.tensor} does not divide both the {num_gpus} generator GPUs and the"
+            f" {shape.heads} attention heads ({shape.kv_heads} KV heads)"
+        )
+        hint = f"allowed: {', '.join(map(str, sizes))}"
+        yield PlanIssue("rollout.tensor", problem, hint, related_keys=("rollout.gpus",))

@@ -1,0 +1,1 @@
+"""Predict an RL step: generation, log-probabilities, updates and weight synchronization."""

@@ -1,0 +1,104 @@
+"""Draw the response lengths of a few RL steps, and deal them to the generators.
+
+Lengths are the evenly spaced quantiles of their distribution, so their mean and their tail have no
+sampling error. Only their order is random. Responses to one prompt have similar lengths.
+
+Assumes: without a file, lengths are log-normal up to the maximum. The default spread, and the 60 %
+of the variance that a prompt's responses share, are not measured.
+
+Source of the runaway responses: Qwen2-7B on GSM8K has a mean of 200 tokens, yet 0 to 0.2 % of its
+responses reach 1,024 (dingxianzhong/play-verl @7716a61, `response_length/clip_ratio`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from math import exp, sqrt
+from random import Random
+from statistics import NormalDist
+
+from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.topologies.units import Ratio
+
+DEFAULT_SPREAD = 0.8
+_RUNAWAY_FRACTION: Ratio = 0.001
+_MAX_RUNAWAY_TOKEN_FRACTION: Ratio = 0.25
+_SHARED_VARIANCE: Ratio = 0.6
+_TARGET_SAMPLES = 16_384
+_MIN_STEPS, _MAX_STEPS = 2, 32
+_MAX_QUANTILES = 4096
+_NUM_BISECTIONS = 60
+
+
+def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]:
+    """Return the response lengths of each of several steps, prompt after prompt."""
+    group_size = rollout.samples_per_prompt
+    step_size = rollout.num_generated_prompts * group_size
+    num_steps = min(max(_TARGET_SAMPLES // step_size, _MIN_STEPS), _MAX_STEPS)
+    num_samples = num_steps * step_size
+    quantiles = _list_quantiles(rollout, min(num_samples, _MAX_QUANTILES))
+    gauss = Random(seed).gauss
+    shared, own = sqrt(_SHARED_VARIANCE), sqrt(1 - _SHARED_VARIANCE)
+    prompt_scores = [gauss(0.0, shared) for _ in range(num_samples // group_size)]
+    scores = [gauss(score, own) for score in prompt_scores for _ in range(group_size)]
+    lengths = [0] * num_samples
+    for rank, sample in enumerate(sorted(range(num_samples), key=scores.__getitem__)):
+        lengths[sample] = quantiles[(2 * rank + 1) * len(quantiles) // (2 * num_samples)]
+    return [lengths[first : first + step_size] for first in range(0, num_samples, step_size)]
+
+
+def _list_quantiles(rollout: RolloutSection, count: int) -> list[int]:
+    """Return at least `count` equally likely lengths, or all those of the file, in order."""
+    mean, longest = rollout.response_length, rollout.max_response_length
+    if rollout.lengths_file is not None:
+        return sorted(min(n, longest) for n in read_response_lengths(rollout.lengths_file))
+    assert mean is not None
+    spread, num_runaways = rollout.length_spread, 0
+    if spread is None:
+        fraction = min(_RUNAWAY_FRACTION, _MAX_RUNAWAY_TOKEN_FRACTION * mean / longest)
+        spread, num_runaways = DEFAULT_SPREAD, round(fraction * count)
+    num_regular, normal = count - num_runaways, NormalDist(0.0, 1.0)
+    shape = [exp(spread * normal.inv_cdf((i + 0.5) / num_regular)) for i in range(num_regular)]
+    median = _solve_median(shape, longest, mean * count - num_runaways * longest)
+    lengths = [max(round(min(median * value, longest)), 1) for value in shape]
+    return lengths + [longest] * num_runaways
+
+
+def _solve_median(shape: Sequence[float], longest: int, total: float) -> float:
+    """Return the factor at which the ascending `shape`, cut at `longest`, adds up to `total`."""
+    sums = [0.0, *accumulate(shape)]
+    low, high = 0.0, longest / shape[0]
+    for _ in range(_NUM_BISECTIONS):
+        middle = (low + high) / 2
+        num_uncut = bisect_left(shape, longest / middle)
+        is_too_short = middle * sums[num_uncut] + longest * (len(shape) - num_uncut) < total
+        low, high = (middle, high) if is_too_short else (low, middle)
+    return high
+
+
+def deal_to_generators(lengths: Sequence[int], num_generators: int) -> list[Sequence[int]]:
+    """Split a step's responses into consecutive, equally large shares, as verl and NeMo-RL do."""
+    bounds = [index * len(lengths) // num_generators for index in range(num_generators + 1)]
+    return [lengths[first:last] for first, last in pairwise(bounds)]
+
+
+def select_representative_shares(
+    shares: Sequence[Sequence[int]], count: int
+) -> list[Sequence[int]]:
+    """Return `count` ≥ 3 shares that stand for all: typical ones, and the two that may end last.
+
+    Those two are the share with the most tokens and the share with the longest response.
+    """
+    if count >= len(shares):
+        return list(shares)
+    by_tokens = sorted(range(len(shares)), key=lambda index: sum(shares[index]))
+    chosen = [by_tokens[(2 * rank + 1) * len(shares) // (2 * count)] for rank in range(count)]
+    chosen[-1] = by_tokens[-1]
+    longest = max(reversed(by_tokens), key=lambda index: max(shares[index]))
+    if longest not in chosen:
+        chosen[min(by_tokens.index(longest) * count // len(shares), count - 2)] = longest
+    # In their own order, no simulated generator always gets the largest share.
+    return [shares[index] for index in sorted(chosen)]

@@ -1,0 +1,116 @@
+"""Form the micro-batches of an RL update from its samples, and find the slowest rank's work.
+
+Packed samples fill micro-batches up to a budget of `batch.micro` x `model.sequence_length` tokens
+(verl's dynamic batch size, NeMo-RL's sequence packing). Every data-parallel rank gets equally many.
+With any other padding, a micro-batch is `batch.micro` consecutive samples. Ranks then differ in
+their tokens, and wait for each other in every micro-batch if it has collectives between them.
+
+Source: NVIDIA-NeMo/RL v0.5.0, `megatron_policy_worker.py` (`pad_full_seq_to`): a pipeline needs
+one shape, so its packs are padded to the fullest.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+from math import ceil
+from statistics import fmean
+from typing import NamedTuple
+
+from rehearsal.simulator.planning.micro_batches import MIN_MICROBATCHES_PER_RANK
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.pipeline import check_batch
+
+_MAX_SAMPLES = 4096  # whose updates are averaged, unless one update has more
+
+
+class MicroBatches(NamedTuple):
+    """The micro-batches of one update on the slowest data-parallel rank.
+
+    Fields:
+        tokens: Mean tokens of a micro-batch, with padding.
+        attended_length: Mean length of the sample that a token belongs to.
+    """
+
+    count: int
+    tokens: float
+    attended_length: float
+
+
+def get_padding(plan: ResolvedPlan) -> str:
+    """Return `batch.padding`; by default samples are packed, or concatenated if `micro` is set."""
+    return plan.batch.padding or ("none" if plan.source.is_written("batch.micro") else "packed")
+
+
+def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> MicroBatches:
+    """Return the micro-batches of a typical update, given the samples of one or more."""
+    size = plan.batch.global_
+    num_updates = max(min(len(sample_lengths), _MAX_SAMPLES) // size, 1)
+    form = _pack if get_padding(plan) == "packed" else _batch_by_count
+    updates = [form(plan, sample_lengths[i * size : (i + 1) * size]) for i in range(num_updates)]
+    count = _round_up_to_schedule(plan, round(fmean(update.count for update in updates)))
+    # The first updates stand for all, so they are scaled to the mean length of all.
+    scale = fmean(sample_lengths) / fmean(sample_lengths[: num_updates * size])
+    tokens = scale * fmean(update.count * update.tokens for update in updates) / count
+    return MicroBatches(
+        count,
+        min(tokens, plan.batch.micro * plan.built_model.tokens_per_sample),
+        fmean(update.attended_length for update in updates),
+    )
+
+
+def mean_attended_length(lengths: Sequence[int]) -> float:
+    """Return the mean over all tokens of the length of their sample."""
+    return sum(length * length for length in lengths) / sum(lengths)
+
+
+def count_packs(lengths: Sequence[int], capacity: int) -> int:
+    """Return the packs that best-fit decreasing needs for samples that each fit `capacity`."""
+    free_space: list[int] = []
+    for length in sorted(lengths, reverse=True):
+        index = bisect_left(free_space, length)
+        insort(
+            free_space, (free_space.pop(index) if index < len(free_space) else capacity) - length
+        )
+    return len(free_space)
+
+
+def _pack(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
+    dp_size, pp_size = plan.parallelism.data, plan.parallelism.pipeline
+    max_length, longest = plan.built_model.tokens_per_sample, max(lengths)
+    count = ceil(count_packs(lengths, plan.batch.micro * max_length) / dp_size)
+    if pp_size > 1 and plan.batch.micro > 1 and not plan.source.is_written("batch.micro"):
+        # An automatic budget is only an upper limit; smaller packs shorten the bubble.
+        max_count = ceil(count_packs(lengths, max_length) / dp_size)
+        count = max(count, min(max_count, MIN_MICROBATCHES_PER_RANK * pp_size))
+    tokens = sum(lengths) / (count * dp_size)
+    if longest > tokens:  # one pack is fuller than the others
+        tokens = longest if pp_size > 1 else tokens + (longest - tokens) / count
+    return MicroBatches(count, tokens, mean_attended_length(lengths))
+
+
+def _batch_by_count(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
+    size, count, parallelism = plan.batch.micro, plan.num_microbatches, plan.parallelism
+    batches = [lengths[first : first + size] for first in range(0, len(lengths), size)]
+    if (padding := get_padding(plan)) != "none":
+        max_length = plan.built_model.tokens_per_sample
+        batches = [[max(b) if padding == "longest" else max_length] * size for b in batches]
+    tokens = list(map(sum, batches))
+    if parallelism.zero > 1 or parallelism.expert > 1:
+        slowest = sum(max(tokens[index::count]) for index in range(count))
+    else:
+        slowest = max(sum(tokens[first : first + count]) for first in range(0, len(tokens), count))
+    attended_length = mean_attended_length([length for batch in batches for length in batch])
+    return MicroBatches(count, slowest / count, attended_length)
+
+
+def _round_up_to_schedule(plan: ResolvedPlan, count: int) -> int:
+    """Return the first number of micro-batches from `count` on that the schedule accepts."""
+    dp_size = plan.parallelism.data
+    while any(
+        check_batch(
+            plan.batch.with_derived(global_=count * dp_size, micro=1), plan.parallelism, dp_size
+        )
+    ):
+        count += 1
+    return count

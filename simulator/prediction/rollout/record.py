@@ -1,0 +1,137 @@
+"""The results of a simulated RL run: phases, idle time, staleness and memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rehearsal.simulator.prediction.results.staleness import Staleness
+from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
+    from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+    from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+    from rehearsal.simulator.planning.tables.rollout import RolloutSection
+    from rehearsal.simulator.prediction.results.prediction import Prediction
+    from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout
+    from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
+    from rehearsal.simulator.prediction.rollout.trainer import TrainerPhases
+    from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
+
+
+class Phases(NamedTuple):
+    """The time of each phase of an RL step. They add up to the step only without staleness.
+
+    Fields:
+        generation_s: The time in which any generator is busy.
+        logprob_s: Forward passes of the policy, the reference model and the critic.
+        update_s: All optimizer steps of the policy and the critic.
+    """
+
+    generation_s: Seconds
+    logprob_s: Seconds
+    update_s: Seconds
+    weight_sync_s: Seconds
+
+
+class IdleShares(NamedTuple):
+    """The fraction of a step in which a GPU waits; equal if colocated."""
+
+    generators: Ratio
+    trainer: Ratio
+
+
+class PhaseMemory(NamedTuple):
+    """The peak memory of a GPU in each phase. A generator allocates its whole KV cache."""
+
+    generation_bytes: Bytes
+    logprob_bytes: Bytes
+    update_bytes: Bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class RolloutRecord:
+    """The outcome of a simulated RL run.
+
+    Fields:
+        resolved: The whole job's plan.
+        update: The prediction of one optimizer step of the policy, on the trainer's GPUs.
+        generator_totals: Sums over the simulated generators, but the highest peak.
+        sample_length: Mean tokens of a trained sample, with its prompt.
+        sample_flop: Model FLOP of all phases per trained sample.
+    """
+
+    resolved: ResolvedPlan
+    phases: Phases
+    idle: IdleShares
+    memory: PhaseMemory
+    run: SchemeRun
+    generators: GeneratorLayout
+    generator_totals: GeneratorTotals
+    micro_batches: MicroBatches
+    update: Prediction
+    trainer: TrainerPhases
+    weight_sync: WeightSync
+    sample_length: float
+    sample_flop: Flop
+
+    @property
+    def section(self) -> RolloutSection:
+        """The plan's `[rollout]` table."""
+        section = self.resolved.source.rollout
+        assert section is not None
+        return section
+
+    @property
+    def num_updates(self) -> int:
+        """The optimizer steps of one RL step."""
+        return self.section.num_samples // self.resolved.batch.global_
+
+    @property
+    def staleness(self) -> Staleness:
+        """The mean, percentiles and maximum of the samples' staleness, in RL steps."""
+        return Staleness.from_histogram(self.run.staleness)
+
+    @property
+    def staleness_shares(self) -> list[Ratio]:
+        """The fraction of the samples with a staleness of 0, 1 and so on up to the bound."""
+        counts = self.run.staleness
+        return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return everything but the phases as a dict in SI units."""
+        generators, totals, sync = self.generators, self.generator_totals, self.weight_sync
+        return {
+            "scheme": self.section.scheme,
+            "idle": self.idle._asdict(),
+            "staleness_shares": self.staleness_shares,
+            "memory": self.memory._asdict(),
+            "generators": {
+                "count": generators.count,
+                "tensor": generators.tp_size,
+                "memory_fraction": generators.memory_fraction,
+                "fits": generators.fits,
+                "weight_bytes": generators.weight_bytes,
+                "cache_bytes": generators.cache_bytes,
+                "cache_peak_bytes": totals.peak_cache_bytes,
+                "preemptions_per_response": totals.num_preemptions / totals.num_responses,
+                "iteration_s": totals.busy_time / totals.num_iterations,
+                "prefill_share": totals.prefill_time / totals.busy_time,
+            },
+            "trainer": {
+                "gpus": self.resolved.world_size,
+                "updates": self.num_updates,
+                "micro_batches": self.micro_batches.count,
+                "micro_batch_tokens": self.micro_batches.tokens,
+                "logprob_s": self.trainer.scoring,
+                "update_s": self.trainer.updates,
+            },
+            "weight_sync": {
+                "collectives": [collective._asdict() for collective in sync.collectives],
+                "copy_s": sync.copy_time,
+                "host_s": sync.host_time,
+                "offloaded_bytes": sync.offloaded_bytes,
+                "offload_s": sync.offload_time,
+            },
+        }

@@ -1,0 +1,227 @@
+"""Predict a plan with `[rollout]`, whose step is one RL step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import astuple, fields, replace
+from math import ceil
+from statistics import fmean
+from typing import NamedTuple
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
+from rehearsal.simulator.engines.rollout_schemes import SchemeRun, TrainerTimes, simulate_scheme
+from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
+from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
+from rehearsal.simulator.prediction.post_training_passes import (
+    resident_bytes,
+    scoring_peak,
+    scoring_roles,
+    trained_roles,
+    update_peak,
+)
+from rehearsal.simulator.prediction.results.flops_utilization import forward_flop
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.rollout.generators import (
+    GeneratorLayout,
+    build_generators,
+    get_rollout,
+    lay_out_generators,
+)
+from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
+from rehearsal.simulator.prediction.rollout.micro_batches import (
+    form_micro_batches,
+    mean_attended_length,
+)
+from rehearsal.simulator.prediction.rollout.record import (
+    IdleShares,
+    PhaseMemory,
+    Phases,
+    RolloutRecord,
+)
+from rehearsal.simulator.prediction.rollout.trainer import (
+    build_update_plan,
+    list_sample_lengths,
+    time_trainer_phases,
+)
+from rehearsal.simulator.prediction.rollout.weight_sync import estimate_weight_sync
+from rehearsal.topologies.units import Bytes, Flop, Seconds
+
+_MIN_ASYNCHRONOUS_STEPS = 8
+
+
+class _Memory(NamedTuple):
+    """The memory of all phases, the trainer's peak, and what it offloads during generation."""
+
+    by_phase: PhaseMemory
+    trainer_peak: PeakMemory
+    offloaded_bytes: Bytes
+
+
+def predict_rollout(
+    plan: ResolvedPlan, predict_update: Callable[[ResolvedPlan], Prediction], seed: int
+) -> Prediction:
+    """Predict one RL step; `predict_update` predicts an ordinary plan."""
+    rollout, layout = get_rollout(plan), lay_out_generators(plan)
+    steps = draw_response_lengths(rollout, seed)
+    sample_lengths = list_sample_lengths(plan, steps)
+    micro_batches = form_micro_batches(plan, sample_lengths)
+    update = predict_update(build_update_plan(plan, micro_batches))
+    trainer = time_trainer_phases(update, rollout.num_samples // plan.batch.global_)
+    memory = _find_memory(plan, layout)
+    sync = estimate_weight_sync(plan, memory.offloaded_bytes, seed)
+    times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
+    run, generator_totals = simulate_rl_steps(plan, layout, steps, times)
+    record = RolloutRecord(
+        resolved=plan,
+        phases=Phases(run.generation_time, *times),
+        idle=_find_idle_shares(plan, layout, run, times),
+        memory=memory.by_phase,
+        run=run,
+        generators=layout,
+        generator_totals=generator_totals,
+        micro_batches=micro_batches,
+        update=update,
+        trainer=trainer,
+        weight_sync=sync,
+        sample_length=fmean(sample_lengths),
+        sample_flop=_count_sample_flop(plan, sample_lengths),
+    )
+    return _build_prediction(record, memory.trainer_peak)
+
+
+def simulate_rl_steps(
+    plan: ResolvedPlan, layout: GeneratorLayout, steps: Sequence[Sequence[int]], times: TrainerTimes
+) -> tuple[SchemeRun, GeneratorTotals]:
+    """Simulate the plan's scheme in its steady state, on the response lengths of `steps`."""
+    rollout = get_rollout(plan)
+    num_steps, num_warmup_steps = len(steps), rollout.max_staleness
+    if rollout.has_in_flight_updates:
+        # The first batches start together, and so do their successors for some rounds.
+        period = rollout.max_staleness + 1
+        num_steps = period * ceil(max(num_steps, _MIN_ASYNCHRONOUS_STEPS) / period)
+        num_warmup_steps = 2 * period
+    generators = build_generators(rollout, layout, steps, num_warmup_steps + num_steps)
+    run = simulate_scheme(
+        generators,
+        times,
+        max_staleness=rollout.max_staleness,
+        has_in_flight_updates=rollout.has_in_flight_updates,
+        num_steps=num_steps,
+        num_warmup_steps=num_warmup_steps,
+    )
+    totals = [generator.totals for generator in generators]
+    sums = GeneratorTotals(*map(sum, zip(*map(astuple, totals), strict=True)))
+    return run, replace(sums, peak_cache_bytes=max(total.peak_cache_bytes for total in totals))
+
+
+def _find_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> _Memory:
+    scoring, update = (
+        max((find_peak(plan, role) for role in roles), key=lambda peak: peak.breakdown.total)
+        for find_peak, roles in (
+            (scoring_peak, scoring_roles(plan)),
+            (update_peak, trained_roles(plan)),
+        )
+    )
+    generation_bytes, offloaded_bytes = max(layout.budget_bytes, layout.required_bytes), 0.0
+    if not get_rollout(plan).gpus:
+        states, capacity = resident_bytes(plan), plan.built_cluster.device.memory
+        generation_bytes += plan.profile.device_overhead  # the trainer's own CUDA context
+        if generation_bytes + sum(states) <= capacity:
+            generation_bytes += sum(states)
+        else:  # gradients are freed, not copied
+            offloaded_bytes = states.weights + states.optimizer
+    by_phase = PhaseMemory(generation_bytes, scoring.breakdown.total, update.breakdown.total)
+    peak = max(update, scoring, key=lambda peak: peak.breakdown.total)
+    return _Memory(by_phase, peak, offloaded_bytes)
+
+
+def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun) -> Seconds:
+    """Return a generator's busy time per step, averaged also over those that get no response."""
+    rollout = get_rollout(plan)
+    num_responses = rollout.num_generated_prompts * rollout.samples_per_prompt
+    return run.mean_busy_time * min(num_responses / layout.count, 1.0)
+
+
+def _find_idle_shares(
+    plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun, times: TrainerTimes
+) -> IdleShares:
+    busy_time = _mean_busy_time(plan, layout, run)
+    busy_times = [busy_time + times.weight_sync, sum(times)]
+    if not get_rollout(plan).gpus:
+        busy_times = [busy_time + sum(times)] * 2
+    return IdleShares(*(max(1 - time / run.step_time, 0.0) for time in busy_times))
+
+
+def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flop:
+    """Return the model FLOP per trained sample of generation, scoring and the updates."""
+    model = plan.built_model
+    shard = ShardSpec(
+        samples=fmean(sample_lengths) / model.tokens_per_sample,
+        attended_fraction=mean_attended_length(sample_lengths) / model.tokens_per_sample,
+    )
+    operators = [(op, n) for layer, n in model.layer_counts.items() for op in layer.operators]
+    forward = sum(n * kernel.flop for op, n in operators for kernel in op.forward(shard))
+    backward = sum(
+        n * kernel.flop
+        for op, n in operators
+        for kernel in (*op.backward_input(shard), *op.backward_weight(shard))
+    )
+    sizes = {r: forward_flop(plan, r) / forward_flop(plan, "policy") for r in scoring_roles(plan)}
+    num_forwards = get_rollout(plan).oversampling + sum(sizes.values())
+    num_updates = sum(sizes[role] for role in trained_roles(plan))
+    return num_forwards * forward + num_updates * (forward + backward)
+
+
+def _build_prediction(record: RolloutRecord, peak: PeakMemory) -> Prediction:
+    """Turn the prediction of one update into that of the RL step."""
+    plan, update, step_time = record.resolved, record.update, record.run.step_time
+    device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
+    samples_per_s = record.section.num_samples / step_time
+    peak_rate = num_gpus * peak_flops(device, plan.training.precision)
+    mfu = record.sample_flop * samples_per_s / peak_rate
+    update_share = record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
+    fits = peak.breakdown.total <= device.memory and record.generators.fits
+    interval = rollout_interval()
+    return replace(
+        update,
+        status="completed" if fits else "out_of_memory",
+        step_time_s=step_time,
+        samples_per_s=samples_per_s,
+        tokens_per_s=samples_per_s * record.sample_length,
+        mfu=mfu,
+        hfu=mfu + (update.hfu - update.mfu) * update_share,
+        world_size=num_gpus,
+        memory_peak_bytes=peak.breakdown.total,
+        memory=peak.breakdown,
+        memory_rank=peak.rank,
+        memory_when=peak.location,
+        breakdown=_build_breakdown(record),
+        interval_s=interval.around(step_time),
+        interval_kind=interval.kind,
+        is_interval_measured=interval.is_measured,
+        provenance={**update.provenance, "plan_sha256": plan.source.content_hash},
+        rollout=record,
+    )
+
+
+def _build_breakdown(record: RolloutRecord) -> Breakdown:
+    """Return the step's components, averaged over all GPUs. Scoring divides as an update does."""
+    plan, phases, layout = record.resolved, record.phases, record.generators
+    num_gpus, totals, sync = plan.cluster.num_devices, record.generator_totals, record.weight_sync
+    training_time = (phases.logprob_s + phases.update_s) * plan.world_size / num_gpus
+    scale = training_time / record.update.step_time_s
+    parts = {f.name: scale * getattr(record.update.breakdown, f.name) for f in fields(Breakdown)}
+    # An iteration that runs into a weight update is not counted twice.
+    busy_time = min(_mean_busy_time(plan, layout, record.run), record.run.step_time - sync.time)
+    scale = busy_time / totals.busy_time * layout.count * layout.tp_size / num_gpus
+    compute_time = totals.busy_time - totals.communication_time - totals.host_time
+    parts["compute_s"] += scale * compute_time + sync.copy_time
+    parts["exposed_communication_s"] += scale * totals.communication_time + sync.communication_time
+    parts["host_s"] += scale * totals.host_time + sync.host_time
+    parts["host_copies_s"] += sync.offload_time
+    parts["synchronization_s"] += max(record.run.step_time - sum(parts.values()), 0.0)
+    return Breakdown(**parts)

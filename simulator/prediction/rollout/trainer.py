@@ -1,0 +1,84 @@
+"""The trainer's share of an RL step: its scoring passes and its updates."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
+from rehearsal.simulator.prediction.post_training_passes import (
+    scoring_roles,
+    time_scoring_pass,
+    time_update,
+    trained_roles,
+)
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches, get_padding
+from rehearsal.simulator.pricing.generation import get_parameter
+from rehearsal.topologies.units import Seconds
+
+
+class TrainerPhases(NamedTuple):
+    """The time of each model's scoring pass and updates in one RL step, by role."""
+
+    scoring: dict[str, Seconds]
+    updates: dict[str, Seconds]
+
+
+def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> ResolvedPlan:
+    """Return the ordinary plan of one update on the trainer's GPUs, with these micro-batches."""
+    max_length = plan.built_model.tokens_per_sample
+    is_padded = get_padding(plan) in {"longest", "max-length"}
+    num_rows = plan.batch.micro if is_padded else ceil(micro_batches.tokens / max_length)
+    length = min(round_up_tokens(micro_batches.tokens / num_rows, plan.parallelism), max_length)
+    changes: dict[str, Any] = {
+        **automatic_values(plan),
+        **dict.fromkeys(("rollout", "run", "expect")),
+        "model.sequence_length": length,
+        "batch.global": micro_batches.count * num_rows * plan.parallelism.data,
+        "batch.micro": num_rows,
+        # Full packs of equal samples have the micro-batch's tokens and attention scores.
+        "batch.padding": "packed",
+        "batch.mean_length": min(micro_batches.attended_length, length),
+        "batch.length_deviation": 0,
+    }
+    cluster = trainer_cluster(plan.cluster, plan.source.rollout)
+    for name in ("nodes", "devices_per_node"):
+        if getattr(cluster, name) != getattr(plan.cluster, name):
+            changes[f"cluster.{name}"] = getattr(cluster, name)
+    try:
+        update = plan.source.replace(changes)
+    except PlanError:  # a part of a torus, for one, is no topology of its own
+        update = with_ideal_switch(plan.source).replace({**changes, "cluster.topology_file": None})
+    return resolve_plan(update, plan.explicit_profile)
+
+
+def time_trainer_phases(update: Prediction, num_updates: int) -> TrainerPhases:
+    """Time the scoring passes and all updates, given the prediction of one policy update."""
+    plan = update.job.resolved
+    scale = get_parameter(plan.profile, "software.rl_trainer")
+    num_sequences = num_updates * plan.batch.global_
+    update_times = {
+        role: update.step_time_s if role == "policy" else time_update(plan, role)
+        for role in trained_roles(plan)
+    }
+    return TrainerPhases(
+        {
+            role: scale * time_scoring_pass(plan, role, num_sequences)
+            for role in scoring_roles(plan)
+        },
+        {role: scale * num_updates * time for role, time in update_times.items()},
+    )
+
+
+def list_sample_lengths(plan: ResolvedPlan, steps: Sequence[Sequence[int]]) -> list[int]:
+    """Return the lengths, with their prompts, of the samples that some steps train on."""
+    rollout = plan.source.rollout
+    assert rollout is not None
+    prompt_length = round(rollout.prompt_length)
+    return [prompt_length + length for step in steps for length in step[: rollout.num_samples]]

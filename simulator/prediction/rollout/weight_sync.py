@@ -1,0 +1,183 @@
+"""The collectives and copies that bring the trainer's new weights to the generators.
+
+The trainer shards the model differently from the generators, so its ranks first all-gather whole
+tensors, bucket by bucket: across ZeRO-3 shards, pipeline stages, and TP and EP ranks. Colocated
+generators then copy their slices on the same GPU. Separate ones receive each bucket in a broadcast
+over all GPUs, which uses every NIC. Python converts and loads each tensor of the checkpoint format.
+Only trainable weights are sent, so LoRA sends its adapters.
+
+If the trainer's states do not fit beside a colocated generator, they wait in host memory during
+generation. Both copies count here.
+
+Limits: the parts do not overlap. On a topology graph, a collective between nodes is slowed as one
+over the whole cluster is.
+
+Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/grpo.py` (`refit_policy_generation`) and
+`utils/packed_tensor.py` (buckets of 2 % of GPU memory).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from math import ceil
+from typing import NamedTuple
+
+from rehearsal.models.model import Model
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.operators import Linear, Operator, Split
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.rollout.generators import generator_dtype_bytes, get_rollout
+from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.generation import get_parameter
+from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
+from rehearsal.simulator.primitives.workload import Message, Pattern
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+_BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
+_COPY_PASSES = 4  # shards are concatenated, and tensors packed into buckets: two reads, two writes
+
+
+class WeightCollective(NamedTuple):
+    """One collective of a weight synchronization, over all buckets.
+
+    Fields:
+        group: `shard`, `pipeline`, `tensor`, `expert` or `generators`.
+        bytes: The gathered or broadcast size, summed over the calls.
+    """
+
+    op: Pattern
+    group: str
+    ranks: int
+    bytes: Bytes
+    count: int
+    time_s: Seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WeightSync:
+    """The parts of one weight synchronization.
+
+    Fields:
+        copy_time: Copies within GPU memory.
+        host_time: Python's handling of each tensor.
+        offloaded_bytes, offload_time: The trainer's states that make room for a generator.
+    """
+
+    collectives: tuple[WeightCollective, ...]
+    copy_time: Seconds
+    host_time: Seconds
+    offloaded_bytes: Bytes
+    offload_time: Seconds
+
+    @property
+    def communication_time(self) -> Seconds:
+        """The time of all collectives."""
+        return sum(collective.time_s for collective in self.collectives)
+
+    @property
+    def time(self) -> Seconds:
+        """The time for which generators and trainer stop."""
+        return self.communication_time + self.copy_time + self.host_time + self.offload_time
+
+
+def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) -> WeightSync:
+    """Estimate one synchronization, in which each GPU offloads `offloaded_bytes` and reloads them."""
+    cost_model, profile = build_cost_model(plan), plan.profile
+    total_bytes = generator_dtype_bytes(plan) * plan.built_model.parameters
+    num_buckets = ceil(total_bytes / (_BUCKET_FRACTION * plan.built_cluster.device.memory))
+    collectives = []
+    for op, group, layout, num_bytes in _iter_collectives(plan):
+        if layout.ranks > 1 and num_bytes:
+            message = Message("weights", op, "data", num_bytes / num_buckets)
+            time = num_buckets * _time_collective(plan, cost_model, message, layout, seed)
+            collectives.append(
+                WeightCollective(op, group, int(layout.ranks), num_bytes, num_buckets, time)
+            )
+    tensor_time = profile.components.host * get_parameter(profile, "software.weight_sync_host")
+    copy_bandwidth = estimate_host_rates(plan.built_cluster, profile).copy_bandwidth
+    pageable_slowdown = get_parameter(profile, "software.pageable_copy")
+    return WeightSync(
+        collectives=tuple(collectives),
+        copy_time=_COPY_PASSES * total_bytes / cost_model.copy_bandwidth,
+        host_time=tensor_time * count_checkpoint_tensors(plan.built_model),
+        offloaded_bytes=offloaded_bytes,
+        offload_time=2 * offloaded_bytes * pageable_slowdown / copy_bandwidth,
+    )
+
+
+def _iter_collectives(plan: ResolvedPlan) -> Iterator[tuple[Pattern, str, GroupLayout, Bytes]]:
+    """Yield each collective's pattern, group and bytes, in the order in which they run."""
+    model, dims = plan.built_model, plan.parallelism.parallel_dims
+    dtype_bytes = generator_dtype_bytes(plan)
+    total_bytes = dtype_bytes * model.parameters
+    expert_bytes = dtype_bytes * sum(
+        count * layer.expert_parameters for layer, count in model.layer_counts.items()
+    )
+    dense_bytes, experts = total_bytes - expert_bytes, dims.device_layout("expert")
+    expert_tp_size = 1 if dims.has_unsharded_experts else dims.tensor
+    local_bytes = dense_bytes / dims.tensor + expert_bytes / (experts.ranks * expert_tp_size)
+    if plan.parallelism.zero == 3:
+        yield "all-gather", "shard", dims.device_layout("shard"), local_bytes / dims.pipeline
+    stage_stride = dims.tensor if dims.is_pp_before_dp else dims.ranks_per_stage
+    yield "all-gather", "pipeline", GroupLayout(dims.pipeline, stage_stride), local_bytes
+    yield "all-gather", "expert", experts, expert_bytes / expert_tp_size
+    tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
+    yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
+    if get_rollout(plan).gpus:
+        yield "broadcast", "generators", GroupLayout(plan.cluster.num_devices, 1), total_bytes
+
+
+def _time_collective(
+    plan: ResolvedPlan, cost_model: CostModel, message: Message, layout: GroupLayout, seed: int
+) -> Seconds:
+    """Return the time of a collective that all groups of one layout run at once."""
+    # The DP groups of this mesh have the layout.
+    group_model = replace(cost_model, dims=ParallelDims(layout.stride, layout.ranks, 1))
+    time = float(group_model.message_time(message))
+    if not plan.cluster.has_graph or (
+        plan.cluster.node is None and group_model.comm_group(message).num_nodes == 1
+    ):
+        return time
+    return time * _measure_topology_slowdown(plan, message, seed)
+
+
+def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, seed: int) -> Ratio:
+    """Return a collective's time over all GPUs on the plan's topology, relative to a switch."""
+    # ruff: noqa: PLC0415 - only a topology graph needs these
+    from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+    from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+
+    size = f"{ceil(message.num_bytes)} B"
+    section = CollectiveSection.model_validate({"pattern": message.pattern, "size": size})
+    on_topology, on_switch = (
+        predict_collective(CollectivePlan(collective=section, cluster=cluster), seed=seed).time_s
+        for cluster in (
+            plan.cluster.with_derived(background=()),
+            with_ideal_switch(plan.source).cluster,
+        )
+    )
+    return on_topology / on_switch
+
+
+def count_checkpoint_tensors(model: Model) -> int:
+    """Return the trainable tensors of a Hugging Face checkpoint, which has one per expert."""
+    return sum(
+        count * _count_tensors(operator)
+        for layer, count in model.layer_counts.items()
+        for operator in layer.operators
+        if operator.parameters
+    )
+
+
+def _count_tensors(operator: Operator) -> int:
+    if isinstance(operator, ExpertLinear):
+        is_gate_and_up = operator.split is Split.COLUMN and "gate" in operator.name
+        return operator.num_experts * (1 + is_gate_and_up)
+    if isinstance(operator, Linear):
+        return max(len(operator.split_sizes), 1) * (1 + operator.bias)
+    return 1

@@ -1,0 +1,295 @@
+"""The time and memory of a generator: one tensor-parallel copy of the model in vLLM or SGLang.
+
+A decode iteration runs the model's layers on one token per sequence, with fused kernels at the
+device's rates. It differs from a training forward pass in four operators: attention reads the KV
+cache, only the chosen experts are read, recurrent states are read and written, and sampling
+replaces the loss. The host then schedules the next iteration while the GPU waits.
+
+Prefill is chunked into decode iterations, so it costs the marginal time of its tokens.
+
+Limits: weights and cache are in the plan's 16- or 32-bit dtype. TP shards every expert, and tokens
+choose experts independently. LoRA adapters are merged. There is no speculative decoding.
+
+Source of the two latencies: vLLM 0.14 on A100, H100 and GB200 in ai-dynamo/aiconfigurator
+@095f58a5, `generation_attention_perf` (9 to 13 us) and `custom_allreduce_perf` (4 to 7 us).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from rehearsal.models.compressed_attention import IndexerScores
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.models.kv_cache import count_state_elements, list_cached_tokens
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.operators import Elementwise, Operator, Split
+from rehearsal.models.state_space_scan import ChunkedScan
+from rehearsal.models.transformer import build_transformer
+from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.topologies.layers import layer_parameters
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+
+_ATTENTION_LATENCY = parse_quantity("11 us", "s")  # with the split over keys and its reduction
+_ATTENTION_LAUNCHES = 3  # the cache write, the split and the reduction
+_CUSTOM_ALL_REDUCE_LATENCY = parse_quantity("5 us", "s")
+_CUSTOM_ALL_REDUCE_LINKS = frozenset({"nvlink", "xgmi"})
+# Per logit in fp32: cast (6), log-softmax (8), temperature (8), softmax (8), exponential noise (4),
+# division (12) and argmax (4).
+_SAMPLING_BYTES, _SAMPLING_LAUNCHES = 50.0, 7
+_PREFILL_CHUNK_TOKENS = 8192
+
+
+class PerToken(NamedTuple):
+    """A cost that grows with a sequence's context: for every token, and for those in the window."""
+
+    every: float
+    in_window: float
+
+
+class IterationTime(NamedTuple):
+    """The parts of one decode iteration that do not depend on the context lengths.
+
+    Fields:
+        device: Kernels and collectives.
+        communication: The collectives' part of `device`.
+    """
+
+    device: Seconds
+    communication: Seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GeneratorCosts:
+    """What one GPU of a generator spends on an iteration, a token and a sequence.
+
+    Fields:
+        iterations: The time of decoding 1, 2, 4 and so on sequences.
+        launch_time: Host time to launch an iteration's kernels; 0 with CUDA graphs.
+        host_time, sequence_host_time: Host time between iterations: fixed, and per sequence.
+        window: The attention window in tokens; 0 for none.
+        attention_time: Per decoded token and token of its context.
+        prefill_time: Per prefilled token, without attention.
+        prefill_attention_time: Per prefilled token and token of its context.
+        cache_bytes: Per cached token.
+        state_bytes: Per sequence.
+    """
+
+    iterations: tuple[IterationTime, ...]
+    launch_time: Seconds
+    host_time: Seconds
+    sequence_host_time: Seconds
+    window: int
+    attention_time: PerToken
+    prefill_time: Seconds
+    prefill_attention_time: PerToken
+    cache_bytes: PerToken
+    state_bytes: Bytes
+
+    def time_iteration(self, num_sequences: int) -> IterationTime:
+        """Interpolate the time of an iteration between the batch sizes that were estimated."""
+        index = min(num_sequences.bit_length() - 1, len(self.iterations) - 2)
+        low, high = self.iterations[index : index + 2]
+        weight = num_sequences / 2**index - 1
+        return IterationTime(*(a + weight * (b - a) for a, b in zip(low, high, strict=True)))
+
+    def time_prefill(self, num_tokens: float) -> Seconds:
+        """Return the time to compute the cache of a sequence's first `num_tokens` tokens."""
+        in_window = min(num_tokens, self.window)
+        every, windowed = self.prefill_attention_time
+        attention = every * num_tokens**2 / 2 + windowed * in_window * (num_tokens - in_window / 2)
+        return self.prefill_time * num_tokens + attention
+
+    def sequence_bytes(self, num_tokens: float) -> Bytes:
+        """Return the cache of one sequence with `num_tokens` tokens."""
+        every, windowed = self.cache_bytes
+        return self.state_bytes + every * num_tokens + windowed * min(num_tokens, self.window)
+
+
+def get_parameter(profile: Profile, name: str) -> float:
+    """Return a software parameter, such as `software.decode_host`: the profile's or the default."""
+    return profile.parameters.get(name, layer_parameters()[name].value)
+
+
+def build_generator_model(name: str, shape: TransformerShape) -> Model:
+    """Build the model as an inference engine runs it, with one token per sample."""
+    experts = shape.experts and replace(shape.experts, capacity_factor=1.0)
+    fused_shape = replace(
+        shape,
+        sequence_length=1,
+        kernels="engine",
+        attention="flash",
+        has_liger=False,
+        loss_metrics=0,
+        experts=experts,
+    )
+    return build_transformer(name, fused_shape)
+
+
+def count_generator_params(model: Model, tp_size: int) -> float:
+    """Return the parameters on one GPU of a generator."""
+    return sum(
+        count * count_layer_params(layer, tp_size, is_tied_copy=False)
+        for layer, count in model.layer_counts.items()
+    )
+
+
+def estimate_generator_costs(
+    model: Model,
+    cost_model: CostModel,
+    dtype_bytes: Bytes,
+    *,
+    max_sequences: int,
+    has_cuda_graph: bool,
+) -> GeneratorCosts:
+    """Estimate the costs of `build_generator_model`'s result, at the cost model's TP size."""
+    assert model.shape is not None
+    profile, tp_size = cost_model.profile, int(cost_model.dims.tensor)
+    state_bytes = dtype_bytes * count_state_elements(model.shape, tp_size)
+    timer = _IterationTimer(model, cost_model, dtype_bytes, state_bytes)
+    tokens = list_cached_tokens(model.shape, tp_size)
+    flop_rate = profile.attention_efficiency * cost_model.peak_flops
+    scale = profile.in_step * profile.components.attention
+
+    def sum_by_window(costs: list[float]) -> PerToken:
+        in_window = sum(cost for cost, kind in zip(costs, tokens, strict=True) if kind.window)
+        return PerToken(sum(costs) - in_window, in_window)
+
+    flop_times = [scale * kind.flop / flop_rate for kind in tokens]
+    bandwidth = cost_model.device_rates.bandwidth
+    read_times = [scale * dtype_bytes * kind.read / bandwidth for kind in tokens]
+    batch_sizes = [2**power for power in range(max_sequences.bit_length() + 1)]
+    host_scale = profile.components.host
+    return GeneratorCosts(
+        iterations=tuple(map(timer.time_decode, batch_sizes)),
+        launch_time=0.0 if has_cuda_graph else host_scale * timer.time_launches(),
+        host_time=host_scale * get_parameter(profile, "software.decode_host"),
+        sequence_host_time=host_scale * get_parameter(profile, "software.sequence_host"),
+        window=max((kind.window for kind in tokens), default=0),
+        attention_time=sum_by_window(list(map(max, flop_times, read_times))),
+        prefill_time=timer.time_prefill_token(),
+        prefill_attention_time=sum_by_window(flop_times),
+        cache_bytes=sum_by_window([dtype_bytes * kind.stored for kind in tokens]),
+        state_bytes=state_bytes,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _IterationTimer:
+    """Times the kernels and collectives of a generator's layers."""
+
+    model: Model
+    cost_model: CostModel
+    dtype_bytes: Bytes
+    state_bytes: Bytes
+
+    def time_decode(self, num_sequences: int) -> IterationTime:
+        """Return the time of an iteration, without the reads of the KV cache."""
+        device = 2 * num_sequences * self.state_bytes / self.cost_model.copy_bandwidth
+        communication = 0.0
+        for layer, count in self.model.layer_counts.items():
+            time = self._time_layer(layer, num_sequences)
+            device += count * time.device
+            communication += count * time.communication
+        return IterationTime(device, communication)
+
+    def time_prefill_token(self) -> Seconds:
+        """Return the blocks' time per token of a full chunk. Only the last token needs logits."""
+        chunk_time = sum(
+            count * self._time_layer(layer, _PREFILL_CHUNK_TOKENS).device
+            for layer, count in self.model.layer_counts.items()
+            if layer.role == "block"
+        )
+        return chunk_time / _PREFILL_CHUNK_TOKENS
+
+    def time_launches(self) -> Seconds:
+        """Return the host time to launch an iteration's kernels and collectives one by one."""
+        profile, time = self.cost_model.profile, 0.0
+        for layer, count in self.model.layer_counts.items():
+            launches = sum(kernel.launches for kernel in self._iter_kernels(layer, 1))
+            launches += _ATTENTION_LAUNCHES * _count_attentions(layer)
+            num_messages = len(self._list_messages(layer, 1))
+            time += count * (launches * profile.host_forward + num_messages * profile.host_message)
+        return time
+
+    def _time_layer(self, layer: Layer, num_tokens: int) -> IterationTime:
+        compute = sum(map(self.cost_model.kernel_time, self._iter_kernels(layer, num_tokens)))
+        compute += _ATTENTION_LATENCY * _count_attentions(layer)
+        communication = sum(map(self._time_message, self._list_messages(layer, num_tokens)))
+        return IterationTime(compute + communication, communication)
+
+    def _iter_kernels(self, layer: Layer, num_tokens: int) -> Iterator[KernelWork]:
+        tp_size = self.cost_model.dims.tensor
+        shard = ShardSpec(samples=num_tokens, tp_size=tp_size, dtype_bytes=self.dtype_bytes)
+        for operator in layer.operators:
+            if isinstance(operator, ExpertLinear):
+                yield _chosen_experts_kernel(operator, shard)
+            elif isinstance(operator, Elementwise) and operator.kind == "loss":
+                num_bytes = _SAMPLING_BYTES * num_tokens * self._shape.vocabulary
+                yield memory_kernel("sampling", num_bytes, launches=_SAMPLING_LAUNCHES)
+            elif isinstance(operator, ChunkedScan):  # `time_decode` adds the state's bytes
+                yield memory_kernel("state update", 0.0)
+            elif not _reads_cache(operator):
+                yield from operator.forward(shard)
+
+    def _list_messages(self, layer: Layer, num_tokens: int) -> list[Message]:
+        """Return a layer's TP collectives: an all-reduce per sublayer, or the logits' gather."""
+        shape = self._shape
+        if self.cost_model.dims.tensor == 1:
+            return []
+        if layer.role == "head":
+            logit_bytes = self.dtype_bytes * num_tokens * shape.vocabulary
+            return [Message("logits", "all-gather", "tensor", logit_bytes)]
+        hidden_bytes = self.dtype_bytes * num_tokens * shape.hidden
+        # Shared experts are added to the routed ones before their all-reduce.
+        num_reductions = sum(
+            operator.split in {Split.ROW, Split.VOCABULARY}
+            and not operator.name.startswith("shared")
+            for operator in layer.operators
+        )
+        return [Message("hidden states", "all-reduce", "tensor", hidden_bytes)] * num_reductions
+
+    def _time_message(self, message: Message) -> Seconds:
+        """Return NCCL's time, or that of the engine's own all-reduce kernel if it is faster."""
+        cost_model = self.cost_model
+        time, group = cost_model.message_time(message), cost_model.comm_group(message)
+        is_direct = cost_model.cluster.fabric.kind in _CUSTOM_ALL_REDUCE_LINKS
+        if message.pattern != "all-reduce" or group.num_nodes > 1 or not is_direct:
+            return time
+        sent_bytes = 2 * (1 - 1 / group.num_ranks) * message.num_bytes
+        return min(time, _CUSTOM_ALL_REDUCE_LATENCY + sent_bytes / group.bandwidth)
+
+    @property
+    def _shape(self) -> TransformerShape:
+        assert self.model.shape is not None
+        return self.model.shape
+
+
+def _reads_cache(operator: Operator) -> bool:
+    return isinstance(operator, FlashAttention | IndexerScores)
+
+
+def _count_attentions(layer: Layer) -> int:
+    return sum(map(_reads_cache, layer.operators))
+
+
+def _chosen_experts_kernel(experts: ExpertLinear, shard: ShardSpec) -> KernelWork:
+    """Return the GEMM of the experts that B tokens choose: E · (1 - (1 - k / E)^B) of them."""
+    unchosen_fraction = (1 - experts.top_k / experts.num_experts) ** shard.samples
+    num_chosen = experts.num_experts * (1 - unchosen_fraction)
+    (all_experts,) = experts.forward(shard)
+    return gemm_kernel(
+        all_experts.name,
+        rows=shard.samples * experts.top_k / num_chosen,
+        columns=all_experts.columns,
+        inner=all_experts.inner,
+        batch=num_chosen,
+        dtype_bytes=shard.dtype_bytes,
+    )
