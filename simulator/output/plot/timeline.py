@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, PathPatch
 from matplotlib.path import Path
 
+from rehearsal.simulator.output.plot.rollout_timeline import draw_rollout_timeline
 from rehearsal.simulator.output.plot.style import (
     contrasting_text_colour,
     extract_unit,
@@ -57,10 +58,13 @@ _LABEL_OFFSET = 0.29  # vertical position of labels within a rank's row
 def plot_timeline(result: Prediction, path: str | os.PathLike[str] | None = None) -> Figure:
     """Plot the ops of one step by rank and stream, and save it to `path` if given.
 
+    A plan with `[rollout]` shows its generators and its trainer over a few RL steps instead.
+
     Raises:
         UnknownFormat: `path` does not end in `.svg` or `.png`.
     """
-    return render_figure(lambda: _draw_timeline(result), path)
+    draw = draw_rollout_timeline if result.rollout else _draw_timeline
+    return render_figure(lambda: draw(result), path)
 
 
 def _draw_timeline(result: Prediction) -> Figure:

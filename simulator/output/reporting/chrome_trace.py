@@ -2,7 +2,8 @@
 
 Each simulated rank is a process, and each stream is a thread. Layers within a pass are not drawn.
 On a topology graph, a message also records its uncontended time (`alone_us`). A message that takes
-longer shared its links or was issued late.
+longer shared its links or was issued late. An RL job has a process for its trainer and for each
+simulated generator, with the phases of all simulated steps.
 
 Source: Trace Event Format, complete events (`X`), times in microseconds.
 """
@@ -16,6 +17,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+from rehearsal.simulator.output.reporting.rollout import PHASE_LABELS, list_timeline_spans
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_summary import (
     SUMMARY_FORMAT,
@@ -36,6 +39,8 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     Raises:
         TooExpensive: the step has too many ops.
     """
+    if result.rollout:
+        return _build_rollout_events(result.rollout.run)
     num_ops = len(result.job.workload.ops)
     cause = f"the trace would have {num_ops:,} events"
     hint = "trace a step with fewer micro-batches"
@@ -73,6 +78,24 @@ def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
     return events
 
 
+def _build_rollout_events(run: SchemeRun) -> list[dict[str, Any]]:
+    names = ["trainer", *(f"generator {index}" for index in range(run.num_generators))]
+    events = [metadata_event("process_name", row, 0, name) for row, name in enumerate(names)]
+    return events + [
+        {
+            "name": f"{PHASE_LABELS[phase]} {step}",
+            "cat": phase.removesuffix("_s"),
+            "ph": "X",
+            "pid": row,
+            "tid": 0,
+            "ts": convert_to_unit(start, "us"),
+            "dur": convert_to_unit(end - start, "us"),
+            "args": {"step": step},
+        }
+        for row, phase, step, start, end in list_timeline_spans(run)
+    ]
+
+
 def _uncontended_time_args(result: Prediction, sequence: KernelSequence) -> dict[str, float]:
     """Return `alone_us`, a message's time without link contention, as trace event args."""
     routed_workload = result.job.routed
@@ -83,6 +106,8 @@ def _uncontended_time_args(result: Prediction, sequence: KernelSequence) -> dict
 
 def write_trace(result: Prediction, path: str | Path) -> None:
     """Write the step as a Chrome trace to `path`, gzipped if the name ends in `.gz`."""
+    # A profiler sees the trainer, so the totals of an RL job are those of one update.
+    step = result.rollout.update if result.rollout else result
     document = {
         "traceEvents": build_trace_events(result),
         "displayTimeUnit": "ms",
@@ -92,7 +117,7 @@ def write_trace(result: Prediction, path: str | Path) -> None:
             "format": SUMMARY_FORMAT,
             "device": result.cluster.device.name,
             "world_size": result.plan.world_size,
-            **asdict(summarize_step(result)),
+            **asdict(summarize_step(step)),
         },
     }
     write_trace_json(document, Path(path))

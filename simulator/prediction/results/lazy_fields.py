@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import MISSING
 from typing import Any, Self, TypeVar
 
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -51,9 +52,19 @@ class Unread:
     def __getattr__(self, name: str) -> Any:
         """Compute and store a lazy field. Python calls this only for empty slots."""
         # Without the first test, a missing slot would recurse, as during unpickling.
-        if name == "_unread" or name not in self._unread:
+        if name == "_unread":
             raise AttributeError(name)
+        if name not in self._unread:
+            return _get_default(self, name)
         with gc_disabled():
             value = self._unread[name](self)
         object.__setattr__(self, name, value)
         return value
+
+
+def _get_default(instance: object, name: str) -> Any:
+    """Return the default of a dataclass field, which a slotted class does not keep itself."""
+    field = getattr(type(instance), "__dataclass_fields__", {}).get(name)
+    if field is None or field.default is MISSING:
+        raise AttributeError(name)
+    return field.default

@@ -38,6 +38,7 @@ from rehearsal.topologies.units import (
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
+    from rehearsal.simulator.prediction.rollout.record import RolloutRecord
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -54,7 +55,7 @@ class Prediction:
         status: `out_of_memory` if the predicted peak exceeds device memory. The times
             then assume that the job fits. `fits` also allows for prediction error.
         engine: `event` or `analytical`.
-        step_time_s: time of one optimizer step [s].
+        step_time_s: time of one optimizer step, or of one RL step with `[rollout]` [s].
         samples_per_s, tokens_per_s: throughput of the whole job.
         mfu: model FLOPs utilization, counting the full attention matrix.
         hfu: hardware FLOPs utilization, which also counts recomputation.
@@ -66,8 +67,8 @@ class Prediction:
         breakdown: compute, exposed communication, bubble and waits; they sum to the
             step time.
         ledger: bytes and calls per step, by collective and mesh axis.
-        interval_s: 90 % prediction interval of the step time [s]. It comes from runs
-            that the model was tuned on and is too narrow for new jobs.
+        interval_s: 90 % prediction interval of the step time [s], sized to cover the
+            errors on jobs that the model had not seen.
         interval_kind: the class of published runs whose errors give the interval.
         is_interval_measured: whether those runs resemble this job.
         provenance: versions, seed, profile and plan hash.
@@ -77,6 +78,9 @@ class Prediction:
         run: the simulated run of asynchronous, local-SGD or heterogeneous workers, or
             None. If set, `job`, `ledger` and `timeline` describe one worker's step.
         is_expanded: whether every message of a collective was simulated separately.
+        rollout: the phases, idle shares, staleness and memory of an RL step, or None. If
+            set, `job`, `ledger`, `messages` and `timeline` describe one policy update, and
+            `memory` the trainer.
     """
 
     status: Status
@@ -102,6 +106,7 @@ class Prediction:
     rounds: StepExtrapolation | None = None
     run: RunRecord | None = None
     is_expanded: bool = False
+    rollout: RolloutRecord | None = None
 
     @property
     def plan(self) -> Plan:
@@ -111,7 +116,7 @@ class Prediction:
     @property
     def cluster(self) -> Cluster:
         """The hardware of the whole job."""
-        return self.job.cluster if self.run is None else self.run.cluster
+        return get_resolved_plan(self).built_cluster if self.run is None else self.run.cluster
 
     @property
     def memory_device(self) -> Device:
@@ -126,6 +131,8 @@ class Prediction:
     @property
     def fits(self) -> FitVerdict:
         """`yes`, `no` (OOM), or `close` if the capacity is within prediction error."""
+        if self.rollout and not self.rollout.generators.fits:
+            return "no"
         return fit_verdict(self.memory, self.memory_device.memory)
 
     @property
@@ -223,12 +230,20 @@ class Prediction:
             "kernels_slowed_s": slowdown_time,
             **network,
             **({"run": self.run.to_json()} if self.run else {}),
+            **self._rollout_json(),
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
             "provenance": self.provenance,
         }
 
+    def _rollout_json(self) -> dict[str, Any]:
+        if self.rollout is None:
+            return {}
+        return {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
+
     def _staleness_json(self) -> dict[str, float]:
-        """Return the mean, percentiles and maximum of gradient staleness; 0 if synchronous."""
+        """Return the mean, percentiles and maximum of the staleness; 0 if synchronous."""
+        if self.rollout:
+            return self.rollout.staleness._asdict()
         if self.run is None:
             return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
         return self.run.all_staleness._asdict()
@@ -237,7 +252,7 @@ class Prediction:
         """Return the cheapest change that avoids an OOM, if there is one."""
         if self.status != "out_of_memory":
             return {}
-        fix = suggest_memory_fix(get_memory_plan(self))
+        fix = find_oom_fix(self)
         if fix is None:
             return {"remedy": None}
         return {"remedy": {"change": fix[0], "memory_peak_bytes": fix[1]}}
@@ -252,9 +267,19 @@ class Prediction:
 # Functions rather than properties, because every member of `Result` is public API.
 def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
-    return result.job.resolved if result.run is None else result.run.resolved
+    record = result.rollout or result.run
+    return record.resolved if record else result.job.resolved
 
 
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
     """Return the plan that `result.memory` describes, with all automatic defaults filled in."""
-    return result.job.resolved if result.run is None else result.run.resolved_memory_plan
+    return get_resolved_plan(result) if result.run is None else result.run.resolved_memory_plan
+
+
+def find_oom_fix(result: Prediction) -> tuple[dict[str, Any], Bytes] | None:
+    """Return the cheapest overrides that avoid OOM, with the new peak; generators come first."""
+    if result.rollout is None or result.rollout.generators.fits:
+        return suggest_memory_fix(get_memory_plan(result))
+    from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415 - only RL needs it
+
+    return suggest_generator_fix(result.rollout.resolved)

@@ -40,7 +40,7 @@ def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]
     num_steps = min(max(_TARGET_SAMPLES // step_size, _MIN_STEPS), _MAX_STEPS)
     num_samples = num_steps * step_size
     quantiles = _list_quantiles(rollout, min(num_samples, _MAX_QUANTILES))
-    gauss = Random(seed).gauss
+    gauss = Random(seed).gauss  # noqa: S311 - a simulation
     shared, own = sqrt(_SHARED_VARIANCE), sqrt(1 - _SHARED_VARIANCE)
     prompt_scores = [gauss(0.0, shared) for _ in range(num_samples // group_size)]
     scores = [gauss(score, own) for score in prompt_scores for _ in range(group_size)]

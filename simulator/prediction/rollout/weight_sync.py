@@ -84,7 +84,7 @@ class WeightSync:
 
 
 def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) -> WeightSync:
-    """Estimate one synchronization, in which each GPU offloads `offloaded_bytes` and reloads them."""
+    """Estimate one synchronization, in which each GPU offloads and reloads `offloaded_bytes`."""
     cost_model, profile = build_cost_model(plan), plan.profile
     total_bytes = generator_dtype_bytes(plan) * plan.built_model.parameters
     num_buckets = ceil(total_bytes / (_BUCKET_FRACTION * plan.built_cluster.device.memory))

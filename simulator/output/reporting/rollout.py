@@ -1,0 +1,206 @@
+"""The parts of the report that describe an RL step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import isclose
+
+from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.table_formatting import align_columns
+from rehearsal.simulator.prediction.intervals.rollout import MEDIAN_ERROR, NUM_RUNS, NUM_SOURCES
+from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
+from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
+from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+from rehearsal.topologies.units import Ratio, Seconds, format_memory, format_quantity
+
+PHASE_LABELS = {
+    "generation_s": "generation",
+    "logprob_s": "log-probabilities",
+    "update_s": "update",
+    "weight_sync_s": "weight sync",
+}
+_BAR_WIDTH = 24
+_MIN_LISTED_SHARE: Ratio = 0.005  # of the samples
+_GROUP_LABELS = {"shard": "FSDP", "pipeline": "PP", "tensor": "TP", "expert": "EP"}
+
+
+def format_rollout_heading(record: RolloutRecord) -> list[str]:
+    """Return one line on the RL step's samples, and one on its generators."""
+    section, generators = record.section, record.generators
+    response_length = record.sample_length - round(section.prompt_length)
+    scheme_text = {
+        "colocated": "colocated with the trainer",
+        "lockstep": "in lockstep with the trainer",
+        "one-step-off": "one step off",
+        "asynchronous": f"asynchronous, staleness at most {section.max_staleness}",
+    }[section.scheme]
+    gpus_text = f" on {section.gpus} GPUs of their own" if section.gpus else ""
+    return [
+        (
+            f"{record.resolved.training.objective.upper()}: {pluralize(section.prompts, 'prompt')}"
+            f" x {pluralize(section.samples_per_prompt, 'response')} of {response_length:,.0f}"
+            f" tokens (at most {section.max_response_length:,}),"
+            f" {pluralize(record.num_updates, 'update')} per step"
+        ),
+        (
+            f"{pluralize(generators.count, 'generator')} with TP {generators.tp_size}{gpus_text},"
+            f" {scheme_text}"
+        ),
+    ]
+
+
+def format_micro_batches(record: RolloutRecord) -> str:
+    """Format the micro-batches of one update, such as `14 packed micro-batches of 4,096 tokens`."""
+    kind = "packed " if get_padding(record.resolved) == "packed" else ""
+    count, tokens, _ = record.micro_batches
+    count_text = pluralize(count, f"{kind}micro-batch", f"{kind}micro-batches")
+    return f"{count_text} of {tokens:,.0f} tokens"
+
+
+def format_phase_bottleneck(record: RolloutRecord) -> str:
+    """Name the longest phase or, if the two sides overlap, the one that the other waits for."""
+    idle, step_time = record.idle, record.run.step_time
+    if record.section.max_staleness:
+        if idle.trainer > _MIN_LISTED_SHARE:
+            return f"generation (the trainer idles {idle.trainer:.0%} of the step)"
+        return f"training (the generators idle {idle.generators:.0%} of the step)"
+    longest, second, *_ = sorted(record.phases._asdict().items(), key=lambda item: -item[1])
+    return (
+        f"{PHASE_LABELS[longest[0]]} ({longest[1] / step_time:.0%} of the step),"
+        f" then {PHASE_LABELS[second[0]]} ({second[1] / step_time:.0%})"
+    )
+
+
+def format_rollout_accuracy() -> str:
+    """State how little data stands behind the prediction of an RL step."""
+    return (
+        f"little data: {MEDIAN_ERROR:.0%} median error on {NUM_RUNS} RL runs from {NUM_SOURCES}"
+        " sources, nearly all NeMo-RL on H100, which also shaped the model"
+    )
+
+
+def describe_rollout_defaults(record: RolloutRecord) -> Iterator[str]:
+    """Describe the values assumed for unset keys of `[rollout]`."""
+    section, generators = record.section, record.generators
+    if section.length_spread is None and section.lengths_file is None:
+        yield (
+            f"log-normal response lengths with a spread of {DEFAULT_SPREAD};"
+            " the longest set the time, so give rollout.lengths_file if you can"
+        )
+    if section.tensor is None:
+        yield f"generator TP {generators.tp_size}, which leaves room for the KV cache"
+    if section.memory_fraction is None:
+        yield f"generators take {generators.memory_fraction:.0%} of GPU memory"
+
+
+def format_generator_oom(record: RolloutRecord) -> str:
+    """State what a generator that does not fit needs, and what it has."""
+    generators = record.generators
+    return (
+        f"OOM: a generator needs {format_memory(generators.required_bytes)} per GPU for its weights"
+        f" and one full sequence, but memory_fraction = {generators.memory_fraction:g} gives it"
+        f" {format_memory(generators.budget_bytes)}"
+    )
+
+
+def list_phase_memory(record: RolloutRecord) -> list[str]:
+    """Return the peak memory per GPU of each phase as text; empty for the weight sync."""
+    return [*map(format_memory, record.memory), ""]
+
+
+def format_rollout(record: RolloutRecord) -> str:
+    """Format the phases with their memory, then idle time, staleness and details."""
+    step_time, phases = record.run.step_time, record.phases._asdict()
+    rows = [("", "time", "of step", "peak memory")] + [
+        (PHASE_LABELS[name], format_quantity(time, "s"), f"{time / step_time:.1%}", memory)
+        for (name, time), memory in zip(phases.items(), list_phase_memory(record), strict=True)
+    ]
+    bars = ["", *("█" * round(_BAR_WIDTH * time / step_time) for time in phases.values())]
+    lines = align_columns(rows, num_left=1)
+    width = max(map(len, lines))
+    overlap_text = " (generation overlaps training)" if record.section.max_staleness else ""
+    return "\n".join(
+        [
+            f"  phases of an RL step{overlap_text}",
+            *(
+                f"    {line:<{width}}  {bar}".rstrip()
+                for line, bar in zip(lines, bars, strict=True)
+            ),
+            "",
+            *(f"    {label:<13}{text}" for label, text in iter_rollout_rows(record)),
+        ]
+    )
+
+
+def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
+    """Yield labelled lines on idle time, staleness, decoding, the cache and the weight sync."""
+    idle, totals = record.idle, record.generator_totals
+    if record.section.gpus:
+        yield "idle", f"generators {idle.generators:.0%} of the step, trainer {idle.trainer:.0%}"
+    else:
+        yield "idle", f"{idle.generators:.0%} of the step, waiting for the slowest generator"
+    if record.section.max_staleness:
+        yield "staleness", _format_staleness(record)
+    iteration_text = format_quantity(totals.busy_time / totals.num_iterations, "s")
+    shares = {
+        "host": totals.host_time,
+        "TP collectives": totals.communication_time,
+        "prefill": totals.prefill_time,
+    }
+    shares_text = ", ".join(f"{name} {t / totals.busy_time:.0%}" for name, t in shares.items() if t)
+    yield "decode", f"{iteration_text} per iteration ({shares_text})"
+    yield "KV cache", _format_cache(record)
+    yield "weight sync", _format_weight_sync(record)
+    if "critic" in record.trainer.updates:
+        times = (record.trainer.scoring["critic"], record.trainer.updates["critic"])
+        values_text, update_text = (format_quantity(time, "s") for time in times)
+        yield "critic", f"{values_text} of the forward passes, {update_text} of the update"
+
+
+def _format_staleness(record: RolloutRecord) -> str:
+    shares = enumerate(record.staleness_shares)
+    shares_text = ", ".join(
+        f"{share:.0%} at {n}" for n, share in shares if share >= _MIN_LISTED_SHARE
+    )
+    return f"mean {record.staleness.mean:.2g} steps (samples: {shares_text})"
+
+
+def _format_cache(record: RolloutRecord) -> str:
+    generators, totals = record.generators, record.generator_totals
+    peak_text = format_memory(totals.peak_cache_bytes)
+    if not generators.fits:
+        return f"would reach {peak_text} per GPU without a limit"
+    capacity_text = format_memory(generators.cache_bytes)
+    if not totals.num_preemptions:
+        return f"at most {peak_text} of {capacity_text} per GPU"
+    rate = totals.num_preemptions / totals.num_responses
+    return f"fills its {capacity_text} per GPU: {rate:.2g} preemptions per response"
+
+
+def _format_weight_sync(record: RolloutRecord) -> str:
+    sync = record.weight_sync
+    times = {
+        f"{_GROUP_LABELS.get(part.group, '')} {part.op}".lstrip(): part.time_s
+        for part in sync.collectives
+    }
+    times |= {"copies": sync.copy_time, "host": sync.host_time}
+    if sync.offloaded_bytes:
+        name = f"offloading {format_memory(sync.offloaded_bytes)} of trainer states"
+        times[name] = sync.offload_time
+    return ", ".join(f"{name} {format_quantity(time, 's')}" for name, time in times.items())
+
+
+def list_timeline_spans(run: SchemeRun) -> list[tuple[int, str, int, Seconds, Seconds]]:
+    """Return `(row, phase, step, start, end)` for the trainer in row 0 and each generator below.
+
+    A generator's span names its oldest unfinished batch.
+    """
+    spans = [(0, f"{phase}_s", step, start, end) for phase, step, start, end in run.trainer_spans]
+    for generator, step, start, end in sorted(run.generator_spans):
+        key = (1 + generator, "generation_s", step)
+        if spans[-1][:3] == key and isclose(spans[-1][4], start):
+            spans[-1] = (*key, spans[-1][3], end)
+        else:
+            spans.append((*key, start, end))
+    return spans
