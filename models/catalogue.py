@@ -36,12 +36,13 @@ from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
+from rehearsal.models.transformer_shape import PatchedKernels
 
 MLP_KEYS = ("widths",)
 LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")
 
 Family = Literal[TransformerFamily, "mlp", "lstm"]
-Kernels = Literal[TransformerKernels, "liger", NormKernels]
+Kernels = Literal[TransformerKernels, PatchedKernels, NormKernels]
 """Backends of the non-GEMM kernels. Each model family supports only some."""
 REQUIRED_KEYS: Mapping[Family, tuple[str, ...]] = {
     **{family: required_keys(family) for family in get_args(TransformerFamily)},

@@ -14,12 +14,15 @@ torch.compile fuses them. PEFT keeps adapters in fp32 on a 16-bit model, and cas
 input to fp32. Under autocast it is cast back at once. Otherwise the adapter's GEMMs, the scaling
 and the sum run in fp32, and the sum is cast back.
 
+Unsloth adds x A B, and the input gradient, within the GEMMs. It casts A and B instead of x, and
+recomputes the input of the MLP's down projection in the backward pass.
+
 Limits: adapters run without dropout. Those of experts and embeddings run in the compute precision.
 The casts of the adapters' own weights are free.
 
 Source: Hu et al., LoRA, arXiv:2106.09685, section 4.1, from memory; for the kernels,
 huggingface/peft, `src/peft/tuners/lora/layer.py`, `Linear.forward`, whose
-operators were recorded with PEFT 0.22.
+operators were recorded with PEFT 0.22; unslothai/unsloth @015bdef0, `kernels/fast_lora.py`.
 """
 
 from __future__ import annotations
@@ -68,6 +71,9 @@ _OUTPUT_COST: dict[AdapterPrecision, ElementwiseCost] = {
     "fp32": ElementwiseCost(24.0, 20.0, 0.0, (3, 3), 0.0, build_passes("strided", 10), _UPCAST),
 }
 _COMPILED_OUTPUT_COST = ElementwiseCost(6.0, 0.0, 0.0, (1, 0))
+# `addmm_` also reads the tensor that it adds to. The launches cast A and B, in both passes.
+_ADDMM_COST = ElementwiseCost(2.0, 0.0, 0.0, (2, 0))
+_ADDMM_GRADIENT_COST = ElementwiseCost(0.0, 2.0, 0.0, (0, 2))
 
 _ALL_LINEAR_GROUPS = ("all", "all-linear")
 _EXPERTS = "experts"
@@ -103,13 +109,12 @@ def _mark_fp32(gemms: tuple[KernelWork, ...]) -> tuple[KernelWork, ...]:
     return tuple(replace(gemm, is_fp32=True) for gemm in gemms)
 
 
-def apply_lora(  # noqa: PLR0913 - the adapters and their implementation
+def apply_lora(
     model: Model,
     rank: int,
     target_modules: LoraTargets = "all",
     *,
-    is_compiled: bool = False,
-    is_fused: bool = False,
+    kernels: str | None = None,
     precision: AdapterPrecision = "base",
 ) -> Model:
     """Return the model with frozen weights and LoRA adapters on `target_modules`.
@@ -117,8 +122,8 @@ def apply_lora(  # noqa: PLR0913 - the adapters and their implementation
     As in PEFT, a name that matches no module is no error if another one does.
 
     Args:
-        is_compiled: Whether torch.compile fuses the kernels around the adapters.
-        is_fused: Whether QKV, and gate and up, are one module each, as in Megatron-Core.
+        kernels: The plan's `model.kernels`. With `engine`, QKV, and gate and up, are one module
+            each, as in Megatron-Core.
 
     Raises:
         ValueError: The model is not a transformer, or no module matches.
@@ -126,7 +131,7 @@ def apply_lora(  # noqa: PLR0913 - the adapters and their implementation
     if model.shape is None:
         raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
     targets = (target_modules,) if isinstance(target_modules, str) else target_modules
-    lora = _LoraInjector(model, rank, frozenset(targets), is_compiled, is_fused, precision)
+    lora = _LoraInjector(model, rank, frozenset(targets), kernels, precision)
     lora_model = model.map_layers(lora.adapt_layer)
     unmatched_targets = ", ".join(
         repr(name[:40]) for name in targets if name not in lora.matched_targets
@@ -135,7 +140,7 @@ def apply_lora(  # noqa: PLR0913 - the adapters and their implementation
         f"{model.name} has no such linear layer for LoRA to target: {unmatched_targets}; it has"
         f" {', '.join(lora.seen_modules)}"
     )
-    if not lora_model.parameters:
+    if not lora.matched_targets or not lora_model.parameters:
         raise ValueError(f"adapter_matrices: {error_message}")
     notes = [error_message] * bool(unmatched_targets)
     has_expert_adapters = any(layer.expert_parameters for layer in lora_model.layer_counts)
@@ -154,16 +159,23 @@ class _LoraInjector:
     model: Model
     rank: int
     targets: frozenset[str]
-    is_compiled: bool
-    is_fused: bool
+    kernels: str | None
     precision: AdapterPrecision
     seen_modules: dict[str, None] = field(default_factory=dict)
     matched_targets: set[str] = field(default_factory=set)
+
+    @property
+    def is_fused(self) -> bool:
+        """Whether QKV, and gate and up, are one module each."""
+        return self.kernels == "engine"
 
     def adapt_layer(self, layer: Layer) -> Layer:
         """Return the layer with frozen weights and its adapters."""
         operators: list[Operator] = []
         for op in layer.operators:
+            if op.name == "classifier":  # PEFT trains the new head in full
+                operators.append(op)
+                continue
             operators.append(_freeze(op))
             if isinstance(op, Linear):
                 operators += self._linear_adapters(op, layer)
@@ -173,7 +185,9 @@ class _LoraInjector:
                 assert isinstance(op, Embedding)
                 operators += _build_embedding_adapter(op, self.rank)
         # Kept for memory accounting, since the frozen copies report no parameters.
-        frozen_operators = tuple(op for op in layer.operators if op.parameters)
+        frozen_operators = tuple(
+            op for op in layer.operators if op.parameters and op.name != "classifier"
+        )
         return replace(
             layer, operators=tuple(operators), frozen_operators=frozen_operators, tied_to=None
         )
@@ -223,12 +237,19 @@ class _LoraInjector:
             covers_all_columns = module.out_features == linear.out_features
             name = linear.name if covers_all_columns else prefix + module.name
             base_linear = replace(linear, name=name, out_features=module.out_features)
+            if self.kernels == "unsloth" and layer.role == "block":
+                saves_input = index == 0 and linear_kind(linear) != "down"
+                yield from _build_adapter(Linear, base_linear, self.rank, saves_input=saves_input)
+                yield from _build_adapter_adds(base_linear, _ADDMM_COST, _ADDMM_GRADIENT_COST)
+                continue
             # A cast gives each adapter its own copy of an input that it shares.
-            saves_input = index == 0 or (self.precision != "base" and not self.is_compiled)
+            is_compiled = self.kernels == "compiled"
+            saves_input = index == 0 or (self.precision != "base" and not is_compiled)
             layer_type = _Fp32Linear if self.precision == "fp32" else Linear
             yield from _build_adapter(layer_type, base_linear, self.rank, saves_input=saves_input)
+            costs = _OUTPUT_COST[self.precision], _INPUT_COST[self.precision]
             yield from _build_adapter_adds(
-                base_linear, self.precision, is_compiled=self.is_compiled
+                base_linear, *((_COMPILED_OUTPUT_COST, None) if is_compiled else costs)
             )
 
 
@@ -261,7 +282,7 @@ def _build_embedding_adapter(embedding: Embedding, rank: int) -> Iterator[Operat
 
 
 def _build_adapter_adds(
-    base_linear: Linear, precision: AdapterPrecision, *, is_compiled: bool
+    base_linear: Linear, output_cost: ElementwiseCost, input_cost: ElementwiseCost | None
 ) -> Iterator[Operator]:
     """Yield the casts and additions on the adapter's output, and those on its input."""
 
@@ -276,7 +297,6 @@ def _build_adapter_adds(
             passes=cost.passes(elements),
         )
 
-    output_cost = _COMPILED_OUTPUT_COST if is_compiled else _OUTPUT_COST[precision]
     yield build("sum", output_cost, base_linear.out_features, Split.COLUMN)
-    if not is_compiled:
-        yield build("gradient", _INPUT_COST[precision], base_linear.in_features, Split.ROW)
+    if input_cost:
+        yield build("gradient", input_cost, base_linear.in_features, Split.ROW)

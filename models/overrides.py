@@ -11,7 +11,14 @@ from math import ceil
 from typing import Any, get_args
 
 from rehearsal.models.published_transformers import gpt_shape, llama_shape
-from rehearsal.models.transformer_shape import Kernels, MlaShape, MoeShape, TransformerShape
+from rehearsal.models.transformer_shape import (
+    Kernels,
+    MlaShape,
+    MoeShape,
+    PatchedKernels,
+    Task,
+    TransformerShape,
+)
 
 
 def check_allowed_keys(
@@ -87,6 +94,8 @@ TRANSFORMER_KEYS = (
     "dropout",
     "padding_mask",
     "tied_embeddings",
+    "task",
+    "num_labels",
 )
 _REQUIRED_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
 _KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_rank")
@@ -168,9 +177,13 @@ def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
 def _validate_override_value(key: str, value: object) -> object:
     if key == "attention":  # `TransformerShape` validates it
         return value
+    if key == "task":
+        if value not in get_args(Task):
+            raise ValueError(f"task: {value!r} is not one of {', '.join(get_args(Task))}")
+        return value
     if key == "kernels":
-        if value not in (*get_args(Kernels), "liger"):
-            supported = ", ".join((*get_args(Kernels), "liger"))
+        if value not in (*get_args(Kernels), *get_args(PatchedKernels)):
+            supported = ", ".join((*get_args(Kernels), *get_args(PatchedKernels)))
             raise ValueError(f"kernels: transformers support {supported}")
         return value
     if key in {"dropout", "fused_loss", "padding_mask", "tied_embeddings"}:
@@ -187,7 +200,8 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
         raise ValueError(
             "decoder_length: applies only to encoder-decoder models; set sequence_length instead"
         )
-    if dims.get("kernels") == "liger":
+    dims = _apply_task(shape, dims)
+    if dims.get("kernels") in get_args(PatchedKernels):
         dims = _apply_liger_defaults(shape, dims)
     if "tied_embeddings" in dims:
         dims["tied"] = dims.pop("tied_embeddings")
@@ -214,15 +228,29 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
     )
 
 
+def _apply_task(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:
+    """Select the output head; `num_labels` alone turns a language model into a classifier."""
+    is_implied = "num_labels" in dims and not shape.is_classifier
+    task = dims.get("task", "sequence-classification" if is_implied else shape.task)
+    if task == "language-modeling" and "num_labels" in dims:
+        raise ValueError("num_labels: applies only to a classification task")
+    if task != "language-modeling" and shape.has_encoder:
+        key = "task" if "task" in dims else "num_labels"
+        raise ValueError(f"{key}: classification with an encoder-decoder is not modelled")
+    return {**dims, "task": task}
+
+
 def _apply_liger_defaults(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:
-    """Select Liger's kernels and, by default, its fused linear cross-entropy.
+    """Select Liger's or Unsloth's kernels and, by default, their fused linear cross-entropy.
 
-    That loss computes the logits in chunks about as large as the hidden states.
+    Liger computes the logits in chunks about as large as the hidden states. Unsloth's chunks take
+    half of the free memory, up to 4 GiB, so they are counted at Liger's size.
 
-    Source: linkedin/Liger-Kernel, `ops/fused_linear_cross_entropy.py`, from memory.
+    Source: linkedin/Liger-Kernel, `ops/fused_linear_cross_entropy.py`, from memory;
+    unslothai/unsloth-zoo @ce232d6c, `fused_losses/cross_entropy_loss.py`.
     """
     if shape.family != "llama":
-        raise ValueError("kernels: liger supports only Llama-like models")
+        raise ValueError(f"kernels: {dims['kernels']} supports only Llama-like models")
     vocabulary = dims.get("vocabulary", shape.vocabulary)
     num_chunks = ceil(vocabulary / dims.get("hidden", shape.hidden))
     loss_defaults = {"fused_loss": True, "loss_chunks": num_chunks}

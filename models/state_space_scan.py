@@ -50,6 +50,11 @@ class ChunkedScanShape(NamedTuple):
     decay_rank: int = 0
     gate_rank: int = 0
 
+    @property
+    def num_split_heads(self) -> int:
+        """Heads that TP x CP must divide. Mamba-2 replicates its groups; the delta rule cannot."""
+        return self.num_groups if self.rule == "delta" else self.heads
+
 
 class SelectiveScanShape(NamedTuple):
     """The dimensions of a Mamba-1 mixer."""

@@ -29,6 +29,7 @@ from rehearsal.models.compressed_attention import (
     build_hyper_connections,
     build_stream_merge,
 )
+from rehearsal.models.cross_entropy import build_cross_entropy
 from rehearsal.models.dataflow import (
     FIRST_TOKEN,
     LAYER_INPUT,
@@ -331,6 +332,9 @@ def _build_head(shape: TransformerShape) -> Layer:
     is_bert = shape.family == "bert"
     final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
     final_norm = (*build_stream_merge(shape), *final_norm) if shape.streams > 1 else final_norm
+    if shape.is_classifier:
+        operators = (*(() if is_bert else final_norm), *_build_classifier(shape))
+        return Layer("head", operators, seq_len, role="head")
     before_logits = _build_bert_heads(shape) if is_bert else final_norm
     has_pooler = shape.traits.has_pooler
     logits = Linear(
@@ -371,6 +375,39 @@ def _build_head(shape: TransformerShape) -> Layer:
     )
 
 
+def _build_classifier(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build a classification head and its loss, which every TP rank computes in full.
+
+    BERT-like models classify a sequence from its first token, through one hidden layer. Decoders
+    score every token without a bias, and keep the last. Dropout is not counted.
+
+    Source: transformers 5.27, `BertForSequenceClassification`, `GenericForSequenceClassification`
+    and their counterparts for tokens.
+    """
+    seq_len, hidden, labels = shape.sequence_length, shape.hidden, shape.num_labels
+    if shape.task == "token-classification":
+        classifier = Linear("classifier", seq_len, hidden, labels)
+        return classifier, build_cross_entropy("cross entropy", labels, seq_len)
+    loss = build_cross_entropy("cross entropy", labels)
+    if shape.family == "bert":
+        return *_build_pooler(hidden), Linear("classifier", 1, hidden, labels), loss
+    return Linear("classifier", seq_len, hidden, labels, bias=False), loss
+
+
+def _build_pooler(hidden: int) -> tuple[Operator, ...]:
+    """Build BERT's hidden layer on the first token of each sample."""
+    return (
+        Linear("pooler", 1, hidden, hidden),
+        # tanh reads and writes once. The next GEMM saves its output.
+        Elementwise(
+            "pooler tanh",
+            forward_bytes=4.0 * hidden,
+            backward_bytes=6.0 * hidden,
+            function=Activation("tanh"),
+        ),
+    )
+
+
 def _build_metric_losses(elements: float, num_metrics: int) -> Elementwise:
     """Build the extra cross-entropy passes that logged metrics run on the logits.
 
@@ -404,17 +441,7 @@ def _build_bert_heads(shape: TransformerShape) -> tuple[Operator, ...]:
     masked-LM head transforms every token.
     """
     seq_len, hidden = shape.sequence_length, shape.hidden
-    pooler_operators = (
-        Linear("pooler", 1, hidden, hidden),
-        # tanh reads and writes once. The next GEMM saves its output.
-        Elementwise(
-            "pooler tanh",
-            forward_bytes=4.0 * hidden,
-            backward_bytes=6.0 * hidden,
-            function=Activation("tanh"),
-        ),
-        Linear("next sentence", 1, hidden, 2),
-    )
+    pooler_operators = (*_build_pooler(hidden), Linear("next sentence", 1, hidden, 2))
     return (
         *(pooler_operators if shape.traits.has_pooler else ()),
         Linear("mlm transform", seq_len, hidden, hidden),

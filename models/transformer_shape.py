@@ -22,10 +22,13 @@ __all__ = [
     "Kernels",
     "MlaShape",
     "MoeShape",
+    "PatchedKernels",
+    "Task",
     "TransformerShape",
 ]
 
 AttentionKind = Literal["materialized", "flash", "masked"]
+Task = Literal["language-modeling", "sequence-classification", "token-classification"]
 Kernels = Literal[
     "library",
     "eager",
@@ -36,6 +39,8 @@ Kernels = Literal[
     "xla",
     "engine",
 ]
+PatchedKernels = Literal["liger", "unsloth"]
+"""Libraries that patch fused norms, RoPE, gates and a chunked loss into Hugging Face's code."""
 
 _POSITIVE_FIELDS = (
     "layers",
@@ -176,11 +181,13 @@ class TransformerShape:
         kernels: Backend of the non-GEMM kernels. `library` is Megatron-LM, `engine` Transformer
             Engine, `compiled` torch.compile, and `fused-norm` eager PyTorch with a fused norm.
             `huggingface-autocast` has fp32 residuals and norms.
-        has_liger: Whether Liger's kernels replace Hugging Face's norms, RoPE and gated activations.
+        has_liger: Whether `PatchedKernels` replace Hugging Face's norms, RoPE and gates.
         fused_loss: Whether one kernel computes the loss and its gradient; None means only with
             Transformer Engine.
         loss_chunks: Chunks of logits that are processed in turn, each with its backward.
         loss_metrics: Extra cross-entropy passes over the logits, for logged metrics.
+        task: What the output head predicts.
+        num_labels: Outputs of a classification head.
         head_width: Head dimension; 0 for hidden / heads.
         variant: Norms, biases and other architectural choices; None for the defaults of `family`.
         modeling: The operators that Hugging Face uses; None for Llama's, or for a GPT or BERT of
@@ -227,6 +234,8 @@ class TransformerShape:
     fused_loss: bool | None = None
     loss_chunks: int = 1
     loss_metrics: int = 0
+    task: Task = "language-modeling"
+    num_labels: int = 2
     head_width: int = 0
     experts: MoeShape | None = None
     latent: MlaShape | None = None
@@ -288,6 +297,11 @@ class TransformerShape:
         source_length = self.sequence_length
         target_length = self.decoder_length or source_length
         return replace(self, sequence_length=target_length, encoder_length=source_length)
+
+    @property
+    def is_classifier(self) -> bool:
+        """Whether a classification head replaces the logits over the vocabulary."""
+        return self.task != "language-modeling"
 
     @property
     def has_encoder(self) -> bool:

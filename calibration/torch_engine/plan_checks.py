@@ -274,6 +274,9 @@ def _muon_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield issues for operators and dtypes that have no torch implementation."""
     model = plan.built_model
+    if model.shape and model.shape.is_classifier and plan.model.file:  # else a key names it
+        problem = f"the classification head of {model.name} {UNSUPPORTED_MESSAGE}"
+        yield PlanIssue("model.file", problem, "run it in Transformers with --library")
     for operator in (op for layer in model.layers for op in layer.operators):
         if (
             isinstance(operator, Elementwise)

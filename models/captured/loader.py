@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 from math import prod
 from typing import Any, get_args
 
 from rehearsal.models.captured.file_format import MAX_LAYERS, MAX_STEPS, Precision, parse_capture
+from rehearsal.models.captured.kernel_fusion import KernelFuser
 from rehearsal.models.captured.layer_measurements import (
     CapturedGradient,
     LayerMeasurements,
@@ -40,12 +41,17 @@ _MAX_COUNT = 10**13
 
 
 def load_captured_model(
-    text: str, file_name: str, precision: Precision, seq_len: int | None
+    text: str,
+    file_name: str,
+    precision: Precision,
+    seq_len: int | None,
+    compiled_roles: Container[str] = (),
 ) -> Model:
     """Build the model from the text of a capture file.
 
     Args:
         seq_len: None for the captured sequence length.
+        compiled_roles: The roles of the layers that run under `torch.compile`.
 
     Raises:
         ValueError: The message starts with the plan key that it is about.
@@ -66,7 +72,7 @@ def load_captured_model(
         )
     try:
         model = _build_model(
-            content, precision, seq_len or _parse_positive_int(captured_length or 1)
+            content, precision, seq_len or _parse_positive_int(captured_length or 1), compiled_roles
         )
         # Every formula runs once, so that a damaged file fails here.
         if min(model.forward_flop(), model.backward_flop()) < 0:
@@ -79,7 +85,9 @@ def load_captured_model(
     return model
 
 
-def _build_model(content: Json, precision: Precision, seq_len: int) -> Model:
+def _build_model(
+    content: Json, precision: Precision, seq_len: int, compiled_roles: Container[str]
+) -> Model:
     traces, notes = content["precisions"], [*map(str, content["notes"])]
     if precision not in traces:
         reason = content["failed"].get(precision, "it was not requested")
@@ -92,7 +100,12 @@ def _build_model(content: Json, precision: Precision, seq_len: int) -> Model:
     if not 3 <= len(trace["order"]) <= MAX_LAYERS:
         raise ValueError(f"it must have 3 to {MAX_LAYERS} layers")
     reader = _LayerReader(seq_len, _parse_positive_int(content["batch_size"]), precision)
-    distinct_layers = [reader.read_layer(record) for record in trace["layers"]]
+    distinct_layers = [
+        reader.read_layer(
+            reader.compile_layer(record) if record["role"] in compiled_roles else record
+        )
+        for record in trace["layers"]
+    ]
     layers = tuple(distinct_layers[index] for index in trace["order"])
     roles = [role for role, _ in groupby(layer.role for layer in layers)]
     if roles != [*get_args(LayerRole)]:
@@ -140,6 +153,11 @@ class _LayerReader:
         if count <= 0:
             raise ValueError(f"a dimension is {count:g} at this sequence length")
         return round(count) if abs(count - round(count)) < count / _MAX_COUNT else count
+
+    def compile_layer(self, layer: Json) -> Json:
+        """Return a layer's JSON record with the kernels that `torch.compile` would fuse."""
+        fuser = KernelFuser(self._read_call, self._parse_size, self._captured_shard)
+        return fuser.fuse_layer(layer)
 
     def read_layer(self, layer: Json) -> Layer:
         """Build one `Layer` from its JSON record in the traced-model file."""

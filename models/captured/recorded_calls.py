@@ -85,7 +85,7 @@ class RecordedCall:
     Fields:
         count: How often it runs.
         tag: `pointwise` or `reduction` as PyTorch tags it, `strided` for a pointwise call whose
-            operands differ in layout, or empty.
+            operands differ in layout, `fused` for a kernel of `torch.compile`, or empty.
         options: Such as `is_causal`, `stride` and `groups`.
     """
 
@@ -125,6 +125,8 @@ class RecordedCall:
         """The access pattern of the call's kernel, or None if it streams."""
         if not self.inputs or not self.outputs:
             return None
+        if self.tag == "fused":
+            return "fused"
         for ops, pattern in _PATTERN_BY_OPS:
             if ops.fullmatch(self.op):
                 return pattern

@@ -16,13 +16,22 @@ from rehearsal.models.model import Model
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.overrides import override_shape
 from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_shape import Task, TransformerShape
 
-_CLASS_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForPreTraining", "ForMaskedLM", "Model")
 _TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config", "thinker_config")
 _MULTIMODAL_CONFIG_KEYS = ("vision_config", "audio_config")
 _VISION_MODEL_KEYS = ("image_size", "num_channels", "patch_size", "backbone")
-_OTHER_HEADS = ("Classification", "QuestionAnswering", "MultipleChoice")
+_HEAD_BY_CLASS_SUFFIX: Mapping[str, tuple[Task, int | None]] = {
+    "ForSequenceClassification": ("sequence-classification", None),
+    "ForTokenClassification": ("token-classification", None),
+    "ForQuestionAnswering": ("token-classification", 2),
+    "ForMultipleChoice": ("sequence-classification", 1),
+}
+"""The task of a model class, and its number of outputs if the config does not set it."""
+_CLASS_SUFFIXES = (
+    *("ForCausalLM", "LMHeadModel", "ForPreTraining", "ForMaskedLM", "Model"),
+    *_HEAD_BY_CLASS_SUFFIX,
+)
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
 _TIED_EMBEDDINGS_KEY = "tie_word_embeddings"  # set at the top level
 _PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
@@ -83,8 +92,11 @@ def build_from_config(
         config = _language_model_config(root_config)
         model_type = _require_model_type(config)
         parsed = _PARSERS[model_type](config)
-        parsed = parsed._replace(shape=apply_hf_implementation(parsed.shape, model_type, config))
+        shape = apply_hf_implementation(parsed.shape, model_type, config)
+        parsed = parsed._replace(shape=_with_head_of_class(shape, root_config))
         notes = [*_iter_unmodelled_notes(root_config, config)]
+        if shape.has_encoder and _find_classification_head(root_config):
+            notes.append("the classifier of an encoder-decoder is modelled as an LM head")
     except ValueError as error:
         raise ValueError(f"file: {file_name}: {error}") from None
     all_overrides = dict(overrides or {})
@@ -101,6 +113,23 @@ def build_from_config(
     return replace(build_transformer(name, shape), notes=tuple(notes))
 
 
+def _find_classification_head(config: HfConfig) -> tuple[Task, int | None] | None:
+    classes = _architecture_classes(config)
+    heads = _HEAD_BY_CLASS_SUFFIX.items()
+    return next((head for name in classes for suffix, head in heads if name.endswith(suffix)), None)
+
+
+def _with_head_of_class(shape: TransformerShape, config: HfConfig) -> TransformerShape:
+    """Return the shape with the classification head that `architectures` names, if any."""
+    head = _find_classification_head(config)
+    if head is None or shape.has_encoder:
+        return shape
+    task, num_labels = head
+    num_named_labels = len(config.get_subconfig("id2label").content)
+    num_labels = num_labels or num_named_labels or config.get_int("num_labels", shape.num_labels)
+    return replace(shape, task=task, num_labels=num_labels)
+
+
 def _iter_length_notes(shape: TransformerShape) -> Iterator[str]:
     if shape.has_encoder and not shape.decoder_length:
         seq_len = shape.sequence_length
@@ -114,10 +143,6 @@ def _iter_unmodelled_notes(root_config: HfConfig, config: HfConfig) -> Iterator[
     ]
     if multimodal_keys:
         yield f"{' and '.join(multimodal_keys)} not modelled: only the language model is counted"
-    if other_heads := [
-        name for name in _architecture_classes(config) if name.endswith(_OTHER_HEADS)
-    ]:
-        yield f"{other_heads[0]}: modelled with a language-modelling head instead of its own"
     for key in _MTP_KEYS:
         if num_mtp_layers := config.get_int(key, 0, minimum=0):
             yield f"{key} = {num_mtp_layers} is not applied: set mtp_layers to train them"

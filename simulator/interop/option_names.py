@@ -95,6 +95,8 @@ MEGATRON_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
     "momentum": ("sgd", "momentum"),
     "muon": ("muon", "dist_muon"),
 }
+MEGATRON_MOMENT_OPTIONS = ("exp-avg-dtype", "exp-avg-sq-dtype")
+"""The dtypes of Adam's moments under `--use-precision-aware-optimizer`."""
 
 TORCHTITAN_OPTIONS: Mapping[str, str] = {
     "model.sequence_length": "training.seq_len",

@@ -55,12 +55,18 @@ _NUM_OPTIMIZER_STATES: dict[str, int] = {
     "muon": 1,
     "sgd": 0,
 }
-_COMPACT_STATE_BYTES: dict[str, Bytes] = {"adam-8bit": 2 * (1 + 4 / 256), "adafactor": 0.0}
+_COMPACT_STATE_BYTES: dict[str, Bytes] = {
+    "adam-bf16": 2 * 2.0,
+    "adam-8bit": 2 * (1 + 4 / 256),
+    "adafactor": 0.0,
+}
 """State bytes per parameter of the optimizers with a compact format.
 
 8-bit Adam stores two one-byte moments, with an fp32 scale per 256 values (bitsandbytes; Dettmers et
 al., arXiv:2110.02861). Adafactor stores only row and column sums of squares, which are negligible
-(Shazeer and Stern, arXiv:1804.04235). Both are from memory.
+(Shazeer and Stern, arXiv:1804.04235). Both are from memory. `adam-bf16` stores both moments in bf16
+whatever the weights' dtype, as Megatron-LM's precision-aware optimizer and torchtitan 0.4.0's
+`moment_dtype` do.
 """
 _EXTRA_MEMORY_PASSES = {"adafactor": 3}
 """Adafactor also sums the squares of the gradient and of the update."""

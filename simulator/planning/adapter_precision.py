@@ -7,8 +7,8 @@ from typing import Any
 
 from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
 
-_PEFT_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger"})
-"""Liger replaces norms, activations and the loss, but not PEFT's LoRA layer."""
+_PEFT_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
+"""Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too."""
 _CASTING_LIBRARIES = frozenset({"deepspeed", "fsdp", "hf-fsdp"})
 """Their mixed precision hands 16-bit parameters to every module."""
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.loader import load_captured_model
-from rehearsal.models.model import Model
+from rehearsal.models.model import LayerRole, Model
 from rehearsal.simulator.planning.model_source import ModelSource
 from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
 
 KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metrics")
-"""Keys that libraries set, and that have no effect: a capture fixes its kernels."""
+"""Keys that libraries set. A capture fixes its kernels, except that they can be compiled."""
 _SUPPORTED_KEYS = ("name", "family", "file", "sequence_length")
 
 
@@ -27,7 +29,19 @@ def build_captured_model(section: ModelSection, source: ModelSource, precision: 
                 " module and capture it again"
             )
     assert source.config is not None, "a capture is a file"
-    return load_captured_model(source.config, source.name, precision, section.sequence_length)
+    roles: tuple[LayerRole, ...] = get_args(LayerRole) if section.kernels == "compiled" else ()
+    if section.fused_loss is False:  # the loss is outside the compiled model
+        roles = tuple(role for role in roles if role != "head")
+    return load_captured_model(
+        source.config, source.name, precision, section.sequence_length, roles
+    )
+
+
+def find_ignored_kernel_keys(section: ModelSection) -> list[str]:
+    """Return the kernel keys that the user set, and that have no effect on a capture."""
+    applied = ("kernels", "fused_loss") if section.kernels == "compiled" else ()
+    written = (name for name in KERNEL_KEYS if name in section.model_fields_set)
+    return [f"model.{name}" for name in written if name not in applied and getattr(section, name)]
 
 
 def select_trace_precision(training: TrainingSection) -> Precision:

@@ -50,20 +50,21 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
         return build_captured_model(section, source, precision)
     model = _build_base_model(section, source)
     if section.mtp_layers:
+        if model.shape and model.shape.is_classifier:
+            raise ValueError("mtp_layers: a classifier predicts no tokens; remove the key")
         model = add_mtp_layers(model, section.mtp_layers)
     if section.adapter_rank is not None:
         model = apply_lora(
             model,
             section.adapter_rank,
             section.adapter_matrices or "all",
-            is_compiled=section.kernels == "compiled",
-            is_fused=section.kernels == "engine",
+            kernels=section.kernels,
             precision=section.adapter_precision or "base",
         )
     elif section.adapter_precision is not None:
-        raise ValueError("adapter_precision: LoRA adapters require adapter_rank (lora_rank)")
+        raise ValueError("adapter_precision: LoRA adapters require adapter_rank")
     elif section.adapter_matrices is not None:
-        raise ValueError("adapter_matrices: LoRA targets require adapter_rank (lora_rank)")
+        raise ValueError("adapter_matrices: LoRA targets require adapter_rank")
     try:
         return _apply_quantization(model, section, source)
     except ConfigError as error:
@@ -122,7 +123,7 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
     if not has_adapters:
         raise ValueError(
             "quantization: quantized weights cannot be trained; set adapter_rank"
-            " (lora_rank) to train LoRA adapters on them"
+            " to train LoRA adapters on them"
         )
     return quantize_frozen_weights(
         model, weight_format, is_double_quantized=bool(double_quantization)
@@ -150,6 +151,12 @@ def materializes_attention_scores(model: Model) -> bool:
         for layer in set(model.layers)
         for operator in layer.operators
     )
+
+
+def count_recurrent_heads(model: Model) -> int:
+    """Return the heads of Mamba-2 or linear attention that CP splits; 0 without such layers."""
+    scans = (op for op in _distinct_layer_operators(model) if isinstance(op, ChunkedScan))
+    return gcd(*(scan.recurrence.num_split_heads for scan in scans))
 
 
 def tp_sharded_dimensions(model: Model) -> dict[str, int]:

@@ -19,7 +19,7 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.references import with_architecture
 from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter, MoeSoftware
 
-_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger"})
+_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 _PRECISIONS_WITHOUT_TORCH_KERNEL = frozenset({"fp16", "fp32", "tf32"})
 _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at most 4 on SM120
 
@@ -54,7 +54,7 @@ def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
         return "transformer-engine"
     if plan.training.library == "hf-ddp":  # transformers 4 has one module per expert
         return "loop"
-    return "triton" if plan.model.kernels == "liger" else "torch"
+    return "triton" if plan.model.kernels in {"liger", "unsloth"} else "torch"
 
 
 def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:

@@ -49,6 +49,7 @@ _KERNEL_BY_LIBRARY = {
     "llm-foundry": "flash-1",  # its Triton kernel implements that algorithm
     "maxtext": "cudnn",
     "nanotron": "flash-2",
+    "unsloth": "flash-2",  # or the same kernel in xFormers
     "torchtitan-0.4": "flash-3",  # its variable-length attention, where the GPU has it
 }
 _LIBRARIES_WITH_CUDNN_SDPA = frozenset({"hf-ddp-5", "torchtitan-2026-08"})

@@ -72,7 +72,7 @@ def _find_issues(plan: ResolvedPlan, runner: LibraryRunner) -> Iterator[PlanIssu
     for key, (values, reason) in _SUPPORTED_VALUES.items():
         if get_plan_value(plan, key) not in values:
             yield PlanIssue(key, f"--library cannot run this value: {reason}", hint)
-    if plan.model.kernels in {"liger", "compiled"}:
+    if plan.model.kernels in {"liger", "unsloth", "compiled"}:
         yield PlanIssue("model.kernels", f"--library cannot run this value: {_NEEDS_GPU}", hint)
     parallelism, shape = plan.parallelism, plan.built_model.shape
     if parallelism.zero == 2 or parallelism.fsdp_version == 1:

@@ -16,6 +16,7 @@ from rehearsal.simulator.interop.exporting.shape_features import (
 from rehearsal.simulator.interop.option_names import (
     MEGATRON_CP_METHODS,
     MEGATRON_FP8_RECIPES,
+    MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
     MEGATRON_SHARDING_BY_ZERO_STAGE,
@@ -303,6 +304,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     yield _format_key_option("run.steps", job.train_steps)
     # Plain SGD is exported as the momentum optimizer with a momentum of 0.
     optimizer_names = {**MEGATRON_OPTIMIZERS, "sgd": MEGATRON_OPTIMIZERS["momentum"]}
+    optimizer_names["adam-bf16"] = MEGATRON_OPTIMIZERS["adam"]
     yield _format_key_option(
         "training.optimizer", job.library_value("training.optimizer", optimizer_names)
     )
@@ -314,6 +316,11 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         if not zero_stage or training.optimizer != "adam":
             job.reject("training.offload", "it needs Adam and parallelism.zero >= 1")
         yield _format_key_option("training.offload")
+    if training.optimizer == "adam-bf16":
+        if not zero_stage:
+            job.reject("training.optimizer", "it needs parallelism.zero >= 1")
+        yield from (format_option(name, "bf16") for name in MEGATRON_MOMENT_OPTIONS)
+    if training.offload or training.optimizer == "adam-bf16":
         yield format_option("use-precision-aware-optimizer")
     yield format_option("lr", 0.0001)
     yield format_option("eval-iters", 0)

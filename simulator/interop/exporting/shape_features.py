@@ -9,6 +9,7 @@ from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 
 _COMMON_FIELDS = {
+    "num_labels",  # `task` stands for it
     *("modeling", "label"),  # only transformers reads them
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),
     *("feed_forward", "kv_heads", "tied", "positions", "attention", "kernels"),
@@ -23,7 +24,8 @@ _FEATURE_NAMES = {
     "windowed": "alternating attention windows",
     "norms": "placement of norms",
     "is_chunked": "chunked attention",
-    "has_liger": "Liger kernels",
+    "has_liger": "Liger or Unsloth kernels",
+    "task": "a classification head",
     "has_wide_norms": "QK norms across heads",
     "has_sinks": "attention sinks",
     "has_bias": "expert biases",

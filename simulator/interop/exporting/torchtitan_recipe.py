@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.option_names import TORCHTITAN_SCHEDULES
 from rehearsal.simulator.planning.moe_implementation import has_experts
 
 SUPPORTED_KEYS = (
+    "training.ema",
     *("model.loss_chunks", "model.mtp_layers", "model.adapter_rank", "parallelism.reduce_each"),
     *("training.offload", "training.offload_parameters", "training.quantized"),
     *("training.moe_dispatcher", "training.cuda_graph", "training.master_weights"),
@@ -49,7 +50,7 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
     """Return the recipe's `JOB`, and record in `job.issues` what it cannot express."""
     parallelism, training = job.plan.parallelism, job.plan.training
     context_method = parallelism.context_method if parallelism.context > 1 else None
-    job.require("training.optimizer", "adam")
+    job.require("training.optimizer", "adam", "adam-bf16")
     if job.plan.model.kernels == "fused-norm":  # what remains if nothing is compiled
         job.applied_keys.add("model.kernels")
     return {
@@ -61,7 +62,8 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
         "lora": dict(_lora_settings(job)),
         "loss_chunks": job.plan.model.loss_chunks or 1,
         "training": dict(_training_settings(job)),
-        "adamw": {"lr": _LEARNING_RATE, "fused": not training.foreach, "foreach": training.foreach},
+        "adamw": dict(_adamw_settings(job)),
+        "ema": training.ema,
         "parallelism": dict(_parallelism_settings(job)),
         "context_method": context_method,
         "async_tensor_parallel": parallelism.async_tensor,
@@ -70,6 +72,18 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
         "activation_remat": _REMAT_CONFIGS.get(parallelism.recompute),
         "environment": dict(nccl_variables(job)),
     }
+
+
+def _adamw_settings(job: ExportJob) -> _Settings:
+    training = job.plan.training
+    yield from {
+        "lr": _LEARNING_RATE,
+        "fused": not training.foreach,
+        "foreach": training.foreach,
+    }.items()
+    if training.optimizer == "adam-bf16":
+        job.require("training.foreach", False)
+        yield "moment_dtype", "bfloat16"
 
 
 def _model_name(shape: TransformerShape) -> str:

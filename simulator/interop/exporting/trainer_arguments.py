@@ -15,6 +15,7 @@ from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize
 from rehearsal.models.transformer import build_transformer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
 from rehearsal.simulator.planning.moe_implementation import has_experts
 
 SCRIPT_NOTE = (
@@ -31,6 +32,7 @@ ATTENTION_IMPLEMENTATIONS = {
 }
 """Transformers' `attn_implementation` for each `training.attention_kernel`."""
 EXPERTS_IMPLEMENTATIONS = {"torch": "grouped_mm", "loop": "eager"}
+PEFT_TASK_TYPES = {"sequence-classification": "SEQ_CLS", "token-classification": "TOKEN_CLS"}
 
 
 def weight_dtype(job: ExportJob) -> str | None:
@@ -118,7 +120,19 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         yield format_option("attn_implementation", attention_implementation(job))
     if option := {"packed": "packing", "none": "padding_free"}.get(plan.batch.padding or ""):
         yield format_option(option, "true")
-    if plan.training.offload_activations:
+    if job.model.shape.is_classifier:
+        model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
+        job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
+    if model.kernels == "unsloth":
+        job.applied_keys.add("model.kernels")
+        is_checkpointed = plan.parallelism.recompute == "full"
+        mode = (
+            '"unsloth"'
+            if is_checkpointed and plan.training.offload_activations
+            else is_checkpointed
+        )
+        job.add_note(f"Load the model with Unsloth's FastModel, use_gradient_checkpointing={mode}.")
+    elif plan.training.offload_activations:
         yield format_option("activation_offloading", "true")
     if has_experts(job.model) and (
         name := EXPERTS_IMPLEMENTATIONS.get(plan.training.grouped_gemm or "")
@@ -128,6 +142,8 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         yield format_option("use_peft", "true")
         yield format_option("lora_r", model.adapter_rank)
         yield format_option("lora_target_modules", *lora_targets(job))
+        if task_type := PEFT_TASK_TYPES.get(job.model.shape.task):
+            yield format_option("lora_task_type", task_type)
         yield from _quantization_arguments(job)
 
 

@@ -73,8 +73,31 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
     if section.dropout is not None:
         rate = _DEFAULT_DROPOUT * section.dropout
         config |= dict.fromkeys(_DROPOUT_KEYS.get(config["model_type"], ()), rate)
+    if shape.is_classifier or original.is_classifier:
+        config = _with_head(config, shape)
     _check_same_model(_parse(config, shape), shape)
     return _with_explicit_defaults(config, shape)
+
+
+def get_class_suffix(shape: TransformerShape) -> str:
+    """Return what follows `AutoModelFor` in the name of the class with a shape's head."""
+    if shape.is_classifier:
+        return shape.task.title().replace("-", "")
+    if shape.has_encoder or shape.traits.has_pooler:
+        return "Seq2SeqLM" if shape.has_encoder else "PreTraining"
+    return "CausalLM" if shape.traits.is_causal else "MaskedLM"
+
+
+def _with_head(config: Config, shape: TransformerShape) -> Config:
+    """Return the config with the plan's output head instead of the checkpoint's."""
+    head_keys = {"id2label", "label2id", "num_labels", "problem_type"}
+    config = {key: value for key, value in config.items() if key not in head_keys}
+    config["architectures"] = [f"AutoModelFor{get_class_suffix(shape)}"]
+    if shape.is_classifier:
+        config["num_labels"] = shape.num_labels
+        # A decoder finds the last token of each sample by its padding.
+        config["pad_token_id"] = config.get("pad_token_id") or 0
+    return config
 
 
 def _parse(config: Config, shape: TransformerShape) -> Model:

@@ -13,7 +13,10 @@ from rehearsal.simulator.interop.exporting import accelerate, deepspeed, trainer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_python_script, nccl_variables
 from rehearsal.simulator.interop.exporting.python_source import fill_template
-from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
+from rehearsal.simulator.interop.exporting.transformers_config import (
+    build_transformers_config,
+    get_class_suffix,
+)
 from rehearsal.simulator.planning.moe_implementation import has_experts, resolve_grouped_gemm
 
 SUPPORTED_KEYS = (
@@ -21,6 +24,7 @@ SUPPORTED_KEYS = (
     *deepspeed.SUPPORTED_KEYS,
     "parallelism.recompute_stops",
     "model.fused_loss",
+    "training.ema",
 )
 """Keys that this format expresses, in addition to the layout."""
 _Settings = Iterator[tuple[str, Any]]
@@ -37,6 +41,7 @@ _OPTIMIZERS: dict[str, dict[str, Any]] = {
     "sgd": {"class": "torch.optim.SGD"},
     "momentum": {"class": "torch.optim.SGD", "momentum": 0.9},
 }
+_EMA_DECAY = 0.9999  # the default of diffusers
 _LEARNING_RATE = 5e-5  # the Trainer's default
 
 
@@ -76,7 +81,7 @@ def _batch_settings(job: ExportJob) -> _Settings:
         "decoder_length",
         (shape.decoder_length or shape.sequence_length) if shape and has_decoder else 0,
     )
-    yield "next_sentence", shape is not None and shape.traits.has_pooler
+    yield "next_sentence", shape is not None and get_class_suffix(shape) == "PreTraining"
     yield "vocab_size", shape.vocabulary if shape else 0
     lengths = {}
     if batch.mean_length and batch.padding != "packed":
@@ -99,10 +104,14 @@ def _model_settings(job: ExportJob) -> _Settings:
         job.reject_model(str(error))
     if shape is None:
         return
-    model_class = "CausalLM" if shape.traits.is_causal else "MaskedLM"
-    if shape.has_encoder or shape.traits.has_pooler:
-        model_class = "Seq2SeqLM" if shape.has_encoder else "PreTraining"
-    yield "model_class", f"AutoModelFor{model_class}"
+    yield "model_class", f"AutoModelFor{get_class_suffix(shape)}"
+    if shape.is_classifier:
+        job.require("parallelism.tensor", 1)
+        job.require("parallelism.context", 1)
+    if plan.model.kernels == "unsloth":
+        job.reject(
+            "model.kernels", 'Unsloth needs a checkpoint: export to accelerate, or use "liger"'
+        )
     options = {"attn_implementation": trainer_arguments.attention_implementation(job)}
     if has_experts(job.model):
         # Liger replaces the experts with its Triton kernel.
@@ -117,7 +126,10 @@ def _model_settings(job: ExportJob) -> _Settings:
     yield "model_options", options
     yield (
         "liger",
-        {"fused_linear_cross_entropy": plan.model.fused_loss is not False}
+        {
+            "fused_linear_cross_entropy": plan.model.fused_loss is not False
+            and not shape.is_classifier
+        }
         if shape.has_liger
         else {},
     )
@@ -145,6 +157,8 @@ def _lora_settings(job: ExportJob) -> _Settings:
     if not model.adapter_rank:
         return
     yield "r", model.adapter_rank
+    if job.model.shape and job.model.shape.is_classifier:
+        yield "task_type", trainer_arguments.PEFT_TASK_TYPES[job.model.shape.task]
     targets = trainer_arguments.lora_targets(job)
     yield "target_modules", "all-linear" if targets == ["all-linear"] else targets
     yield "autocast_adapter_dtype", model.adapter_precision in {"autocast", "fp32"}
@@ -177,6 +191,9 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     if not _is_deepspeed(job):
         job.applied_keys.update(("training.foreach", "training.set_to_none"))
     yield "optimizer", {} if _is_deepspeed(job) else optimizer
+    if training.ema and job.plan.parallelism.zero == 3 and _is_deepspeed(job):
+        job.reject("training.ema", "DeepSpeed's ZeRO-3 hides the weights' shards")
+    yield "ema_decay", _EMA_DECAY if training.ema else None
     yield "max_grad_norm", 1.0
     yield "set_to_none", training.set_to_none
 

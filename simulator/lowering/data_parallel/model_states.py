@@ -88,8 +88,8 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
     """Return the bytes that one GPU stores per parameter without sharding.
 
     Mixed-precision Adam takes 2 for weights, 2 for gradients and 12 for the optimizer. Autocast's
-    cached casts count as weights, and gradient buffers as gradients. `replicas` overrides the
-    plan's count: a single replica has no DDP buckets.
+    cached casts and the EMA count as weights, and gradient buffers as gradients. `replicas`
+    overrides the plan's count: a single replica has no DDP buckets.
     """
     training, stored_precision = plan.training, param_storage_precision(plan)
     has_autocast_copy = training.autocast and stored_precision == "fp32" != training.precision
@@ -103,6 +103,7 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
         buffer_precision = None
     on_device = not training.has_cpu_optimizer
     weight_bytes = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
+    weight_bytes += ema_bytes(plan)
     grad_bytes = get_dtype_bytes(training.gradient_precision)
     grad_bytes += get_dtype_bytes(buffer_precision) if buffer_precision else 0
     optimizer_bytes = optimizer_state_bytes(
@@ -113,6 +114,16 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
         0 if offloads_gradients(plan) else grad_bytes,
         on_device * optimizer_bytes,
     )
+
+
+def ema_bytes(plan: ResolvedPlan) -> Bytes:
+    """Return the bytes per parameter of the weights' moving average, which clones them.
+
+    It therefore has their stored dtype, and is sharded only as they are.
+
+    Source: diffusers 0.43, `EMAModel`; torchtitan 0.4.0, `components/optim/ema.py`.
+    """
+    return float(plan.training.ema * get_dtype_bytes(param_storage_precision(plan)))
 
 
 def offloads_gradients(plan: ResolvedPlan) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from functools import partial
 from itertools import chain
 
@@ -15,6 +15,7 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     ParamCounts,
     build_cpu_optimizer_step,
     count_params_by_zero_stage,
+    ema_bytes,
     optimizer_traffic_per_param,
     sum_by_zero_stage,
 )
@@ -42,7 +43,7 @@ from rehearsal.simulator.primitives.workload import (
     Message,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Count
 
 
 def emit_gradient_sync(
@@ -225,8 +226,32 @@ def _build_optimizer_items(
         items = (HostTask("step", "step"),)
     items = (
         *items,
+        *_iter_ema_update(scheme, plan, rank_stages),
         *iter_embedding_update_kernels(plan, [lowered.stage for lowered in rank_stages]),
     )
     if plan.stage_times is not None and plan.stage_times.optimizer is not None:
         items = (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
     return items
+
+
+def _iter_ema_update(
+    scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
+) -> Iterator[SequenceItem]:
+    """Yield the `lerp` that reads the weights and their moving average, and writes the average."""
+    if not plan.training.ema:
+        return
+    bytes_accessed = 3 * ema_bytes(plan) * _count_stored_params(scheme, rank_stages)
+    if plan.training.offload_parameters:
+        yield HostTask("EMA update", "update", host_bytes_accessed=bytes_accessed)
+    else:
+        yield memory_kernel("EMA update", bytes_accessed)
+
+
+def _count_stored_params(
+    scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
+) -> Count:
+    """Return the trainable parameters that one GPU stores, which only ZeRO-3 shards."""
+    return sum(
+        scheme.num_updated_params({zero_stage: counts}) if zero_stage == 3 else counts.num_params
+        for zero_stage, counts in count_params_by_zero_stage(rank_stages).items()
+    )

@@ -15,6 +15,9 @@ ulysses     each GPU attends over full sequences with 1 / c of the heads
   backward  the same all-to-alls of the gradients, in reverse
 ==========  =====================================================================
 
+Under every method, Megatron's linear-attention and Mamba-2 layers switch to a shard of the heads,
+as Ulysses does. torchtitan's keep their tokens and exchange states.
+
 Limits: remote keys and values are transient, and do not count as saved activations.
 
 Source: ring, Liu et al., arXiv:2310.01889, section 3 (from memory), with the messages
@@ -33,6 +36,7 @@ from typing import NamedTuple
 from rehearsal.models.context_parallel import ScoreBlock, full_score_block, ring_score_blocks
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
+from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
 from rehearsal.simulator.primitives.workload import (
     Message,
@@ -49,7 +53,8 @@ class ContextParallelOptions(NamedTuple):
 
     Fields:
         is_balanced: Whether each GPU has a chunk from both ends of the sequence.
-        is_eager: Whether eager PyTorch merges the ring steps, in fp32.
+        is_eager: Whether eager PyTorch merges the ring steps, in fp32, and whether recurrent
+            layers exchange their states instead of their tokens.
     """
 
     method: ContextMethod = "ring"
@@ -103,6 +108,68 @@ def cp_attention_backward(
         (attention.backward_block(local_tile, shard), accumulate_kernel),
     )
     return _build_ring_steps((kv_bytes, 2 * kv_bytes, kv_bytes), kernels, shard)
+
+
+def cp_scan_forward(
+    scan: ChunkedScan, shard: ShardSpec, options: ContextParallelOptions
+) -> list[SequenceItem]:
+    """Return the forward kernel and messages of a context-parallel recurrent layer."""
+    if options.is_eager:
+        return [_state_all_gather(scan, shard, options), *scan.forward(shard)]
+    *inputs, output = _scan_all_to_alls(scan, shard)
+    return [*inputs, *scan.forward(shard), output]
+
+
+def cp_scan_backward(
+    scan: ChunkedScan, shard: ShardSpec, options: ContextParallelOptions
+) -> list[SequenceItem]:
+    """Return the backward kernel and messages of a context-parallel recurrent layer."""
+    if options.is_eager:
+        return [_state_all_gather(scan, shard, options), *scan.backward_input(shard)]
+    *inputs, output = _scan_all_to_alls(scan, shard)
+    return [output, *scan.backward_input(shard), *inputs]
+
+
+def _state_all_gather(
+    scan: ChunkedScan, shard: ShardSpec, options: ContextParallelOptions
+) -> Message:
+    """Return the all-gather of the fp32 affine maps that each chunk applies to the state.
+
+    Limits: the kernels that compute and compose the maps are not counted.
+
+    Source: attention-gym 0.0.17, `linear/context_parallel.py`, which torchtitan 0.4.0 calls.
+    """
+    recurrence = scan.recurrence
+    map_elements = (recurrence.head_dim + recurrence.state_dim) * recurrence.state_dim
+    num_chunks = shard.cp_size * (2 if options.is_balanced else 1)
+    size = 4.0 * num_chunks * recurrence.heads / shard.tp_size * map_elements
+    return Message("state all-gather", "all-gather", "context", size)
+
+
+def _scan_all_to_alls(scan: ChunkedScan, shard: ShardSpec) -> list[Message]:
+    """Return the all-to-alls from a shard of the tokens to a shard of the heads, and back.
+
+    The gated delta rule sends its whole input projection at once. Mamba-2 sends the five parts
+    separately, and repeats its groups until each rank has one.
+
+    Source: Megatron-LM @d98e8a64, `core/ssm/gated_delta_net/common.py` and
+    `core/ssm/mamba_context_parallel.py`.
+    """
+    recurrence = scan.recurrence
+    heads = recurrence.heads / shard.tp_size
+    values = heads * recurrence.head_dim
+    keys = max(recurrence.num_groups / shard.tp_size, shard.cp_size) * recurrence.state_dim
+    if recurrence.rule == "delta":
+        decay = values if recurrence.decay_rank else heads
+        features = {"state inputs": 2 * keys + 2 * values + heads + decay}
+    else:
+        features = {"state z": values, "state x": values, "state B": keys, "state C": keys}
+        features["state dt"] = heads
+    bytes_per_feature = shard.dtype_bytes * shard.samples * scan.seq_len
+    return [
+        Message(f"{name} all-to-all", "all-to-all", "context", bytes_per_feature * count)
+        for name, count in {**features, "state output": values}.items()
+    ]
 
 
 def ulysses_bytes(attention: FlashAttention, shard: ShardSpec) -> dict[str, Bytes]:

@@ -34,6 +34,7 @@ from rehearsal.topologies.units import parse_quantity
 SectionValues = Mapping[str, Mapping[str, Any]]
 LibraryDefaults = Mapping[str, object]
 """Defaults by dotted key. A function gets the values so far; None means no default."""
+_UNSLOTH_MIN_OFFLOADED_LENGTH = 512
 
 
 def _compute_dtype(values: SectionValues) -> str | None:
@@ -191,6 +192,17 @@ def _default_unless_fp16(value: str) -> Callable[[SectionValues], str | None]:
     return lambda values: None if _is_fp16(values) else value
 
 
+def _unsloth_offloads_checkpoints(values: SectionValues) -> bool | None:
+    """Return True where `use_gradient_checkpointing="unsloth"` offloads, otherwise None.
+
+    Source: unslothai/unsloth @015bdef0, `models/_utils.py`, `apply_unsloth_gradient_checkpointing`.
+    """
+    model = ModelSection.model_construct(**values["model"])
+    if values["parallelism"]["recompute"] != "full" or not is_transformer(model):
+        return None
+    return build_model(model).tokens_per_sample >= _UNSLOTH_MIN_OFFLOADED_LENGTH or None
+
+
 def _megatron_bucket_bytes(values: SectionValues) -> float:
     """Return Megatron-Core's bucket size, which keeps large rings bandwidth-bound.
 
@@ -274,6 +286,14 @@ _DEEPSPEED_ALL_REDUCE: LibraryDefaults = {
     "parallelism.sum_whole": True,
     "synchronization.overlap": False,
 }
+_HF_DDP_5: LibraryDefaults = {
+    **_TORCH,
+    "model.attention": _transformers_attention,
+    "training.master_weights": False,
+    "training.gradient_buffers": _compute_dtype,
+    "model.kernels": "huggingface",
+    "synchronization.bucket": 26.2e6,
+}
 DEFAULTS_BY_LIBRARY: Mapping[Library, LibraryDefaults] = {
     "megatron-lm": {
         **_MEGATRON,
@@ -320,13 +340,13 @@ DEFAULTS_BY_LIBRARY: Mapping[Library, LibraryDefaults] = {
         "model.kernels": "huggingface-autocast",
         "model.attention": _transformers_attention,
     },
-    "hf-ddp-5": {
-        **_TORCH,
-        "model.attention": _transformers_attention,
-        "training.master_weights": False,
-        "training.gradient_buffers": _compute_dtype,
-        "model.kernels": "huggingface",
-        "synchronization.bucket": 26.2e6,
+    "hf-ddp-5": _HF_DDP_5,
+    "unsloth": {
+        **_HF_DDP_5,
+        "model.attention": "flash",
+        "model.kernels": "unsloth",
+        "parallelism.recompute": "full",
+        "training.offload_activations": _unsloth_offloads_checkpoints,
     },
     "hf-fsdp": {
         **_FSDP,

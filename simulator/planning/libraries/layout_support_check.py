@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.model_builder import build_model, count_recurrent_heads
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
@@ -131,6 +132,7 @@ class LibrarySupport:
         version: The release or commit that the rules were checked against.
         source: The library's source files that were read.
         features: Keys of `LAYOUT_FEATURES`.
+        shards_recurrence: Whether its CP covers state-space and linear-attention layers.
         allows_overrides: Returns whether it can launch `[[parallelism.layers]]` rules.
         conflicts: Combinations of supported features that it rejects.
     """
@@ -141,6 +143,7 @@ class LibrarySupport:
     features: tuple[str, ...] = ()
     schedules: tuple[str, ...] = ()
     context_methods: tuple[str, ...] = ("ring", "all-gather")
+    shards_recurrence: bool = False
     recompute_modes: tuple[str, ...] = ("none", "full")
     allows_overrides: Callable[[ParallelismSection], bool] = _no_overrides
     conflicts: tuple[LayoutConflict, ...] = ()
@@ -162,10 +165,8 @@ class LibrarySupport:
         # A library without schedules has no pipelines at all, which was reported above.
         if parallelism.pipeline > 1 and self.schedules and schedule not in self.schedules:
             yield "schedule", f"the {schedule} schedule", _format_choices(self.schedules)
-        method, methods = parallelism.context_method, self.context_methods
-        if parallelism.context > 1 and "context" in self.features and method not in methods:
-            hint = f"for context_method, {_format_choices(methods)}"
-            yield "context", f"{method} context parallelism", hint
+        if parallelism.context > 1 and "context" in self.features:
+            yield from self._iter_unsupported_context(plan)
         if parallelism.recompute not in self.recompute_modes:
             hint = _format_choices(self.recompute_modes)
             yield "recompute", f'recompute = "{parallelism.recompute}"', hint
@@ -174,6 +175,15 @@ class LibrarySupport:
         for conflict in self.conflicts:
             if conflict.applies(plan, parallelism):
                 yield conflict.key, conflict.name, conflict.hint
+
+    def _iter_unsupported_context(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
+        method, methods = plan.parallelism.context_method, self.context_methods
+        if method not in methods:
+            hint = f"for context_method, {_format_choices(methods)}"
+            yield "context", f"{method} context parallelism", hint
+        if not self.shards_recurrence and count_recurrent_heads(build_model(plan.model)):
+            name = "context parallelism of state-space or linear-attention layers"
+            yield "context", name, "remove the key, or use megatron-lm or torchtitan-0.4"
 
 
 def _format_choices(values: tuple[object, ...]) -> str:

@@ -160,6 +160,7 @@ LIBRARIES: Mapping[Library, LibraryRecord] = {
     **_build_records(supported_layouts.DDP, "ddp"),
     **_build_records(supported_layouts.FSDP, "fsdp"),
     **_build_records(supported_layouts.HF_DDP, "hf-ddp", "hf-ddp-5"),
+    **_build_records(supported_layouts.UNSLOTH, "unsloth"),
     **_build_records(supported_layouts.HF_FSDP, "hf-fsdp"),
     **_build_records(supported_layouts.LLM_FOUNDRY, "llm-foundry"),
     **_build_records(supported_layouts.MAXTEXT, "maxtext"),

@@ -140,6 +140,7 @@ MEGATRON = LibrarySupport(
     ),
     schedules=("1f1b", "interleaved"),
     context_methods=("ring", "all-gather", "ulysses"),
+    shards_recurrence=True,
     recompute_modes=("none", "selective", "full"),
     allows_overrides=lambda parallelism: checkpointed_blocks_per_stage(parallelism) is not None,
     conflicts=(
@@ -374,6 +375,7 @@ TORCHTITAN_0_4 = replace(
     " distributed/activation_remat.py",
     features=(*TORCHTITAN.features, "async_tensor"),
     context_methods=("all-gather", "ulysses"),
+    shards_recurrence=True,
     recompute_modes=("none", "elementwise", "full"),
     conflicts=(
         *TORCHTITAN_2026_08.conflicts,
@@ -433,6 +435,7 @@ HF_DDP = LibrarySupport(
     " transformers/training_args.py",
     zero_stages=(0,),
 )
+UNSLOTH = replace(HF_DDP, version="Unsloth (015bdef0)", source="unsloth/models/llama.py")
 HF_FSDP = replace(
     HF_DDP,
     zero_stages=(2, 3),

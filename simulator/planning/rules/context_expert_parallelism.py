@@ -8,10 +8,13 @@ from math import gcd, lcm
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.model import Model
 from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.layer_settings import balances_context, resolve_layer_settings
-from rehearsal.simulator.planning.model_builder import has_attention, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_builder import (
+    count_recurrent_heads,
+    has_attention,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.rules.parallel_sizes import (
     exact_quotient_or_zero,
     nearest_divisor,
@@ -45,14 +48,7 @@ def check_context_parallelism(
             hint = "remove context, or set it to 1"
         yield PlanIssue(key, problem, hint, related_keys=("model.attention", *_MODEL_SOURCE_KEYS))
         return
-    if recurrent_layer := _find_recurrent_layer(model):
-        problem = (
-            "context parallelism is not supported for the recurrent (state-space or"
-            f" linear-attention) layer {recurrent_layer} of {model.name}"
-        )
-        hint = "remove context, and use tensor parallelism instead"
-        yield PlanIssue(key, problem, hint, related_keys=_MODEL_SOURCE_KEYS)
-        return
+    yield from _check_recurrent_heads(parallelism, model)
     cp_methods = {
         resolve_layer_settings(parallelism, layer).context_method
         for layer in set(model.layers)
@@ -94,12 +90,21 @@ def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[Pl
         yield PlanIssue("parallelism.context", problem, hint, related_keys=related_keys)
 
 
-def _find_recurrent_layer(model: Model) -> str | None:
-    """Return the name of the first state-space or linear-attention layer, if any."""
-    for layer in dict.fromkeys(model.layers):
-        if any(isinstance(operator, ChunkedScan) for operator in layer.operators):
-            return layer.name
-    return None
+def _check_recurrent_heads(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
+    """Check that each CP rank gets whole heads of the state-space or linear-attention layers."""
+    num_heads, tp_size, cp_size = (
+        count_recurrent_heads(model),
+        parallelism.tensor,
+        parallelism.context,
+    )
+    if num_heads % (tp_size * cp_size):
+        problem = (
+            f"context parallelism splits the {num_heads} heads of the recurrent layers of"
+            f" {model.name}, which are not divisible by TP {tp_size} x CP {cp_size}"
+        )
+        hint = f"try context = {nearest_divisor(max(num_heads // tp_size, 1), cp_size)}"
+        related_keys = ("parallelism.tensor", *_MODEL_SOURCE_KEYS)
+        yield PlanIssue("parallelism.context", problem, hint, related_keys=related_keys)
 
 
 def check_expert_parallelism(

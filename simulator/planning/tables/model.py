@@ -11,7 +11,7 @@ from typing_extensions import override
 from rehearsal.models.catalogue import Family, Kernels
 from rehearsal.models.lora import AdapterPrecision, LoraTargetGroup, LoraTargets
 from rehearsal.models.quantization import WeightFormat
-from rehearsal.models.transformer_shape import AttentionKind
+from rehearsal.models.transformer_shape import AttentionKind, Task
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
@@ -65,7 +65,7 @@ class ModelSection(Section):
         default=None,
         description="Path of a Hugging Face config.json or checkpoint folder, or of a"
         " [capture](capture.md), relative to the plan. Any dimension set below"
-        " overrides a config's value; a capture takes only `sequence_length`.",
+        " overrides a config's value; a capture takes only `sequence_length` and `kernels`.",
     )
     layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] | None = Field(
         default=None, description="Number of transformer layers."
@@ -97,6 +97,18 @@ class ModelSection(Section):
         description="Whether the LM head shares the weight of the token embedding."
         " Default: as in the model; true for the gpt and bert families.",
     )
+    task: Task | None = Field(
+        default=None,
+        description="What the output head predicts. A classifier has no logits over the"
+        " vocabulary. Default: as the config's `architectures` says, or sequence-classification"
+        " if `num_labels` is set.",
+    )
+    num_labels: Dimension | None = Field(
+        default=None,
+        description="Number of outputs of a classification head; 1 for regression. Default: as in"
+        " the config, or 2.",
+        examples=[5],
+    )
     attention: AttentionKind | None = Field(
         default=None,
         description="Attention implementation: `flash` (FlashAttention);"
@@ -112,7 +124,8 @@ class ModelSection(Section):
         " PyTorch kernel per operator), `fused-norm` (eager with the fused norm of PyTorch since"
         " 2025), `huggingface`, `huggingface-autocast` (residuals, norms and softmax in fp32, as"
         " under torch.autocast), `compiled` (torch.compile), `liger` (Hugging Face with Liger's"
-        " norms, RoPE, SwiGLU and fused linear cross-entropy), `xla` or `engine` (Transformer"
+        " norms, RoPE, SwiGLU and fused linear cross-entropy), `unsloth` (the same, and fused LoRA"
+        " layers), `xla` or `engine` (Transformer"
         " Engine). CNNs: `eager`, `fused-norm` (cuDNN batch norm fused with ReLU and the residual),"
         " `fused-statistics` (the preceding convolution also computes the statistics) or"
         " `compiled`; the default is fused-norm in 16-bit precision, and eager otherwise or with"
@@ -218,9 +231,9 @@ class ModelSection(Section):
         description="Precision of the LoRA adapters on a 16-bit model. `autocast`: fp32 weights"
         " under torch.autocast, as with PEFT's default `autocast_adapter_dtype` and a Trainer with"
         " `bf16` or `fp16`. `fp32`: the same without autocast, so the adapters compute in fp32."
-        " `base`: the model's precision, without casts, as with Unsloth, torchtune and Megatron."
-        " Default: autocast with Hugging Face or Liger kernels, unless DeepSpeed or FSDP casts the"
-        " adapters; otherwise base.",
+        " `base`: the model's precision, without casts, as with torchtune and Megatron."
+        " Default: autocast with Hugging Face, Liger or Unsloth kernels, unless DeepSpeed or FSDP"
+        " casts the adapters; otherwise base.",
     )
     quantization: WeightFormat | None = Field(
         default=None,

@@ -33,7 +33,9 @@ GradientPrecision = Literal["fp32", "fp16", "bf16", "fixed16", "fixed8"]
 ConvolutionAlgorithm = Literal[
     "auto", "direct", "gemm", "implicit-gemm", "winograd", "fft", "cudnn-5.0"
 ]
-Optimizer = Literal["adam", "adam-8bit", "adafactor", "adagrad", "lbfgs", "momentum", "muon", "sgd"]
+Optimizer = Literal[
+    "adam", "adam-bf16", "adam-8bit", "adafactor", "adagrad", "lbfgs", "momentum", "muon", "sgd"
+]
 Schedule = Literal[
     "1f1b", "gpipe", "interleaved", "zb-h1", "zb-h2", "zb-v", "zb-auto", "dualpipe", "dualpipe-v"
 ]
@@ -83,6 +85,7 @@ Library = Literal[
     "torchtitan-0.4",
     "torchtitan-2026-08",
     "torchtitan-compiled",
+    "unsloth",
 ]
 DispatchPrecision = Literal["compute", "fp8"]
 AmaxReductionGroup = Literal["none", "tensor", "stage"]

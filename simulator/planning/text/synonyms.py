@@ -126,6 +126,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.quantization": ("load_in_4bit", "load_in_8bit", "qlora", "quantization_bit"),
     "cluster.switch_sums": ("nccl_nvls_enable", "sharp"),
     "training.offload": ("cpu_offload",),
+    "training.ema": ("use_ema", "model_ema", "ema_decay"),
+    "model.num_labels": ("num_classes", "labels"),
 }
 
 _OPTIONS_BY_SETTING: dict[str, tuple[str, ...]] = {
@@ -133,6 +135,8 @@ _OPTIONS_BY_SETTING: dict[str, tuple[str, ...]] = {
     "parallelism.zero = 2": ("zero2",),
     "parallelism.zero = 3": ("fsdp", "fsdp2", "fully_shard", "zero3"),
     'model.kernels = "liger"': ("liger", "use_liger_kernel", "enable_liger_kernel"),
+    'training.library = "unsloth"': ("unsloth", "use_unsloth"),
+    'training.optimizer = "adam-bf16"': ("exp_avg_dtype", "exp_avg_sq_dtype", "moment_dtype"),
     'batch.padding = "packed"': ("packing", "sample_packing"),
     "model.decoder_length": ("max_target_length",),
     'model.kernels = "compiled"': ("compile", "torch_compile"),

@@ -18,6 +18,7 @@ from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     count_params_by_zero_stage,
     cpu_optimizer_precision,
+    ema_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
@@ -67,6 +68,7 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     )
     layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
     weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in layer_runs)
+    weight_bytes += ema_bytes(plan) * num_updated
     # Without master weights, offloaded parameters are the optimizer's own copy.
     is_shared = training.offload_parameters and precision != "fp32"
     return HostMemory(

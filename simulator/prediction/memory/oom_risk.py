@@ -8,6 +8,7 @@ Source: all measured peaks in `calibration/published`, weighted by publication.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Literal
 
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
@@ -28,6 +29,23 @@ def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
     low, high = PEAK_ERROR
     min_required = memory.allocated + memory.overhead
     return min(low * memory.total, min_required), high * memory.total
+
+
+def release_cached_blocks(
+    memory: MemoryBreakdown, capacity: Bytes, fragmentation: Ratio
+) -> MemoryBreakdown:
+    """Return the peak on a GPU that the allocator's cache, but not the tensors, would overflow.
+
+    When `cudaMalloc` fails, the allocator frees its unused segments and retries. Only the gaps
+    within segments, a `fragmentation` of the allocated bytes, cannot be freed. The peak is then the
+    capacity. Any other peak is returned unchanged.
+
+    Source: torch 2.13, `c10/cuda/CUDACachingAllocator.cpp`, `release_cached_blocks`, from memory.
+    """
+    # A byte below the capacity is safe from rounding.
+    allocator = memory.allocator - (memory.total - capacity) - 1
+    is_released = memory.total > capacity and allocator >= fragmentation * memory.allocated
+    return replace(memory, allocator=allocator) if is_released else memory
 
 
 def fit_verdict(memory: MemoryBreakdown, capacity: Bytes) -> FitVerdict:

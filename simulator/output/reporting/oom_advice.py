@@ -1,0 +1,42 @@
+"""Describe the changes that would avoid an OOM."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.output.reporting.labels import cluster_noun
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
+from rehearsal.topologies.units import format_memory
+
+
+def format_oom_hint(plan: ResolvedPlan) -> str:
+    """Describe the first change that avoids OOM."""
+    return list_oom_advice(plan)[0]
+
+
+def list_oom_advice(plan: ResolvedPlan) -> list[str]:
+    """Return a line for each remedy, followed by an indented one with the library's options."""
+    lines: list[str] = []
+    for remedy in find_remedies(plan):
+        lines.append(f"{'or' if lines else 'it would fit'} with {_format_remedy(remedy)}")
+        if remedy.options:
+            lines.append(f"  {'; '.join(remedy.options)}")
+    noun = cluster_noun(plan.cluster)
+    return lines or [f"no setting tried avoids OOM: use more {noun}s or a smaller model"]
+
+
+def _format_remedy(remedy: Remedy) -> str:
+    settings = ", ".join(
+        f"{display_key(key)} = {toml_value(value)}" for key, value in remedy.change.items()
+    )
+    details = [f"peak {format_memory(remedy.memory_peak_bytes)}"]
+    if remedy.fits != "yes":
+        details.append("OOM risk")
+    if remedy.step_time_ratio is not None:
+        details.append(f"step time x {remedy.step_time_ratio:.2f}")
+    if remedy.other_library:
+        details.append("needs another library")
+    if remedy.changes_training:
+        details.append("changes the training")
+    return f"{settings} ({', '.join(details)})"

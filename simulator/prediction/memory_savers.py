@@ -1,0 +1,167 @@
+"""The plan changes that can save GPU memory, as far as a training library has options for them.
+
+A ladder is one setting at increasing strength, such as ever smaller micro-batches. Each rung is a
+mapping of plan overrides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from rehearsal.simulator.planning.libraries import LIBRARIES
+from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
+from rehearsal.simulator.planning.low_precision import supports_precision
+from rehearsal.simulator.planning.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+
+Change = Mapping[str, Any]
+Ladder = list[Change]
+
+TRAINING_KEYS = frozenset(
+    {
+        *("model.adapter_rank", "model.quantization", "model.sequence_length"),
+        *("training.optimizer", "training.precision"),
+    }
+)
+"""Keys that change what is learned, and not only how it is computed."""
+_LORA_RANK = 16
+_FACTORS = (2, 4, 8)
+_MIN_SEQUENCE_LENGTH = 256
+_UNFUSED_LOSS_KERNELS = frozenset({"huggingface", "huggingface-autocast"})
+
+
+class MemorySavers:
+    """Lists the ladders of a plan under one training library, which need not be its own.
+
+    `plan` has no automatic choices; `resolved` is the job that ran out of memory.
+    """
+
+    def __init__(self, plan: Plan, resolved: ResolvedPlan, library: str | None) -> None:
+        """Look up the library's options; without a library, every plan key is one."""
+        self._plan, self._resolved, self._library = plan, resolved, library
+        self._options = get_memory_options(library, plan) if library else None
+
+    def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
+        """Return the non-empty ladders, each with the rungs that the library has options for."""
+
+        def has_options(change: Change) -> bool:
+            # The other keys of a rung are what its first one requires.
+            key, value = next(iter(change.items()))
+            return self._options is None or self._options.has_option(key, value)
+
+        rungs = ([change for change in ladder if has_options(change)] for ladder in ladders)
+        return [ladder for ladder in rungs if ladder]
+
+    def list_adjustments(self) -> list[Ladder]:
+        """Return the ladders that keep the layout, from the least to the most costly in time."""
+        return self._supported(self._iter_adjustments())
+
+    def _iter_adjustments(self) -> Iterator[Iterable[Change]]:
+        plan, model = self._plan, self._resolved.built_model
+        parallelism, shape = plan.parallelism, model.shape
+        if shape and not shape.is_classifier and not shape.has_liger:
+            if plan.model.kernels in _UNFUSED_LOSS_KERNELS and shape.family == "llama":
+                yield [{"model.kernels": "liger"}]
+            elif shape.loss_kernels not in {"engine", "compiled", "xla"}:
+                yield [{"model.fused_loss": True}]
+        if shape and shape.attention == "materialized":
+            yield [{"model.attention": "flash"}]
+        if parallelism.tensor > 1 and not parallelism.sequence and self._library:
+            yield [{"parallelism.sequence": True}]
+        if not parallelism.reshard:
+            yield [{"parallelism.reshard": True}]
+        if parallelism.zero and parallelism.shard != parallelism.num_replicas:
+            yield [{"parallelism.shard": parallelism.num_replicas}]
+        is_switch_to_fsdp = self._library == "hf-fsdp" != plan.training.library
+        if (parallelism.zero > 1 and parallelism.reduce_each is False) or is_switch_to_fsdp:
+            yield [{"parallelism.reduce_each": True}]
+        micro, per_replica = self._resolved.batch.micro, plan.batch.global_ // parallelism.data
+        sizes = {1, *(micro >> shift for shift in range(1, micro.bit_length()))} - {micro}
+        yield [{"batch.micro": n} for n in sorted(sizes, reverse=True) if per_replica % n == 0]
+        yield [{"parallelism.recompute": mode} for mode in self._iter_recompute_modes()]
+
+    def _iter_recompute_modes(self) -> Iterator[str]:
+        current = self._plan.parallelism.recompute
+        if current == "none" and materializes_attention_scores(self._resolved.built_model):
+            yield "selective"
+        if current == "none" and self._library in {"torchtitan", "torchtitan-compiled"}:
+            yield "operators"
+        if current != "full":
+            yield "full"
+
+    def list_zero_stages(self) -> Ladder:
+        """Return the higher ZeRO stages."""
+        parallelism = self._plan.parallelism
+        is_own_library = self._library == self._plan.training.library
+        lowest = parallelism.zero + 1 if is_own_library else max(parallelism.zero, 1)
+        highest = 1 if parallelism.pipeline > 1 and self._library else 3
+        stages = range(lowest, highest + 1) if parallelism.num_replicas > 1 else ()
+        ladders = self._supported([[{"parallelism.zero": stage} for stage in stages]])
+        return ladders[0] if ladders else []
+
+    def list_parallel_sizes(self) -> list[Ladder]:
+        """Return a ladder for each of TP, PP, CP and EP, which take GPUs from data parallelism."""
+        parallelism = self._plan.parallelism
+        max_tp_size = self._resolved.built_cluster.devices_per_node
+        axes = ["tensor", "pipeline", "context"]
+        axes += ["expert"] * has_experts(self._resolved.built_model)
+        return self._supported(
+            [
+                {f"parallelism.{axis}": getattr(parallelism, axis) * factor} | self._required(axis)
+                for factor in _FACTORS
+                if parallelism.data % factor == 0
+                and (axis != "tensor" or parallelism.tensor * factor <= max_tp_size)
+            ]
+            for axis in axes
+        )
+
+    def _required(self, axis: str) -> dict[str, Any]:
+        """Return what else the library needs to parallelize along `axis`."""
+        if axis != "context" or self._library is None:
+            return {}
+        methods = next(
+            r.support for n, r in LIBRARIES.items() if n == self._library
+        ).context_methods
+        is_supported = self._plan.parallelism.context_method in methods
+        return {} if is_supported else {"parallelism.context_method": methods[0]}
+
+    def list_offloads(self) -> Ladder:
+        """Return the offloads to host memory, each with the ZeRO stage that it needs."""
+        training, zero = self._plan.training, self._plan.parallelism.zero
+        has_replicas = self._plan.parallelism.num_replicas > 1
+        activations = {"training.offload_activations": True}
+        changes: Ladder = [] if training.offload_activations else [activations]
+        stages = [zero] if zero or not self._library else []
+        stages += [s for s in (2, 3) if s > zero and (has_replicas or self._library == "deepspeed")]
+
+        def at_stage(key: str, stage: int) -> Change:
+            return {key: True} | ({} if stage == zero else {"parallelism.zero": stage})
+
+        if not training.has_cpu_optimizer:
+            changes += [at_stage("training.offload", stage) for stage in stages]
+        if not training.offload_parameters and 3 in stages:
+            changes.append(at_stage("training.offload_parameters", 3))
+        ladders = self._supported([changes])
+        return ladders[0] if ladders else []
+
+    def list_training_changes(self) -> list[Ladder]:
+        """Return the ladders that change the training: dtypes, LoRA, QLoRA and shorter samples."""
+        return self._supported(self._iter_training_changes())
+
+    def _iter_training_changes(self) -> Iterator[Ladder]:
+        plan, shape = self._plan, self._resolved.built_model.shape
+        if plan.training.precision in {"fp32", "tf32"}:
+            has_bf16 = supports_precision(self._resolved.built_cluster.device, "bf16")
+            yield [{"training.precision": "bf16" if has_bf16 else "fp16"}]
+        if plan.training.optimizer == "adam" and not plan.model.adapter_rank:
+            yield [{"training.optimizer": name} for name in ("adam-bf16", "adam-8bit")]
+        if shape is None:
+            return
+        lora: dict[str, Any] = {} if plan.model.adapter_rank else {"model.adapter_rank": _LORA_RANK}
+        qlora = [{**lora, "model.quantization": "nf4"}]
+        yield [lora] * bool(lora) + qlora * (plan.model.quantization in {None, "none", "int8"})
+        lengths = (shape.sequence_length // factor for factor in _FACTORS)
+        yield [{"model.sequence_length": n} for n in lengths if n >= _MIN_SEQUENCE_LENGTH]

@@ -1,0 +1,250 @@
+"""Find the changes that make a plan fit in GPU memory, and rank them by step time.
+
+A remedy is one structural change, or none, with the adjustments that it needs: a fused loss,
+smaller micro-batches, checkpointing and so on. It is first tried with all adjustments at full
+strength. If that fits, they are weakened one by one, the most costly first.
+
+The structural changes are a higher ZeRO stage and larger parallel sizes. Offloading, another
+library and changes to the training follow only if adjustments alone are not enough.
+
+To keep this quick, a candidate's step is timed only once it fits, and no schedule is built if its
+model states alone do not fit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from math import inf
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.memory.device_peaks import (
+    find_worst_device,
+    iter_plans_by_device,
+)
+from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_step_peak, min_required_bytes
+from rehearsal.simulator.prediction.memory_savers import (
+    TRAINING_KEYS,
+    Change,
+    Ladder,
+    MemorySavers,
+)
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.timed_step import time_step
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+_SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
+_MAX_UTILIZATION: Ratio = 0.999
+"""A full GPU means that the allocator has to free its cache in every step."""
+_MAX_PER_GROUP = 3
+
+
+class Remedy(NamedTuple):
+    """A change that makes a plan fit in GPU memory.
+
+    Fields:
+        change: Overrides of the plan's keys.
+        options: The same in the option names of the training library, if it is known.
+        fits: `close` if the new peak is within the prediction error of the capacity.
+        step_time_ratio: The new step time over the one that the plan would have if it fit, both on
+            a non-blocking network; None for asynchronous training.
+    """
+
+    change: dict[str, Any]
+    options: tuple[str, ...]
+    memory_peak_bytes: Bytes
+    fits: FitVerdict
+    step_time_ratio: Ratio | None
+
+    @property
+    def changes_training(self) -> bool:
+        """Whether the model would learn differently, as with LoRA or shorter samples."""
+        return not TRAINING_KEYS.isdisjoint(self.change)
+
+    @property
+    def other_library(self) -> str | None:
+        """The training library that the remedy needs, if it is not the plan's."""
+        return self.change.get("training.library")
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the remedy as JSON data."""
+        options = list(self.options)
+        return {**self._asdict(), "options": options, "changes_training": self.changes_training}
+
+
+def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
+    """Return ways to avoid a plan's OOM, in three groups that are each sorted by step time.
+
+    The first group keeps the training and the library, the second needs another library, and the
+    third changes the training.
+    """
+    search = _RemedySearch(plan)
+    return [remedy for changes in search.iter_groups() for remedy in search.rank(changes)]
+
+
+def remedies_to_json(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the JSON keys of an OOM: all remedies, and the first of them on its own."""
+    remedies = [remedy.to_json() for remedy in find_remedies(plan)]
+    return {"remedy": next(iter(remedies), None), "remedies": remedies}
+
+
+class _RemedySearch:
+    """Tries changes to one plan, and remembers the memory that each needs."""
+
+    def __init__(self, plan: ResolvedPlan) -> None:
+        self._resolved = plan
+        self._plan = plan.source.replace()  # without the automatic choices
+        self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
+        self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
+        self._step_time: Seconds | None = None
+
+    def iter_groups(self) -> Iterator[list[Change]]:
+        """Yield the changes that fit, for each of the groups of `find_remedies`."""
+        library = self._plan.training.library
+        savers = MemorySavers(self._plan, self._resolved, library)
+        adjustments = savers.list_adjustments()
+        adjusted = [*self._iter_completed([{}], adjustments)]
+        zero_stages, sizes = savers.list_zero_stages(), savers.list_parallel_sizes()
+        changes = [*adjusted, *self._iter_climbed([zero_stages, *sizes], adjustments)]
+        if adjusted:
+            yield [*changes, *self._iter_climbed(adjustments, [])]
+            return
+        # What does not fit alone may fit on top of ZeRO, or of the first parallel size.
+        sharded = [zero_stages, *adjustments] if zero_stages else adjustments
+        changes = changes or [*self._iter_climbed(sizes, sharded)]
+        changes = changes or [*self._iter_climbed(sizes[1:], [*sizes[:1], *adjustments])]
+        yield [*changes, *self._iter_climbed([savers.list_offloads()], adjustments)]
+        alternatives = get_memory_options(library, self._plan).alternatives if library else ()
+        yield [] if changes else [c for name in alternatives for c in self._iter_switched(name)]
+        yield [*self._iter_climbed(savers.list_training_changes(), sharded)]
+
+    def _iter_switched(self, library: str) -> Iterator[Change]:
+        """Yield the changes that fit under another library, without offloading if possible."""
+        savers = MemorySavers(self._plan, self._resolved, library)
+        for ladder in (savers.list_zero_stages(), savers.list_offloads()):
+            rungs = [{"training.library": library, **rung} for rung in ladder]
+            if changes := [*self._iter_climbed([rungs], savers.list_adjustments())]:
+                yield from changes
+                return
+
+    def _iter_climbed(
+        self, ladders: Iterable[Ladder], adjustments: Sequence[Ladder]
+    ) -> Iterator[Change]:
+        """Yield each ladder's first rung that fits with adjustments, and the first without."""
+        for ladder in ladders:
+            if first := next(self._iter_completed(ladder, adjustments), None):
+                yield first
+                if adjustments:
+                    yield from self._iter_climbed([ladder], [])
+
+    def _iter_completed(self, rungs: Ladder, adjustments: Sequence[Ladder]) -> Iterator[Change]:
+        """Yield each rung that can be made to fit, with the least adjustments that it needs."""
+        for rung in rungs:
+            chosen = [ladder[-1] for ladder in adjustments]
+            lowest = self._utilization(_merge(rung, chosen))
+            if lowest >= _MAX_UTILIZATION:
+                continue
+            # Leave room for the prediction error if that is possible.
+            limit = _SAFE_UTILIZATION if lowest < _SAFE_UTILIZATION else _MAX_UTILIZATION
+            for index, ladder in reversed([*enumerate(adjustments)]):
+                for weaker in ({}, *ladder[:-1]):
+                    trial = [*chosen[:index], weaker, *chosen[index + 1 :]]
+                    if self._utilization(_merge(rung, trial)) < limit:
+                        chosen = trial
+                        break
+            if change := _merge(rung, chosen):
+                yield change
+
+    def _apply(self, change: Change) -> Plan:
+        """Return the changed plan, without the keys that depended on the old layout."""
+        parallelism = self._plan.parallelism
+        zero_stage = change.get("parallelism.zero", parallelism.zero)
+        resets = {"parallelism.data": None, **overrides_for_zero_stage(parallelism, zero_stage)}
+        return self._plan.replace({**resets, **change})
+
+    def _utilization(self, change: Change) -> Ratio:
+        """Return the fullest GPU's peak over its capacity; infinite if the change is invalid."""
+        key = frozenset(change.items())
+        if key not in self._utilizations:
+            try:
+                plan = self._apply({"batch.micro": self._resolved.batch.micro, **change})
+                self._utilizations[key] = self._estimate_utilization(plan)
+            except RehearsalError:
+                self._utilizations[key] = inf
+        return self._utilizations[key]
+
+    def _estimate_utilization(self, plan: Plan) -> Ratio:
+        if any(issue.problem not in self._known_issues for issue in check_library_support(plan)):
+            return inf
+        highest = 0.0
+        for job, ranks in iter_plans_by_device(freeze_plan(plan, self._resolved.explicit_profile)):
+            capacity = job.cluster.device.memory
+            if min_required_bytes(job, ranks) > capacity:
+                return inf
+            highest = max(highest, find_step_peak(job, capacity, ranks).breakdown.total / capacity)
+        return highest
+
+    def rank(self, changes: Iterable[Change]) -> list[Remedy]:
+        """Return the fastest remedies among `changes`, without those that only add to another."""
+        distinct = {frozenset(change.items()): change for change in changes}
+        remedies = filter(None, map(self._evaluate, distinct.values()))
+        ranked: list[Remedy] = []
+        for remedy in sorted(remedies, key=lambda r: (r.step_time_ratio or 1.0, len(r.change))):
+            faster = (other for other in ranked if other.fits == "yes" or remedy.fits != "yes")
+            if not any(other.change.items() <= remedy.change.items() for other in faster):
+                ranked.append(remedy)
+        return ranked[:_MAX_PER_GROUP]
+
+    def _evaluate(self, change: Change) -> Remedy | None:
+        # The user's edited plan would get new automatic defaults, so this one must too.
+        plan = resolve_plan(self._apply(change), self._resolved.explicit_profile)
+        peak, device = find_worst_device(plan)
+        if peak.breakdown.total > device.memory:
+            return None
+        if self._step_time is None:
+            self._step_time = _time_ideal_step(self._resolved)
+        ratio = _time_ideal_step(plan) / self._step_time
+        return Remedy(
+            dict(change),
+            _format_options(change, plan.source),
+            peak.breakdown.total,
+            fit_verdict(peak.breakdown, device.memory),
+            ratio if 0 < ratio < inf else None,
+        )
+
+
+def _time_ideal_step(plan: ResolvedPlan) -> Seconds:
+    """Return the step time on identical nodes and a non-blocking network; infinite if unknown."""
+    if plan.synchronization.spec.has_independent_workers:
+        return inf
+    noise = dict.fromkeys(("cluster.stragglers", "cluster.jitter", "cluster.pauses"))
+    try:
+        ideal_plan = with_ideal_switch(plan.source.replace(automatic_values(plan) | noise))
+        return time_step(partition_plan(freeze_plan(ideal_plan, plan.explicit_profile))).step_time
+    except RehearsalError:
+        return inf
+
+
+def _merge(rung: Change, adjustments: Iterable[Change]) -> Change:
+    merged = dict(rung)
+    for adjustment in adjustments:
+        merged |= {key: value for key, value in adjustment.items() if key not in rung}
+    return merged
+
+
+def _format_options(change: Change, plan: Plan) -> tuple[str, ...]:
+    """Return a change in the option names of the changed plan's library."""
+    if plan.training.library is None:
+        return ()
+    options = get_memory_options(plan.training.library, plan)
+    texts = (options.format_option(key, value, plan) for key, value in change.items())
+    return tuple(dict.fromkeys(filter(None, texts)))
