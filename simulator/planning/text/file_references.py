@@ -20,7 +20,7 @@ from rehearsal.topologies.toml_section import Section
 
 RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]
-_SECTIONS_WITH_FILES = ("model", "training", "synchronization", "cluster")
+_SECTIONS_WITH_FILES = ("model", "training", "synchronization", "rollout", "cluster")
 _MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
 _MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
@@ -130,6 +130,8 @@ def map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> RawSecti
     if "synchronization" in content:
         section = content["synchronization"]
         content["synchronization"] = _transform_if_path(section, "server_device", transform)
+    if "rollout" in content:
+        content["rollout"] = _transform_string_value(content["rollout"], "lengths_file", transform)
     cluster = content.get("cluster")
     if not isinstance(cluster, Mapping):
         return content
