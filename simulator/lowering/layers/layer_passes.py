@@ -30,6 +30,7 @@ from rehearsal.models.operators.fp8_casts import (
     forward_cast_kernels,
     transpose_kernels,
 )
+from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -37,6 +38,8 @@ from rehearsal.simulator.lowering.layers.checkpoint_policy import (
 from rehearsal.simulator.lowering.layers.context_parallel import (
     cp_attention_backward,
     cp_attention_forward,
+    cp_scan_backward,
+    cp_scan_forward,
 )
 from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
     all_gather_with_reorder,
@@ -221,6 +224,8 @@ def _operator_forward(
         return [_embedding_all_to_all(operator, shard)]
     if isinstance(operator, FlashAttention) and shard.cp_size > 1:
         return cp_attention_forward(operator, shard, options.context)
+    if isinstance(operator, ChunkedScan) and shard.cp_size > 1:
+        return cp_scan_forward(operator, shard, options.context)
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
         is_head = layer.role == "head"
         tp_items = tp_forward(operator, shard, options, is_head=is_head)
@@ -276,6 +281,8 @@ def _build_dgrad_and_wgrad_without_casts(
         return [_embedding_all_to_all(operator, shard)], ()
     if isinstance(operator, FlashAttention) and shard.cp_size > 1:
         return cp_attention_backward(operator, shard, options.context), ()
+    if isinstance(operator, ChunkedScan) and shard.cp_size > 1:
+        return cp_scan_backward(operator, shard, options.context), ()
     wgrad_kernels = operator.backward_weight(shard)
     # The sparse gradient of an `EmbeddingBag` is not accumulated into a dense buffer.
     if operator.parameters and not isinstance(operator, EmbeddingBag):

@@ -57,6 +57,7 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
+from rehearsal.simulator.prediction.memory.oom_risk import release_cached_blocks
 from rehearsal.simulator.prediction.memory.other_models import reference_weight_bytes
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
@@ -179,7 +180,12 @@ def find_peak(
     cache_key = _PeakKey(
         job.stages, job.schedule, conv_settings, allocator_constants, limit, scheduled_plan
     )
-    return _cached_peak(cache_key, ranks)
+    peak = _cached_peak(cache_key, ranks)
+    capacity = job.cluster.device.memory
+    if peak.breakdown.total <= capacity or not supports_live_peak(job.resolved):
+        return peak
+    released = release_cached_blocks(peak.breakdown, capacity, profile.allocator_share)
+    return peak._replace(breakdown=released)
 
 
 def find_step_peak(
