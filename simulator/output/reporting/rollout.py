@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from math import isclose
+from typing import TYPE_CHECKING
 
-from rehearsal.simulator.engines.rollout_schemes import SchemeRun
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.rollout import MEDIAN_ERROR, NUM_RUNS, NUM_SOURCES
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
 from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
-from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.topologies.units import Ratio, Seconds, format_memory, format_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.rollout_schemes import SchemeRun
+    from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 
 PHASE_LABELS = {
     "generation_s": "generation",
@@ -25,8 +28,10 @@ _MIN_LISTED_SHARE: Ratio = 0.005  # of the samples
 _GROUP_LABELS = {"shard": "FSDP", "pipeline": "PP", "tensor": "TP", "expert": "EP"}
 
 
-def format_rollout_heading(record: RolloutRecord) -> list[str]:
-    """Return one line on the RL step's samples, and one on its generators."""
+def list_heading_lines(record: RolloutRecord | None) -> list[str]:
+    """Return one line on the RL step's samples, and one on its generators; none without RL."""
+    if record is None:
+        return []
     section, generators = record.section, record.generators
     response_length = record.sample_length - round(section.prompt_length)
     scheme_text = {
@@ -58,7 +63,7 @@ def format_micro_batches(record: RolloutRecord) -> str:
     return f"{count_text} of {tokens:,.0f} tokens"
 
 
-def format_phase_bottleneck(record: RolloutRecord) -> str:
+def format_bottleneck(record: RolloutRecord) -> str:
     """Name the longest phase or, if the two sides overlap, the one that the other waits for."""
     idle, step_time = record.idle, record.run.step_time
     if record.section.max_staleness:
@@ -72,7 +77,7 @@ def format_phase_bottleneck(record: RolloutRecord) -> str:
     )
 
 
-def format_rollout_accuracy() -> str:
+def format_accuracy() -> str:
     """State how little data stands behind the prediction of an RL step."""
     return (
         f"little data: {MEDIAN_ERROR:.0%} median error on {NUM_RUNS} RL runs from {NUM_SOURCES}"
@@ -80,7 +85,7 @@ def format_rollout_accuracy() -> str:
     )
 
 
-def describe_rollout_defaults(record: RolloutRecord) -> Iterator[str]:
+def describe_defaults(record: RolloutRecord) -> Iterator[str]:
     """Describe the values assumed for unset keys of `[rollout]`."""
     section, generators = record.section, record.generators
     if section.length_spread is None and section.lengths_file is None:
@@ -95,12 +100,14 @@ def describe_rollout_defaults(record: RolloutRecord) -> Iterator[str]:
 
 
 def format_generator_oom(record: RolloutRecord) -> str:
-    """State what a generator that does not fit needs, and what it has."""
-    generators = record.generators
+    """State what a generator that does not fit needs, what it has, and what would help."""
+    generators, advice = record.generators, "give generation more GPUs"
+    if fix := record.find_generator_fix():
+        advice = "it would fit with " + ", ".join(f"{key} = {x}" for key, x in fix[0].items())
     return (
         f"OOM: a generator needs {format_memory(generators.required_bytes)} per GPU for its weights"
         f" and one full sequence, but memory_fraction = {generators.memory_fraction:g} gives it"
-        f" {format_memory(generators.budget_bytes)}"
+        f" {format_memory(generators.budget_bytes)}; {advice}"
     )
 
 

@@ -14,8 +14,8 @@ from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
-from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
+from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.results.message_stats import (
@@ -249,13 +249,13 @@ class Prediction:
         return self.run.all_staleness._asdict()
 
     def _oom_fix_json(self) -> dict[str, Any]:
-        """Return the cheapest change that avoids an OOM, if there is one."""
+        """Return the changes that avoid an OOM in training or, failing that, in generation."""
         if self.status != "out_of_memory":
             return {}
-        fix = find_oom_fix(self)
-        if fix is None:
-            return {"remedy": None}
-        return {"remedy": {"change": fix[0], "memory_peak_bytes": fix[1]}}
+        if self.rollout and self.memory_peak_bytes <= self.memory_device.memory:
+            fix = self.rollout.find_generator_fix()
+            return {"remedy": fix and {"change": fix[0], "memory_peak_bytes": fix[1]}}
+        return remedies_to_json(get_memory_plan(self))
 
     @override
     def __repr__(self) -> str:
@@ -274,12 +274,3 @@ def get_resolved_plan(result: Prediction) -> ResolvedPlan:
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
     """Return the plan that `result.memory` describes, with all automatic defaults filled in."""
     return get_resolved_plan(result) if result.run is None else result.run.resolved_memory_plan
-
-
-def find_oom_fix(result: Prediction) -> tuple[dict[str, Any], Bytes] | None:
-    """Return the cheapest overrides that avoid OOM, with the new peak; generators come first."""
-    if result.rollout is None or result.rollout.generators.fits:
-        return suggest_memory_fix(get_memory_plan(result))
-    from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415 - only RL needs it
-
-    return suggest_generator_fix(result.rollout.resolved)

@@ -15,12 +15,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from math import exp, sqrt
+from math import ceil, exp, sqrt
 from random import Random
-from statistics import NormalDist
+from statistics import NormalDist, fmean
 
 from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.topologies.units import Ratio
 
 DEFAULT_SPREAD = 0.8
@@ -50,8 +51,17 @@ def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]
     return [lengths[first : first + step_size] for first in range(0, num_samples, step_size)]
 
 
+def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
+    """Return the RL steps of a run of trained tokens or samples, or of epochs over prompts."""
+    if run.epochs is not None:
+        return ceil(run.epochs * (run.dataset or 0) / rollout.num_generated_prompts)
+    response_length = rollout.response_length or fmean(_list_quantiles(rollout, 1))
+    samples = run.samples or (run.tokens or 0) / (rollout.prompt_length + response_length)
+    return ceil(samples / rollout.num_samples)
+
+
 def _list_quantiles(rollout: RolloutSection, count: int) -> list[int]:
-    """Return at least `count` equally likely lengths, or all those of the file, in order."""
+    """Return `count` equally likely lengths, or all those of the file, in order."""
     mean, longest = rollout.response_length, rollout.max_response_length
     if rollout.lengths_file is not None:
         return sorted(min(n, longest) for n in read_response_lengths(rollout.lengths_file))

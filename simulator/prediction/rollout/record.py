@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.prediction.results.staleness import Staleness
+from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, suggest_generator_fix
 from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -14,7 +15,6 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     from rehearsal.simulator.planning.tables.rollout import RolloutSection
     from rehearsal.simulator.prediction.results.prediction import Prediction
-    from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout
     from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
     from rehearsal.simulator.prediction.rollout.trainer import TrainerPhases
     from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
@@ -98,6 +98,10 @@ class RolloutRecord:
         """The fraction of the samples with a staleness of 0, 1 and so on up to the bound."""
         counts = self.run.staleness
         return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
+
+    def find_generator_fix(self) -> tuple[dict[str, Any], Bytes] | None:
+        """Return the overrides with which a generator fits, and its memory then, or None."""
+        return suggest_generator_fix(self.resolved)
 
     def to_json(self) -> dict[str, Any]:
         """Return everything but the phases as a dict in SI units."""
