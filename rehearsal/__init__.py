@@ -2,8 +2,9 @@
 
     from rehearsal import Plan, scale, simulate
 
-    result = simulate(Plan.load("plans/gpt-175b-512gpu.toml"))
-    scale(result.job.plan, {"cluster.nodes": [16, 32, 64]}).plot("curve.svg")
+    plan = Plan.load("plans/gpt-175b-512gpu.toml")
+    print(simulate(plan).text())
+    scale(plan, {"nodes": [16, 32, 64]}).plot("curve.svg")
 
 Public names are imported on first use, so `import rehearsal` itself is fast.
 """
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from rehearsal.calibration.from_run.calibrate_runs import calibrate
     from rehearsal.calibration.from_run.result import Calibration
     from rehearsal.calibration.from_run.trace_diagnosis import compare_trace
+    from rehearsal.calibration.profile_commands import calibrate_links, calibrate_machine
+    from rehearsal.calibration.scoring.entry_point import score
+    from rehearsal.calibration.torch_engine.entry_points import run, validate
     from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
     from rehearsal.simulator.analyses.comparing import Comparison, compare
     from rehearsal.simulator.analyses.learning import learn
@@ -47,6 +51,8 @@ else:
         "Scaling": "rehearsal.simulator.analyses.scaling",
         "Search": "rehearsal.simulator.analyses.search",
         "calibrate": "rehearsal.calibration.from_run.calibrate_runs",
+        "calibrate_links": "rehearsal.calibration.profile_commands",
+        "calibrate_machine": "rehearsal.calibration.profile_commands",
         "capture": "rehearsal.calibration.capture.capturing",
         "catalog": "rehearsal.simulator.output.reporting.catalogue_listing",
         "compare": "rehearsal.simulator.analyses.comparing",
@@ -57,9 +63,12 @@ else:
         "learn": "rehearsal.simulator.analyses.learning",
         "plot_breakdown": "rehearsal.simulator.output.plot",
         "plot_timeline": "rehearsal.simulator.output.plot",
+        "run": "rehearsal.calibration.torch_engine.entry_points",
         "scale": "rehearsal.simulator.analyses.scaling",
+        "score": "rehearsal.calibration.scoring.entry_point",
         "search": "rehearsal.simulator.analyses.search",
         "simulate": "rehearsal.simulator.api",
+        "validate": "rehearsal.calibration.torch_engine.entry_points",
         "validate_in_library": "rehearsal.calibration.torch_engine.library_runs.validation",
     }
 
@@ -87,6 +96,8 @@ __all__ = [
     "Scaling",
     "Search",
     "calibrate",
+    "calibrate_links",
+    "calibrate_machine",
     "capture",
     "catalog",
     "compare",
@@ -97,8 +108,11 @@ __all__ = [
     "learn",
     "plot_breakdown",
     "plot_timeline",
+    "run",
     "scale",
+    "score",
     "search",
     "simulate",
+    "validate",
     "validate_in_library",
 ]

@@ -31,6 +31,7 @@ from rehearsal.calibration.from_run.stored_runs import (
 )
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -42,6 +43,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
 )
+from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values
 from rehearsal.topologies.profile_file import load_profile
@@ -115,7 +117,9 @@ def calibrate(
         for note in run_notes
     ]
     all_runs = stored._replace(runs=[*retained_runs, *new_runs])
-    return _fit_runs(all_runs, resolved_target, numbered_notes)
+    guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
+    with show_elapsed_time("calibrating"):
+        return _fit_runs(all_runs, resolved_target, [*numbered_notes, *guesses])
 
 
 def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:

@@ -6,6 +6,7 @@ import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from html import escape
 from math import log
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -138,6 +139,9 @@ class Calibration:
             "memory": list(self.memory),
             "notes": list(self.notes),
         }
+
+    def _repr_html_(self) -> str:
+        return f"<pre>{escape(self.text())}</pre>"
 
     def _format_runs(self) -> list[str]:
         table_rows: list[tuple[str, ...]] = [("run", "GPUs", "measured", "predicted", "calibrated")]

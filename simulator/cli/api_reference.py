@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
+from importlib import import_module
 from typing import Any
 
 import click
@@ -45,13 +46,16 @@ _LINE_WIDTH = 88
 
 def api_reference() -> str:
     """Return a Markdown page of the public functions, then the public classes."""
+    # Imported by name, because `calibration` is a layer above `simulator`.
+    execution = import_module("rehearsal.calibration.torch_engine.entry_points").Execution
+    returned_classes = sorted((*_RETURN_ONLY_CLASSES, execution), key=lambda cls: cls.__name__)
     public_members = [
         *(getattr(rehearsal, name) for name in rehearsal.__all__),
-        *_RETURN_ONLY_CLASSES,
+        *returned_classes,
     ]
     public_members.sort(key=lambda member: (inspect.isclass(member), member.__name__))
     links = [f"[`{member.__name__}`](#{member.__name__.lower()})" for member in public_members]
-    returned = ", ".join(f"`{cls.__name__}`" for cls in _RETURN_ONLY_CLASSES)
+    returned = ", ".join(f"`{cls.__name__}`" for cls in returned_classes)
     markdown_blocks = [_INTRODUCTION.strip().format(returned=returned), ", ".join(links)]
     for member in public_members:
         markdown_blocks.append(f"## {member.__name__}")

@@ -4,11 +4,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from contextlib import nullcontext
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +16,6 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     print_json,
     print_result,
-    print_stderr,
     report_write,
 )
 from rehearsal.simulator.cli.options import (
@@ -28,10 +25,9 @@ from rehearsal.simulator.cli.options import (
     debug_option,
     json_option,
 )
-from rehearsal.simulator.errors import MissingOptional
 
 _RUN_CALIBRATION_MODULE = "rehearsal.calibration.from_run.calibrate_runs"
-_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
+_PROFILE_COMMANDS_MODULE = "rehearsal.calibration.profile_commands"
 
 
 @click.command()
@@ -129,8 +125,6 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     target: str | None,
     logs: Sequence[Path],
     changes: Sequence[str],
-    quick: bool,
-    budget: float | None,
     trust_runs: bool,
     steps: int | None,
     as_json: bool,
@@ -158,20 +152,19 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         settings = {"trust_runs": trust_runs, "num_steps": steps}
         _calibrate_from_runs(runs, target, changes, out or Path("site.toml"), settings, as_json)
         return
+    # Imported by name, because `calibration` is a layer above `simulator`.
+    commands = import_module(_PROFILE_COMMANDS_MODULE)
     if logs:
-        _calibrate_from_nccl_tests(logs, changes, out or Path("links.toml"))
+        out = out or Path("links.toml")
+        check_output_paths(logs, out)
+        with report_write(out):
+            if calibration := commands.calibrate_links(logs, out, overrides=changes):
+                print_result(calibration.text())
         return
     out = out or Path("machine.toml")
-    if find_spec("torch") is None:
-        raise MissingOptional("torch", "pip install torch")
-    # Imported by name, because `calibration` is a layer above `simulator`.
-    calibrate_machine = import_module("rehearsal.calibration.machine.calibrate").calibrate
-    time_budget = math.inf if budget is None else budget
-    quick_grid = "quick" if options["device"] == "cpu" else "quick-gpu"
     launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
     with report_write(out) if launch.is_first_process() else nullcontext():
-        grid = quick_grid if quick else None
-        calibrate_machine(out, grid=grid, budget=time_budget, changes=changes, **options)
+        commands.calibrate_machine(out, overrides=changes, **options)
 
 
 def _calibrate_from_runs(  # noqa: PLR0913, PLR0917 - the options of --from-run
@@ -197,44 +190,6 @@ def _calibrate_from_runs(  # noqa: PLR0913, PLR0917 - the options of --from-run
         print_json(calibration.to_json())
     else:
         print_result(calibration.text())
-    _save_calibration(calibration, out, measured_runs[0][0].cluster.profile)
-
-
-def _calibrate_from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out: Path) -> None:
-    from rehearsal.simulator.planning.text.overrides import parse_override
-
-    check_output_paths(logs, out)
-    overrides = {override.key: override.value for override in map(parse_override, changes)}
-    base_profile = Path(str(overrides.get("cluster.profile")))
-    if _file_contains_any(base_profile, _RUNS_HEADER):
-        calibration = import_module(_RUN_CALIBRATION_MODULE).refit_with_links(
-            base_profile, logs, changes
-        )
-        print_result(calibration.text())
-        _save_calibration(calibration, out, str(base_profile))
-        return
+    base_profile = measured_runs[0][0].cluster.profile
     with report_write(out):
-        _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER)
-        command = import_module("rehearsal.calibration.nccl_tests.links").command
-        command(logs, out, changes)
-
-
-def _save_calibration(calibration: Any, out: Path, base_profile: str | None) -> None:
-    """Save a calibration, backing up `out` unless that is `base_profile`."""
-    with report_write(out):
-        if out.resolve() != Path(base_profile or "").resolve():
-            _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER)
-        calibration.save(out)
-
-
-def _back_up_measurements(out: Path, *headers: bytes) -> None:
-    """Back up the calibration profile at `out` if it has any of the given TOML headers."""
-    from rehearsal.simulator.process.atomic_write import back_up
-
-    if _file_contains_any(out, *headers):
-        back_up(out, print_stderr)
-
-
-def _file_contains_any(profile: Path, *headers: bytes) -> bool:
-    content = profile.read_bytes() if profile.is_file() else b""
-    return any(header in content for header in headers)
+        import_module(_PROFILE_COMMANDS_MODULE).save_with_backup(calibration, out, base_profile)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rehearsal.simulator.cli.command_io import load_plan, output_file, print_json, print_stderr
+from rehearsal.simulator.cli.command_io import load_plan, output_file, print_json
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
     check_output_paths,
@@ -112,22 +112,14 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     on Faiss.
     """
     check_output_paths([plan], options["checkpoint"])
-    loaded_plan = load_plan(plan, changes)
-    runner = _import_torch_engine("runner")
-
-    run_options = runner.RunOptions(**options)
-    if _is_training(loaded_plan):
-        measurement = runner.run(loaded_plan, run_options)
-        text = _import_torch_engine("run_report").format_run_report(measurement)
-    else:
-        measurement = _import_torch_engine("benchmarks").run_benchmark(loaded_plan, run_options)
-        text = measurement.text()
+    loaded_plan = load_plan(plan, changes)  # before the slow import, to report errors at once
+    result = _import_torch_engine("entry_points").run(loaded_plan, **options)
     if not _is_first_process():
         return
     if as_json:
-        print_json(measurement.to_json())
+        print_json(result.to_json())
     else:
-        click.echo(text)
+        click.echo(result.text())
 
 
 @click.command()
@@ -185,48 +177,28 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     is_fake = _check_fake_run(["trace", "shrink", *options], dry_run=dry_run, library=library)
     check_output_paths(plans, trace)
     loaded_plans = [load_plan(path, changes) for path in plans]
-    is_training = all(map(_is_training, loaded_plans))
-    if not is_training and (is_fake or trace):
+    if not all(map(_is_training, loaded_plans)) and (is_fake or trace):
         raise click.UsageError("--library, --dry-run and --trace apply only to training plans")
-    validation = _import_torch_engine("validation")
-    run_options = _import_torch_engine("runner").RunOptions(**options)
-
-    named_plans = list(zip(plans, loaded_plans, strict=True))
-    if is_fake:
-        report = _run_on_fake_tensors(named_plans, library=library)
-    elif shrink:
-        report = _import_torch_engine("shrinking.report").validate_shrunk(
-            named_plans,
-            run_options,
-            device=options["device"] if _is_explicit_option("device") else None,
-            profile=profile,
-            warn=lambda text: print_stderr(f"warning: {text}"),
-        )
-    elif is_training:
-        report = validation.validate(named_plans, run_options)
-    else:
-        report = _import_torch_engine("benchmarks").validate_benchmarks(named_plans, run_options)
+    if not _is_explicit_option("device"):
+        options["device"] = None
+    entry_points = _import_torch_engine("entry_points")
+    modes = {"dry_run": dry_run, "library": library, "shrink": shrink, "profile": profile}
+    result = entry_points.validate(plans, overrides=changes, **modes, **options)
     if not _is_first_process():
         return
     if as_json:
-        print_json(report.to_json())
+        print_json(result.to_json())
     else:
-        click.echo(report.text())
+        click.echo(result.text())
+    report = result.details
     if trace:
-        overlay = _import_torch_engine("trace_overlay")
         with output_file(trace) as file:
-            overlay.write_overlay(report.comparisons[0], file)
+            entry_points.save_overlay(report, file)
     _require_success(
         report.is_comm_as_predicted,
         is_finite=not shrink or report.is_finite,
         are_losses_equal=is_fake or report.are_losses_equal is not False,
     )
-
-
-def _run_on_fake_tensors(named_plans: Sequence[tuple[str, PlanFile]], *, library: bool) -> Any:
-    if library:
-        return _import_torch_engine("library_runs.validation").validate_plans(named_plans)
-    return _import_torch_engine("dry_run").dry_run_plans(named_plans)
 
 
 def _require_success(

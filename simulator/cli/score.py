@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import click
 from rehearsal.simulator.cli.command_io import print_json
 from rehearsal.simulator.cli.options import debug_option, json_option, on_option
 
-_PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
+_SCORING_MODULE = "rehearsal.calibration.scoring.entry_point"
 
 
 @click.command()
@@ -36,7 +35,8 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
     overestimated. Bundled transformer tables are cross-validated: each is predicted
     with parameters that were fitted without its organisation.
     """
-    report = _score_files(files, rows) if files else _score_bundled_files(rows, on)
+    # Imported by name, because `calibration` is a layer above `simulator`.
+    report = import_module(_SCORING_MODULE).score(files, rows=rows, on=on)
     if as_json:
         print_json(report.to_json())
     elif markdown:
@@ -49,46 +49,13 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
         raise KeyboardInterrupt
 
 
-def _score_files(files: Sequence[Path] | Path, rows: bool) -> Any:
-    """Compare predictions with the measured runs listed in one or several TOML files."""
-    # Imported by name, because `calibration` is a layer above `simulator`.
-    scoring = import_module("rehearsal.calibration.scoring.score")
-    return scoring.score_files([files] if isinstance(files, Path) else files, rows=rows)
-
-
-def _score_bundled_files(rows: bool, on: str | None) -> Any:
-    """Compare predictions with all bundled published measurements, in parallel.
-
-    Each result is printed to stderr as it completes, so an interrupt loses nothing.
-    """
-    from contextlib import suppress
-    from functools import partial
-
-    from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-
-    paths = sorted(_PUBLISHED_DIR.glob("*.toml"))
-    reports: dict[Path, Any] = {}
-    is_interrupted = True
-    with suppress(KeyboardInterrupt), SweepExecutor(on, start_parallel=True) as worker_pool:
-        for index, report in worker_pool.map_unordered(partial(_score_files, rows=rows), paths):
-            reports[paths[index]] = report
-            name, median, num_rows, _ = _summary_cells(report.files[0])
-            progress_text = f"{len(reports)} of {len(paths)}"
-            click.echo(f"{progress_text}: {name}, median {median}, rows {num_rows}", err=True)
-        is_interrupted = False
-    if not reports:
-        raise KeyboardInterrupt
-    file_scores = tuple(reports[path].files[0] for path in paths if path in reports)
-    report = reports[next(iter(reports))]
-    return replace(report, files=file_scores, is_interrupted=is_interrupted)
-
-
 def _format_medians(report: Any) -> str:
     """Format the median prediction error for each file of measured runs."""
     from rehearsal.simulator.output.reporting.table_formatting import align_columns
 
+    scoring = import_module(_SCORING_MODULE)
     heading = ("file", "median", "rows", "measurements")
-    table_rows = [heading, *map(_summary_cells, report.files)]
+    table_rows = [heading, *map(scoring.format_summary_cells, report.files)]
     # The last column is left-aligned, like the first.
     table_lines = align_columns([row[:3] for row in table_rows], num_left=1)
     lines = [f"{line}  {row[3]}" for line, row in zip(table_lines, table_rows, strict=True)]
@@ -100,13 +67,6 @@ def _format_medians(report: Any) -> str:
             report.coverage_text(),
             "",
             ("median: median of |predicted / measured - 1| over rows not used for fitting."),
-            f"For details, run `simulate score FILE` on a file in {_PUBLISHED_DIR}",
+            f"For details, run `simulate score FILE` on a file in {scoring.PUBLISHED_DIR}",
         ]
     )
-
-
-def _summary_cells(file: Any) -> tuple[str, str, str, str]:
-    """Return the name, median error, row count and title of a file of measured runs."""
-    errors = file.errors
-    median, num_rows = (f"{errors.median:.1%}", errors.rows) if errors else ("-", 0)
-    return Path(file.file.path).stem, median, str(num_rows), file.file.title

@@ -22,7 +22,7 @@ import signal
 from importlib import import_module
 from pathlib import Path
 signal.signal(signal.SIGINT, signal.default_int_handler)
-import_module("rehearsal.simulator.cli.score")._PUBLISHED_DIR = Path({folder!r})
+import_module("rehearsal.calibration.scoring.entry_point").PUBLISHED_DIR = Path({folder!r})
 import_module("rehearsal.simulator.cli").main(["score"])
 """
 
@@ -31,9 +31,9 @@ import_module("rehearsal.simulator.cli").main(["score"])
 def score_dir(tmp_path, monkeypatch):
     for name in FAST_SCORE_FILES:
         shutil.copy(PUBLISHED_DIR / f"{name}.toml", tmp_path)
-    module = import_module("rehearsal.simulator.cli.score")
-    assert module._PUBLISHED_DIR.samefile(PUBLISHED_DIR)
-    monkeypatch.setattr(module, "_PUBLISHED_DIR", tmp_path)
+    module = import_module("rehearsal.calibration.scoring.entry_point")
+    assert module.PUBLISHED_DIR.samefile(PUBLISHED_DIR)
+    monkeypatch.setattr(module, "PUBLISHED_DIR", tmp_path)
     return tmp_path
 
 

@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.run_table import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
@@ -286,7 +287,8 @@ class Comparison(Tabular):
                 )
             if error := format_standard_error(metrics):
                 lines.append(f"Standard error of the step time {name}: {error}.")
-        notes = (metrics.run.run_note for metrics in self._totals if metrics.run)
+        notes = [metrics.run.run_note for metrics in self._totals if metrics.run]
+        notes += describe_guesses(self.first, self.second)
         return [*lines, *(f"Note: {note}." for note in dict.fromkeys(notes) if note)]
 
     def _build_run_columns(self, run: RunTotals | None) -> dict[str, float | None]:
@@ -344,6 +346,7 @@ class Comparison(Tabular):
                 for difference in self.differences
             ],
             **({"costs": [cost.to_json() for cost in costs]} if costs else {}),
+            "notes": describe_guesses(self.first, self.second),
             "totals": [
                 {
                     "interval_s": list(metrics.interval_s),

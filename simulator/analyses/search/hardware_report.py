@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.search.report import (
     format_layout_cells,
     format_layout_table,
 )
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.table_formatting import format_html_table, format_rate
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 from rehearsal.topologies.units import format_dollars, format_duration
@@ -131,6 +132,7 @@ def format_hardware_conclusion(search: HardwareSearch) -> list[str]:
             for result in search.results
             if not result.point
         ),
+        *(f"Note: {line}." for line in describe_guesses(*(p.plan for p in points if p.plan))),
     ]
 
 

@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.training_budget import compute_run_metrics
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries import check_library_support
@@ -65,6 +66,7 @@ def format_advice(search: Search) -> list[str]:
         _format_near_oom(search),
         [*_format_best_layout(search), *_format_user_layout(search)],
         [*_format_legend(search), *_format_pruning_counts(search)],
+        [f"Note: {line}." for line in describe_guesses(search.request.plan)],
     ]
     lines = [line for paragraph in paragraphs if paragraph for line in ("", *paragraph)]
     return lines[1:]

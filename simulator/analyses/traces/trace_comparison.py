@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
@@ -81,6 +82,7 @@ class TraceComparison(Tabular):
         """Contradictions between trace and plan, caveats, and the causes of idle time."""
         trace, plan = self.trace, get_resolved_plan(self.prediction)
         notes = [issue.problem for issue in find_plan_contradictions(trace, plan)]
+        notes += describe_guesses(plan.source)
         if not trace.has_step_count:
             notes.append("nothing delimits the steps, so the trace counts as one; pass --steps")
         return [*notes, *iter_trace_notes(trace, plan)]

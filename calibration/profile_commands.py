@@ -1,0 +1,132 @@
+"""`calibrate_machine` and `calibrate_links`: write a profile from benchmarks or nccl-tests logs."""
+
+# ruff: noqa: PLC0415 - only benchmarks need torch, and only stored runs need a refit
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rehearsal.simulator.errors import MissingOptional
+from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.process.atomic_write import back_up
+from rehearsal.topologies.units import Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.calibration.from_run.result import Calibration
+
+_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
+
+
+def calibrate_machine(  # noqa: PLR0913 - public API
+    out: str | os.PathLike[str] = "machine.toml",
+    *,
+    overrides: Overrides | None = None,
+    device: str = "cpu",
+    formats: Sequence[str] = (),
+    processes: int = 1,
+    quick: bool = False,
+    budget: Seconds | None = None,
+) -> None:
+    """Benchmark this machine and write its profile, as `simulate calibrate` does.
+
+    Args:
+        out: the profile to write; use it as `cluster.device`.
+        overrides: the links of this cluster, such as `{"link": "infiniband-hdr"}`.
+        device: `cpu` for one CPU thread, or `cuda` for a GPU and NCCL between all GPUs.
+        formats: data types to benchmark, in order. Default: fp32 on a CPU, else all.
+        processes: number of processes that benchmark concurrently.
+        quick: benchmark fewer problem sizes.
+        budget: start no kernel benchmark after this time [s].
+
+    Raises:
+        MissingOptional: torch is not installed.
+    """
+    if find_spec("torch") is None:
+        raise MissingOptional("torch", "pip install torch")
+    from rehearsal.calibration.machine.calibrate import calibrate
+
+    quick_grid = "quick" if device == "cpu" else "quick-gpu"
+    calibrate(
+        Path(out),
+        device=device,
+        formats=tuple(formats),
+        grid=quick_grid if quick else None,
+        budget=math.inf if budget is None else budget,
+        processes=processes,
+        changes=_to_assignments(overrides),
+    )
+
+
+def calibrate_links(
+    logs: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
+    out: str | os.PathLike[str] = "links.toml",
+    *,
+    overrides: Overrides | None = None,
+) -> Calibration | None:
+    """Fit link bandwidth and latency to nccl-tests logs, and write the profile.
+
+    If `cluster.profile` in `overrides` was fitted to runs, they are fitted again with the new
+    links, and the result describes that fit.
+
+    Args:
+        logs: one log or several.
+        out: the profile to write; use it as `cluster.profile`.
+        overrides: the links of the cluster that produced the logs.
+
+    Raises:
+        PlanError: a log is unreadable, or contradicts the links.
+    """
+    paths = [Path(log) for log in ([logs] if isinstance(logs, str | os.PathLike) else logs)]
+    changes = _to_assignments(overrides)
+    values = {override.key: override.value for override in to_overrides(changes)}
+    base_profile = Path(str(values.get("cluster.profile")))
+    if _contains_any(base_profile, _RUNS_HEADER):
+        from rehearsal.calibration.from_run.calibrate_runs import refit_with_links
+
+        calibration = refit_with_links(base_profile, paths, changes)
+        save_with_backup(calibration, Path(out), str(base_profile))
+        return calibration
+    from rehearsal.calibration.nccl_tests import links
+
+    _back_up_measurements(Path(out), _KERNELS_HEADER, _RUNS_HEADER)
+    links.command(paths, Path(out), changes)
+    return None
+
+
+def save_with_backup(calibration: Calibration, out: Path, base_profile: str | None) -> None:
+    """Save a calibration, backing up `out` unless that is `base_profile`."""
+    if out.resolve() != Path(base_profile or "").resolve():
+        _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER)
+    calibration.save(out)
+
+
+def _to_assignments(overrides: Overrides | None) -> list[str]:
+    """Return overrides as `KEY=VALUE` strings."""
+    if not isinstance(overrides, Mapping):
+        return [overrides] if isinstance(overrides, str) else list(overrides or ())
+    return [
+        f"{override.key}={'' if override.value is None else toml_value(override.value)}"
+        for override in to_overrides(overrides)
+    ]
+
+
+def _back_up_measurements(out: Path, *headers: bytes) -> None:
+    """Back up the calibration profile at `out` if it has any of the given TOML headers."""
+
+    def log(line: str) -> None:
+        sys.stderr.write(f"{line}\n")
+
+    if _contains_any(out, *headers):
+        back_up(out, log)
+
+
+def _contains_any(profile: Path, *headers: bytes) -> bool:
+    content = profile.read_bytes() if profile.is_file() else b""
+    return any(header in content for header in headers)
