@@ -28,6 +28,7 @@ from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -48,6 +49,21 @@ class Result(Unread, Prediction):
         seed = int(self.provenance["seed"])
         notes = plan_notes(get_resolved_plan(self), self.engine, seed)
         return [*notes, *plausibility_warnings(self)]
+
+    @property
+    def duration_s(self) -> Seconds | None:
+        """Duration of the whole run, with checkpoints and failures; None without `[run]` [s]."""
+        return cost.time_s if (cost := self.cost) else None
+
+    @property
+    def cost_usd(self) -> float | None:
+        """Cost of the whole run in US dollars; None without `[run]` or a price."""
+        return cost.money if (cost := self.cost) else None
+
+    @property
+    def goodput(self) -> Ratio | None:
+        """Fraction of the run's duration spent on steps that are kept; None without `[run]`."""
+        return cost.goodput if (cost := self.cost) else None
 
     @property
     def trials(self) -> dict[str, Any] | None:

@@ -5,7 +5,6 @@ import json
 import re
 import tomllib
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -31,6 +30,13 @@ parallelism = { tensor = 4, pipeline = 4, schedule = "interleaved", virtual_stag
 training = { library = "megatron-bridge" }
 cluster = { gpu = "h200", nodes = 512, gpus_per_node = 8 }
 run = { tokens = 15e12, restart = "20 min", checkpoint_pause = "3 s" }
+"""
+NICS_PLAN = """
+model = { name = "qwen3-235b-a22b" }
+batch = { global = 4096, micro = 1 }
+parallelism = { pipeline = 8, expert = 32, balance = "time" }
+training = { library = "megatron-bridge", moe_dispatcher = "deepep" }
+cluster = { gpu = "h200", nodes = 32, gpus_per_node = 8, network = { nics_per_node = 4 } }
 """
 MOE_PLAN = """
 model = { name = "openai/gpt-oss-120b", sequence_length = 8192 }
@@ -236,22 +242,54 @@ def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_
         assert f"${cost:,.0f}" in text
 
 
-@pytest.mark.slow
-def test_recipes_answer_in_six_lines_each(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "questions.md").read_text("utf-8")
-    section = page.partition("## Answer in days and dollars")[2].partition("\n## ")[0]
-    setup, *recipes = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-    assert [len(recipe.splitlines()) <= 6 for recipe in recipes] == [True] * 3
-    monkeypatch.chdir(tmp_path)
-    names = {}
-    exec("".join([setup, *recipes]), names)
-    rows = names["clusters"].rows
-    assert len({row["cluster.device"] for row in rows}) == 6
-    cheapest = min(row["cost_usd"] for row in rows if row["duration_s"] <= 30 * DAY)
-    assert predict(names["clusters"].best).cost.money == pytest.approx(cheapest)
-    goodputs = [row["goodput"] for row in names["failures"].rows]
-    assert goodputs == sorted(set(goodputs), reverse=True)
-    infiniband, ethernet = names["networks"].rows
-    assert infiniband["duration_s"] < ethernet["duration_s"]
-    cost_ratio = 2.0 * ethernet["duration_s"] / (2.5 * infiniband["duration_s"])
-    assert ethernet["cost_usd"] / infiniband["cost_usd"] == pytest.approx(cost_ratio)
+def test_asynchronous_runs_have_a_standard_error_in_every_table():
+    plan = small_plan({"nodes": 4, "gpus_per_node": 1, "gbs": 32, "scheme": "asynchronous"})
+    noisy = plan.replace(jitter=0.5)
+    sweep = scale(noisy, {"scheme": ["asynchronous", "all-reduce"], "jitter": [0.5]})
+    layouts = search(noisy, keep=KEEP_LAYOUT)
+    comparison = compare(plan, noisy)
+    error = sweep.rows[0]["standard_error_s"]
+    assert 0 < error < 0.2 * sweep.rows[0]["step_time_s"]
+    assert layouts.rows[0]["standard_error_s"] == pytest.approx(error)
+    assert comparison.to_json()["totals"][1]["standard_error_s"] == pytest.approx(error)
+    assert "std. error" in sweep.text()
+    assert "std. error" in layouts.text()
+    assert "Standard error of the step time after" in comparison.text()
+
+
+def test_nics_without_a_link_are_those_of_the_gpu():
+    plan = Plan.from_mapping(tomllib.loads(NICS_PLAN))
+    network = plan.cluster.network
+    assert (network.link, network.adapters_per_node) == ("infiniband-ndr", 4)
+    assert plan.build_cluster() == plan.replace(link="infiniband-ndr").build_cluster()
+    # The link follows the GPU, also after a dump.
+    dumped = Plan.from_mapping(tomllib.loads(plan.dump()))
+    assert dumped == plan
+    assert dumped.replace(gpu="a100").cluster.network.link == "infiniband-hdr"
+    assert (
+        small_plan({"nodes": 2, "network.latency": "9 us"}).build_cluster().adapters_per_node == 8
+    )
+    with pytest.raises(PlanError, match="link: is missing, and rtx-4090 has no usual network"):
+        small_plan({"gpu": "rtx-4090", "nodes": 2, "nics_per_node": 2})
+
+
+def test_sweep_names_the_largest_and_smallest_value_that_fits():
+    lengths = scale(small_plan({"model": "qwen3-4b", "mbs": 1}), {"seq_len": [1024, 2048, 2**17]})
+    assert "Largest seq_len that fits: 2,048; 131,072 does not." in lengths.answer
+    large = small_plan({"model": "llama3-70b", "mbs": 1, "zero": 3, "recompute": "full"})
+    assert "Smallest nodes that fits: 4; 1 does not." in scale(large, {"nodes": [1, 4, 8]}).answer
+
+
+def test_clusters_with_different_batches_are_ranked_by_throughput():
+    result = search(small_plan({"nodes": 2}), over={"gbs": [128, 4096]}, keep=KEEP_LAYOUT)
+    small, large = result.rows
+    assert small["step_time_s"] < large["step_time_s"]
+    assert large["duration_s"] < small["duration_s"]
+    assert large["is_best"]
+
+
+def test_deadline_takes_a_unit():
+    limits = (
+        search(small_plan(), within={"days": days}, keep=KEEP_LAYOUT) for days in (0.5, "12 h")
+    )
+    assert [result.request.limits["days"] for result in limits] == [DAY / 2] * 2

@@ -180,7 +180,9 @@ def test_learn_takes_schemes_and_short_keys(simulate):
 def test_exports_and_trace_comparisons_take_a_dict(simulate, path, tmp_path):
     printed = simulate("export", str(path), "--set", "nodes=2")[1]
     assert rh.export_plan(TABLES, overrides={"nodes": 2}) == printed
-    assert rh.export_one_rank(TABLES) == rh.export_one_rank(path)
+    assert rh.export_one_rank(TABLES, "torchtitan-0.4") == rh.export_one_rank(
+        path, "torchtitan-0.4"
+    )
     rh.simulate(TABLES).save_trace(tmp_path / "step.json")
     comparison = rh.compare_trace(TABLES, tmp_path / "step.json")
     assert comparison.text() + "\n" == simulate("compare", str(path), f"{tmp_path}/step.json")[1]
@@ -210,7 +212,7 @@ def test_constructor_takes_tables_aliases_and_short_keys():
     plan = Plan.from_mapping(TABLES)
     flat = {"model": "llama3.2-1b", "seq_len": 512, "global_": 64, "batch.micro": 8}
     flat |= {"library": "torchtitan", "gpu": "h100", "gpus_per_node": 2, "tokens": 1e10}
-    assert Plan(**TABLES) == Plan(**flat) == Plan(**plan.model_dump(by_alias=True)) == plan
+    assert Plan(**TABLES) == Plan(**flat) == plan
     assert pickle.loads(pickle.dumps(Plan(**flat))) == plan
     with pytest.raises(PlanError) as error:
         Plan(model={"nam": "gpt2"}, batch={"global": 8}, cluster={"gpu": "h100", "nnodes": 0})

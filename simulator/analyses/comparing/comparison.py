@@ -161,7 +161,7 @@ def _format_contribution(contribution: StepMetrics) -> list[str]:
 
 
 def _prefix_sign(value: float, text: str) -> str:
-    return f"{'-' if value < 0 else '+'}{text}" if value else "0"
+    return f"{'-' if value < 0 else '+'}{text}" if value and text != "0.0%" else "0"
 
 
 def _largest_component(contribution: StepMetrics, names: Sequence[str]) -> str:

@@ -18,6 +18,7 @@ from rehearsal.simulator.analyses.run_table import (
     format_run_cells,
     format_run_conclusion,
     format_run_table,
+    format_standard_error,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_summary import (
@@ -97,9 +98,9 @@ def _build_cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str
         if column[1] != "tokens_per_s" or any(row[column[1]] for row in point_rows)
     ]
     if any(row["standard_error_s"] is not None for row in point_rows):
-        table_columns.insert(
-            table_columns.index(_COLUMNS[0]) + 1, ("std. error", "standard_error_s", format_seconds)
-        )
+        for row, point in zip(point_rows, scaling.points, strict=True):
+            row["noise"] = format_standard_error(point.measures) or None
+        table_columns.insert(table_columns.index(_COLUMNS[0]) + 1, ("std. error", "noise", str))
     headings = [*(heading for heading, _, _ in table_columns), "status", "90 % interval"]
     body = [
         ([*_format_cells(row, table_columns), *_format_status(row)], row["reason"])
@@ -157,7 +158,12 @@ def _format_table(scaling: Scaling) -> list[str]:
         table_rows.append([*row[:status_index], status, *row[status_index + 1 :]])
     if all(row["status"] == "completed" for row in point_rows):
         _drop_column(table_rows, "status")
-    for heading in _COLUMN_DROP_ORDER:
+    drop_order = list(_COLUMN_DROP_ORDER)
+    if len({row["devices"] for row in point_rows} - {None}) == 1:
+        # On one cluster size, the efficiency only repeats the speedup.
+        _drop_column(table_rows, "efficiency")
+        drop_order.sort(key=lambda heading: heading == "speedup")
+    for heading in drop_order:
         if max(map(len, align_columns(table_rows, num_left=0))) <= REPORT_WIDTH - 2:  # the indent
             break
         _drop_column(table_rows, heading)

@@ -13,7 +13,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     fastest_per_size,
     find_scaling_limit,
 )
-from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.output.reporting.labels import cluster_noun, format_speedup, pluralize
 from rehearsal.simulator.output.reporting.report import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -151,11 +151,11 @@ def _format_scaling_limit(
     ]
     faster = [increase for increase in later_increases if increase.gain > max(1, limit.gain)]
     if faster and limit.gain < 1:
-        lines.append(f"It takes {_format_speedup(faster[0], 'to beat')}.")
+        lines.append(f"It takes {_describe_increase(faster[0], 'to beat')}.")
     elif faster:
         peak = max(faster, key=lambda increase: increase.gain)
         lines.append(
-            f"Throughput peaks at {_format_speedup(peak, f'with {peak.gain:.2f}x that of')}."
+            f"Throughput peaks at {_describe_increase(peak, f'with {peak.gain:.2f}x that of')}."
         )
     elif later_increases:
         lines.append("No larger size in the sweep is faster.")
@@ -166,7 +166,7 @@ def _format_slowdown(speedup: Ratio) -> str:
     return f"{1 / speedup:.1f}x slower" if speedup < 1 / 2 else f"{1 - speedup:.1%} slower"
 
 
-def _format_speedup(increase: SizeIncrease, relation: str) -> str:
+def _describe_increase(increase: SizeIncrease, relation: str) -> str:
     larger_size_text = pluralize(increase.after.devices or 0, common_device_noun([increase.after]))
     return (
         f"{larger_size_text} {relation} {increase.before.devices:,}"
@@ -217,6 +217,8 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         if isclose(metrics.flop_per_s, fastest.flop_per_s, rel_tol=_TIE_TOLERANCE)
     ]
     time = format_quantity(fastest.step_time_s, "s")
+    if tied_points and all(key.startswith("run.") for key in fastest_point.settings):
+        return f"These keys leave the step at {time}."
     text = (
         f"Fastest: {format_settings(fastest_point.settings)}, {time} per step, "
         f"{format_rate(fastest.samples_per_s)} samples/s on "
@@ -229,7 +231,7 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
     if len(ranked) > 1 + len(tied_points):
         runner_up_point, runner_up = ranked[1 + len(tied_points)]
         advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
-        text += f"; {advantage:.1%} faster than {format_settings(runner_up_point.settings)}"
+        text += f"; {format_speedup(advantage)} {format_settings(runner_up_point.settings)}"
         noise = hypot(
             *((row.standard_error_s or 0) / row.step_time_s for row in (fastest, runner_up))
         )

@@ -24,6 +24,7 @@ from rehearsal.simulator.analyses.search.report import (
     format_layout_table,
 )
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.labels import format_speedup
 from rehearsal.simulator.output.reporting.table_formatting import format_html_table, format_rate
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 from rehearsal.topologies.units import format_dollars, format_duration
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
 _INCOMPLETE_WARNING = "Incomplete search: better layouts may exist."
 _VERDICTS = {
-    "time": "is {gain:.1%} faster than",
+    "time": "is {speedup}",
     "throughput": "has {gain:.1%} more throughput per GPU than",
     "devices": "needs fewer GPUs than",
     "days": "takes {saving:.1%} less time than",
@@ -65,6 +66,23 @@ def format_hardware_html(search: HardwareSearch) -> str:
     captions = [] if search.is_complete else [_INCOMPLETE_WARNING]
     captions += [*_format_legend(search), *format_hardware_conclusion(search)]
     return format_html_table("The best layout on each cluster", cell_grid, captions)
+
+
+def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
+    """Return the key that ranks configurations by the objective; smaller is better."""
+    assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
+    request, metrics = result.search.request, result.point.measures
+    # Per token or sample, because a swept batch size or sequence length changes a step's work.
+    time = 1 / (metrics.tokens_per_s or metrics.samples_per_s)
+    match request.objective:
+        case "time":
+            return time, metrics.devices
+        case "throughput":
+            return metrics.devices * time, metrics.devices
+        case "devices":
+            return metrics.devices, time
+        case _:
+            return objective_sort_key(result.point, request)
 
 
 def list_shown_results(search: HardwareSearch) -> list[HardwareResult]:
@@ -173,11 +191,10 @@ def _compare_with_winner(search: HardwareSearch) -> list[str]:
     equal_ids = {*map(id, equal)}
     worse = next((result for result in others if id(result) not in equal_ids), None)
     if worse and worse.point:
-        lowest, value = (
-            objective_sort_key(point, request)[0] for point in (winner.point, worse.point)
-        )
+        lowest, value = (cluster_sort_key(result)[0] for result in (winner, worse))
+        gain = value / (lowest or value) - 1
         verdict = _VERDICTS[request.objective].format(
-            gain=value / (lowest or value) - 1, saving=1 - lowest / value
+            gain=gain, speedup=format_speedup(gain), saving=1 - lowest / value
         )
         lines.append(f"It {verdict} {format_settings(worse.settings)}, each with its best layout.")
     return lines

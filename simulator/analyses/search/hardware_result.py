@@ -13,11 +13,11 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.difference_error import difference_error, is_within_error
 from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.search.hardware_report import (
+    cluster_sort_key,
     format_hardware_conclusion,
     format_hardware_html,
     format_hardware_search,
 )
-from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_result import (
     Search,
     build_layout_row,
@@ -80,7 +80,9 @@ class HardwareSearch(Tabular):
     @property
     def ranked(self) -> tuple[HardwareResult, ...]:
         """The configurations within the limits, the best first."""
-        return tuple(sorted((result for result in self.results if result.best), key=_sort_key))
+        return tuple(
+            sorted((result for result in self.results if result.best), key=cluster_sort_key)
+        )
 
     @property
     def equal(self) -> tuple[HardwareResult, ...]:
@@ -191,13 +193,8 @@ class HardwareSearch(Tabular):
         return format_hardware_html(self)
 
 
-def _sort_key(result: HardwareResult) -> tuple[float, float]:
-    assert result.search and result.point  # noqa: PT018 - narrows types
-    return objective_sort_key(result.point, result.search.request)
-
-
 def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
     assert best.search and best.point and other.point  # noqa: PT018 - narrows types
     is_exact = best.search.request.objective == "devices"
     error = 0.0 if is_exact else difference_error(best.point, other.point)
-    return is_within_error(_sort_key(best)[0], _sort_key(other)[0], error)
+    return is_within_error(cluster_sort_key(best)[0], cluster_sort_key(other)[0], error)

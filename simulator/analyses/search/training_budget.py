@@ -51,7 +51,7 @@ class RunMetrics(NamedTuple):
 
 
 RUN_METRIC_NAMES = RunMetrics._fields
-_EXAMPLES = {"days": "30", "money": "250000", "energy": "500 MWh"}
+_EXAMPLES = {"days": "30 or '12 h'", "money": "250000", "energy": "500 MWh"}
 
 
 def compute_run_metrics(point: SweepPoint) -> RunMetrics:
@@ -111,7 +111,7 @@ def parse_run_limits(within: Mapping[str, float | str]) -> tuple[dict[str, float
 def _parse_limit(name: str, text: str) -> float:
     match name:
         case "days":
-            value = parse_quantity(f"{text} d", "s")
+            value = parse_quantity(text if text[-1:].isalpha() else f"{text} d", "s")
         case "money":
             value = parse_quantity(text, "1")
         case _:

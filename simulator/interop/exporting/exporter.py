@@ -100,7 +100,7 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         ("deepspeed",), deepspeed.render, deepspeed.SUPPORTED_KEYS, carried_keys=_GRADIENT_KEYS
     ),
     "accelerate": _ExportFormat(
-        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp"),
+        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp", "unsloth"),
         accelerate.render,
         accelerate.SUPPORTED_KEYS,
     ),

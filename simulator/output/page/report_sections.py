@@ -25,6 +25,7 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
@@ -38,7 +39,6 @@ from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_interval_label,
     format_memory_fit,
-    format_oom_hint,
     memory_verdict,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
@@ -110,7 +110,8 @@ def _iter_warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
         yield render_paragraph(format_memory_fit(result), "warning")
     if result.status == "out_of_memory":
-        yield render_paragraph(format_oom_hint(get_memory_plan(result)), "warning")
+        for line in list_oom_advice(get_memory_plan(result)):
+            yield render_paragraph(line, "warning")
     for warning in collect_warnings(result):
         yield render_paragraph(f"Warning: {warning}", "warning")
 

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.units import Ratio
 
 MIN_VISIBLE_FRACTION = 5e-4
 """Plots and the HTML page omit components below this fraction of the total."""
@@ -63,12 +64,29 @@ def plan_name(plan: Plan) -> str:
 
 def format_change(key: str, pair: tuple[object, object]) -> str:
     """Return `tensor 8 -> 4`; without the old value if that is too long."""
-    before, after = ("default" if value is None else format_value(value) for value in pair)
+    before, after = map(_format_setting, pair)
     name = shortest_name(key)
     text = f"{name} {before} -> {after}"
     if len(text) > _CHANGE_WIDTH:
         text = f"{name} -> {after}"
     return shorten(text, _CHANGE_WIDTH, placeholder=" ...")
+
+
+def _format_setting(value: object) -> str:
+    if not isinstance(value, list | tuple):
+        return "default" if value is None else format_value(value)
+    if any(isinstance(item, dict) for item in value):
+        return pluralize(len(value), "table")
+    return str(list(value)) if value else "none"
+
+
+def format_speedup(gain: Ratio) -> str:
+    """Describe a relative gain in speed, as a factor once percentages get hard to read.
+
+    >>> format_speedup(0.25), format_speedup(32.9)
+    ('25.0% faster than', '33.9x as fast as')
+    """
+    return f"{gain:.1%} faster than" if gain < 1 else f"{1 + gain:.1f}x as fast as"
 
 
 def device_noun(device: Device) -> str:

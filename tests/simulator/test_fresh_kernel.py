@@ -1,0 +1,108 @@
+"""A new user's first cells, and the recipes of the Python guide, work in a fresh kernel."""
+
+import re
+import shutil
+import tomllib
+from pathlib import Path
+
+import nbformat
+import pytest
+from nbclient import NotebookClient
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+SETUP = """
+import rehearsal as rh
+job = {
+    "model": {"name": "llama3-8b"},
+    "batch": {"global": 64},
+    "cluster": {"gpu": "h100", "gpus_per_node": 8},
+}
+plan = rh.Plan.from_mapping(job)
+"""
+FIRST_CELLS = {
+    "plot": "rh.simulate(plan).plot()",
+    "plan": "plan",
+    "constructor": "rh.Plan(**job)",
+    "result": "rh.simulate(plan)",
+    "short key": 'rh.scale(plan, {"nodes": [1, 2]})',
+    "over": 'rh.search(plan, over={"cluster.device": ["h100", "b200"]})',
+    "path": 'rh.scale("llama3-70b-64gpu.toml", {"cluster.nodes": [8, 16]})',
+    "catalog": 'rh.catalog("devices")',
+    "progress": """
+from unittest.mock import patch
+from rehearsal.simulator.process import progress
+with patch.multiple(progress, _INITIAL_DELAY=0, _REFRESH_INTERVAL=0):
+    rh.search(plan, over={"gpu": ["h100", "h200"]}, keep=["pp", "cp", "tp"])
+""",
+    "inline backend": "%matplotlib inline\nrh.simulate(plan).plot()",
+}
+# Each is true after the recipes of the guide.
+RECIPE_CHECKS = """
+DAY = 86_400
+assert len({row["cluster.device"] for row in clusters.rows}) == 6
+cheapest = min(row["cost_usd"] for row in clusters.rows if row["duration_s"] <= 30 * DAY)
+assert abs(simulate(clusters.best).cost_usd / cheapest - 1) < 1e-6
+
+goodputs = [row["goodput"] for row in failures.rows]
+assert goodputs == sorted(set(goodputs), reverse=True)
+
+infiniband, ethernet = networks.rows
+assert infiniband["duration_s"] < ethernet["duration_s"]
+cost_ratio = 2.0 * ethernet["duration_s"] / (2.5 * infiniband["duration_s"])
+assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-6
+
+longest = max(row["model.sequence_length"] for row in contexts.rows)
+assert f"Largest sequence_length that fits: {longest:,}; {2 * longest:,} does" in contexts.answer
+assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
+
+saving = simulate(changes.second).cost_usd - simulate(plan).cost_usd
+assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01
+"""
+
+
+def run_cells(sources, folder):
+    """Run cells in a new kernel, and return the outputs of each. An exception fails the test."""
+    notebook = nbformat.v4.new_notebook(cells=[*map(nbformat.v4.new_code_cell, sources)])
+    NotebookClient(notebook, resources={"metadata": {"path": str(folder)}}).execute()
+    return [cell.outputs for cell in notebook.cells]
+
+
+@pytest.fixture(scope="module")
+def outputs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("notebook")
+    shutil.copy(ROOT / "plans" / "llama3-70b-64gpu.toml", folder)
+    return dict(
+        zip(FIRST_CELLS, run_cells([SETUP, *FIRST_CELLS.values()], folder)[1:], strict=True)
+    )
+
+
+def test_first_cells_give_readable_results(outputs):
+    def shown(name):
+        (data,) = (output.data for output in outputs[name] if "data" in output)
+        return data
+
+    assert "image/png" in shown("plot")
+    assert "image/png" in shown("inline backend")
+    text = shown("plan")["text/plain"]
+    assert tomllib.loads(text)["cluster"] == {"device": "h100", "gpus_per_node": 8}
+    assert len(text) < 200
+    assert shown("constructor")["text/plain"] == text
+    summary, _, details = shown("result")["text/html"].partition("<details>")
+    assert "One step takes" in summary
+    assert "<table" not in summary
+    assert "Step time breakdown" in details
+    for name in ("short key", "over", "path", "catalog"):
+        assert "<table>" in shown(name)["text/html"]
+    bars = "".join(output.text for output in outputs["progress"])
+    assert re.search(r"searching clusters: +50%\|.*\| 1/2 .*gpu = h200", bars)
+
+
+def test_recipes_answer_in_six_lines_each(tmp_path):
+    page = (ROOT / "docs" / "python.md").read_text("utf-8")
+    setup, *recipes = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    assert max(len(recipe.splitlines()) for recipe in recipes) <= 6
+    _, *recipe_outputs, _ = run_cells([setup, *recipes, RECIPE_CHECKS], tmp_path)
+    for cell_outputs in recipe_outputs:
+        assert any(output.get("name") != "stderr" for output in cell_outputs)
