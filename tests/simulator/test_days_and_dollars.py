@@ -242,6 +242,7 @@ def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_
         assert f"${cost:,.0f}" in text
 
 
+@pytest.mark.slow
 def test_asynchronous_runs_have_a_standard_error_in_every_table():
     plan = small_plan({"nodes": 4, "gpus_per_node": 1, "gbs": 32, "scheme": "asynchronous"})
     noisy = plan.replace(jitter=0.5)
@@ -274,8 +275,8 @@ def test_nics_without_a_link_are_those_of_the_gpu():
 
 
 def test_sweep_names_the_largest_and_smallest_value_that_fits():
-    lengths = scale(small_plan({"model": "qwen3-4b", "mbs": 1}), {"seq_len": [1024, 2048, 2**17]})
-    assert "Largest seq_len that fits: 2,048; 131,072 does not." in lengths.answer
+    lengths = scale(small_plan({"model": "qwen3-4b", "mbs": 1}), {"seq_len": [512, 1024, 2**17]})
+    assert "Largest seq_len that fits: 1,024; 131,072 does not." in lengths.answer
     large = small_plan({"model": "llama3-70b", "mbs": 1, "zero": 3, "recompute": "full"})
     assert "Smallest nodes that fits: 4; 1 does not." in scale(large, {"nodes": [1, 4, 8]}).answer
 

@@ -180,9 +180,9 @@ def test_learn_takes_schemes_and_short_keys(simulate):
 def test_exports_and_trace_comparisons_take_a_dict(simulate, path, tmp_path):
     printed = simulate("export", str(path), "--set", "nodes=2")[1]
     assert rh.export_plan(TABLES, overrides={"nodes": 2}) == printed
-    assert rh.export_one_rank(TABLES, "torchtitan-0.4") == rh.export_one_rank(
-        path, "torchtitan-0.4"
-    )
+    changes = {"library": "torchtitan-0.4"}
+    printed = simulate("export", str(path), "--one-rank", "--set", "library=torchtitan-0.4")[1]
+    assert rh.export_one_rank(TABLES, overrides=changes) == printed
     rh.simulate(TABLES).save_trace(tmp_path / "step.json")
     comparison = rh.compare_trace(TABLES, tmp_path / "step.json")
     assert comparison.text() + "\n" == simulate("compare", str(path), f"{tmp_path}/step.json")[1]
