@@ -6,10 +6,9 @@ operator, in the narrowest dtype that it casts from or to. The partitioner saves
 kernel and recomputes its intermediates in the backward pass.
 
 Limits: a capture has no dataflow, so each run of operators counts as one kernel. Graph breaks are
-not known. The temporaries of the backward pass stay those of eager PyTorch, an upper bound.
+not known. Batch norms, and the temporaries of the backward pass, stay those of eager PyTorch.
 
-Source: torch 2.13, `_inductor/scheduler.py` and `_functorch/partitioners.py`; the tests compare
-with both.
+Source: torch 2.13, `_inductor/scheduler.py` and `_functorch/partitioners.py`.
 """
 
 from __future__ import annotations

@@ -35,6 +35,8 @@ FSDP = {"training.library": "hf-fsdp"}
 JOBS = {
     "ddp": {},
     "ddp-lora": {"model.adapter_rank": 4, "parallelism.recompute": "full"},
+    "classifier-lora": {"model.num_labels": 3, "model.adapter_rank": 4},
+    "fsdp2-ema": FSDP | {"training.ema": True, "model.task": "token-classification"},
     "fsdp1": FSDP | {"parallelism.fsdp_version": 1},
     "fsdp2-moe": FSDP | {"model.experts": 4, "model.top_k": 2, "parallelism.recompute": "full"},
     "tp-tied": FSDP | {"parallelism.tensor": 2, "model.tied_embeddings": True},
@@ -77,6 +79,8 @@ def test_exported_scripts_train_on_two_ranks(tmp_path):
         *({"name": name} for name in ("mixtral-8x7b", "deepseek-v2-lite", "gpt-oss-20b", "phi4")),
         *({"name": name} for name in ("gpt2", "bert-base", "mistral-7b-v0.3")),
         {"name": "mixtral-8x7b", "shared_experts": 1, "dense_layers": 1},
+        *({"name": name, "num_labels": 5} for name in ("bert-base", "qwen2.5-7b", "gpt2")),
+        *({"name": name, "task": "token-classification"} for name in ("bert-base", "qwen2.5-7b")),
     ],
     ids=str,
 )

@@ -149,7 +149,7 @@ def test_vision_model_config_raises_error_pointing_to_the_built_in_models(config
         _build_model(config)
 
 
-def test_classification_config_notes_that_a_language_model_head_is_used_instead():
+def test_classification_config_gets_a_head_with_two_labels():
     config = {
         "model_type": "roberta",
         "architectures": ["RobertaForSequenceClassification"],
@@ -159,5 +159,4 @@ def test_classification_config_notes_that_a_language_model_head_is_used_instead(
         "num_attention_heads": 2,
         "vocab_size": 50,
     }
-    note = "RobertaForSequenceClassification: modelled with a language-modelling"
-    assert _build_model(config).notes[0].startswith(note)
+    assert _build_model(config).layers[-1].parameters == 24 * 24 + 24 + 24 * 2 + 2

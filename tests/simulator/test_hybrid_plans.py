@@ -32,7 +32,7 @@ def test_analytical_and_event_step_times_agree_for_a_pipelined_hybrid_model(tmp_
 @pytest.mark.parametrize(
     ("parallelism", "message"),
     [
-        ({"context": 2}, "not supported for the recurrent .* state block of"),
+        ({"context": 8, "context_method": "ulysses"}, "4 heads are not divisible by TP 1 x CP 8"),
         ({"tensor": 8}, "heads = 4 .* not divisible by TP size 8"),
     ],
 )
