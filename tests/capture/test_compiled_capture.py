@@ -10,7 +10,8 @@ from rehearsal.models.captured.loader import load_captured_model  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from tests.capture.modules import llama  # noqa: E402
 
-pytestmark = pytest.mark.slow
+# torch.compile imports a module of its own that warns.
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*script_method")]
 
 
 def test_saved_activations_match_those_of_torch_compile():
