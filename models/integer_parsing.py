@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 _INTEGER_PATTERN = re.compile(r"\d{1,3}(?:,\d{3})+|\d{1,3}(?:[ \u00a0\u2009\u202f]\d{3})+|\d+")
+_MAX_LENGTH = 40  # characters; longer numbers stay text, which every reader rejects
 _MAX_EXACT_FLOAT = 2**53  # floats represent every integer up to this
 
 
@@ -16,6 +17,10 @@ def coerce_integer(value: object) -> object:
     """
     if isinstance(value, float) and value.is_integer() and abs(value) < _MAX_EXACT_FLOAT:
         return int(value)
-    if isinstance(value, str) and _INTEGER_PATTERN.fullmatch(value.strip()):
+    if (
+        isinstance(value, str)
+        and len(value) < _MAX_LENGTH
+        and _INTEGER_PATTERN.fullmatch(value.strip())
+    ):
         return int(re.sub(r"\D", "", value))
     return value

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.topologies.layers import SoftwareVersion
+from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
@@ -117,6 +118,8 @@ def find_unknown_profile_keys(name: str) -> list[str]:
 @lru_cache(maxsize=8)
 def parse_toml_cached(text: str) -> Mapping[str, Any]:
     """Parse TOML text. A plan reads the same file many times, so this is cached."""
+    if number := find_long_number(text, has_comments=True):
+        raise ValueError(number.format())
     return tomllib.loads(text)
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.capture.errors import CaptureError
 from rehearsal.calibration.capture.user_module import BuildFunction
+from rehearsal.models.huggingface.hub import download_file
 from rehearsal.simulator.errors import MissingOptional
 from rehearsal.topologies.text_files import decode_text, read_bytes
 
@@ -91,7 +92,7 @@ def _download_config(repository: str) -> Path:
     reasons = []
     for name in _CONFIG_PATHS:
         try:
-            return Path(hub.hf_hub_download(repository, name))
+            return Path(download_file(repository, name))
         except Exception as error:  # noqa: BLE001 - the client raises many kinds
             reasons.append(str(error).strip().splitlines()[0])
             if not isinstance(error, hub.errors.EntryNotFoundError):

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.step_components import TimedComponent
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import Bytes, Seconds
 
 
@@ -87,7 +88,8 @@ def find_contradictions(plan: ResolvedPlan, measurement: RunMeasurement) -> list
     for plan_key, (setting_name, planned) in get_planned_settings(plan).items():
         logged = measurement.settings.get(plan_key)
         if logged and logged.value != planned:
-            message = f"the run has {setting_name} {logged.value}, but the plan has {planned}"
+            value = format_value(logged.value)
+            message = f"the run has {setting_name} {value}, but the plan has {planned}"
             hint = "the plan must describe the measured run; edit it or use --set"
             issues.append(PlanIssue(plan_key, message, hint, logged.line_number, 1))
     return issues

@@ -9,8 +9,9 @@ import json
 import os
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from math import isfinite
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.units import Seconds, UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
@@ -40,6 +42,12 @@ _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
 _MAX_FILE_SIZE = "256 MiB"
 _MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
 _STEP_TIME_RANGE = tuple(parse_quantity(limit, "s") for limit in ("1 us", "1 d"))
+# The loss may be NaN: a run that has diverged still has a step time.
+_TRAINER_STATE_KEYS = (
+    *("step", "save_steps", "train_batch_size"),
+    *("train_runtime", "eval_runtime", "train_steps_per_second"),
+)
+_RUN_KEYS = ("step_time_s", "samples_per_s", "world_size", "memory_reserved_bytes")
 _FORMAT_HINT = (
     "allowed: a step time such as '4.1 s', a step time and peak memory such as"
     " '4.1 s, 62 GiB', or the path of a log, a trace, a directory of traces or the JSON of"
@@ -112,28 +120,51 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
         raise UnusableMeasurementError(f"is larger than {_MAX_FILE_SIZE}", "pass a part of the log")
     if is_json and f'"{FORMAT_NAME}"'.encode() in content:
         return read_one_rank_measurement(content, plan, str(path))
-    if is_json and (measurement := _parse_json(content, plan)):
-        return measurement
     # PowerShell redirects output as UTF-16.
     encoding = "utf-16" if content[:2] in {codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE} else "utf-8"
-    # Only \n ends a line, so that line numbers are an editor's.
-    lines = io.TextIOWrapper(io.BytesIO(content), encoding, "replace", newline="\n")
-    return parse_log(lines, plan)
+    try:
+        if is_json and (measurement := _parse_json(content, plan)):
+            return measurement
+        # Only \n ends a line, so that line numbers are an editor's.
+        return parse_log(io.TextIOWrapper(io.BytesIO(content), encoding, "replace", "\n"), plan)
+    except (OverflowError, UnitError):
+        # Not checked in advance, since a log may print training samples with any digits.
+        raise _long_number_error(content.decode(encoding, "replace")) from None
+
+
+def _long_number_error(text: str) -> UnusableMeasurementError:
+    number = find_long_number(text)
+    problem = number.format() if number else "has a number that is out of range"
+    return UnusableMeasurementError(problem, "correct or remove it")
 
 
 def _parse_json(content: bytes, plan: ResolvedPlan) -> RunMeasurement | None:
     """Parse a JSON result. Return None for a log that merely starts with JSON."""
     try:
         document = json.loads(content)
-    except (ValueError, RecursionError):
+    except (json.JSONDecodeError, UnicodeDecodeError, RecursionError):
         return None
+    except ValueError:
+        raise _long_number_error(content.decode(errors="replace")) from None
     try:
         if "log_history" in document:
+            _check_finite(document, _TRAINER_STATE_KEYS)
+            for index, entry in enumerate(document["log_history"]):
+                _check_finite(entry, _TRAINER_STATE_KEYS, f"log_history[{index}].")
             return parse_trainer_state(document)
+        _check_finite(document, _RUN_KEYS)
         return _parse_run_json(document, plan) if "step_time_s" in document else None
     except (TypeError, KeyError, ValueError, AttributeError) as error:
         message = f"has a missing or malformed entry: {error}"
         raise UnusableMeasurementError(message, "") from None
+
+
+def _check_finite(entry: Mapping[str, Any], keys: Sequence[str], prefix: str = "") -> None:
+    """Reject NaN and Infinity, which Python's JSON parser accepts, as a value of these keys."""
+    for key in keys:
+        if isinstance(value := entry.get(key), float) and not isfinite(value):
+            problem = f"{prefix}{key} is {json.dumps(value)}"
+            raise UnusableMeasurementError(problem, "allowed: a finite number")
 
 
 def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasurement:

@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.text.file_reader import read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import atomic_write
+from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.profile_file import load_profile, parse_profile
 from rehearsal.topologies.profile_schema import LINK_UNITS, PROFILE_FORMAT_VERSION
@@ -118,7 +119,11 @@ def fit_log(
 
 def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[CollectiveSample]:
     """Read a log's samples, and check that the assumed links can be that fast."""
-    log = parse_nccl_log(read_text(path))
+    text = read_text(path)
+    if number := find_long_number(text):
+        issue = PlanIssue("file", number.problem, "", number.line, number.column)
+        raise PlanError([issue], str(path))
+    log = parse_nccl_log(text)
     if not log.rows:
         message = "has no nccl-tests result rows (size, count, type, time and bandwidths)"
         raise PlanError([PlanIssue("file", message, "", 1, 1)], str(path))

@@ -26,9 +26,7 @@ def parse_group_keys(context: ParseContext) -> tuple[str, ...]:
     if not isinstance(keys, list) or not all(isinstance(key, str) for key in keys):
         context.add_issue(("group_by",), f"must be a list of plan keys, got {format_value(value)}")
         return ()
-    for key in keys:
-        context.check_plan_key(key, ("group_by",))
-    return tuple(keys)
+    return tuple(context.check_plan_key(key, ("group_by",)) for key in keys)
 
 
 def parse_bounds(context: ParseContext, rows: Sequence[ScoreRow]) -> ErrorBounds:

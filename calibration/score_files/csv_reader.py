@@ -15,6 +15,8 @@ from rehearsal.topologies.text_files import decode_text, read_bytes
 _MAX_FILE_SIZE = "32 MB"
 _MAX_LINES = 100_000  # that many rows take an hour to predict
 _DECIMAL_COMMA = re.compile(r"-?(\d+|\d{1,3}(\.\d{3})+),\d+")
+_TOTAL_LABELS = ("total", "totals", "grand total", "subtotal")
+_STATISTIC_LABELS = ("sum", "average", "mean", "median")
 _THOUSANDS_DOT = re.compile(r"-?\d{1,3}\.\d{3}")
 
 
@@ -67,6 +69,7 @@ def read_csv_table(path: Path) -> CsvTable:
     if not numbered_rows:
         raise _table_error(file_name, 1, "is empty", "start with a header line of column names")
     numbered_rows = numbered_rows[_find_header_row(numbered_rows) :]
+    numbered_rows[1:] = [row for row in numbered_rows[1:] if not _is_summary_row(row[1])]
     if reader.dialect.delimiter != ",":
         numbered_rows = _convert_decimal_commas(file_name, numbered_rows)
     return _build_table(file_name, numbered_rows)
@@ -76,6 +79,13 @@ def _find_header_row(rows: list[tuple[int, list[str]]]) -> int:
     """Return the header's index. Title rows above it fill at most one cell."""
     filled_counts = [sum(map(bool, cells)) for _, cells in rows]
     return next((i for i, num_filled in enumerate(filled_counts) if num_filled > 1), 0)
+
+
+def _is_summary_row(cells: list[str]) -> bool:
+    """Return whether a row is a spreadsheet's total or average, and so not a run."""
+    label = next(filter(None, cells)).lower().rstrip(": ")
+    # A complete row may be a run with such a name, as of a `sum` kernel.
+    return label in _TOTAL_LABELS or (label in _STATISTIC_LABELS and not all(cells))
 
 
 def _detect_delimiter(text: str) -> str:

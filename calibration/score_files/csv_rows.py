@@ -91,42 +91,40 @@ def _parse_column_maps(context: ParseContext, csv_table: CsvTable) -> list[_Colu
         if not is_number(scale) or scale <= 0:
             context.add_issue((*path, "scale"), f"must be a number, got {format_value(scale)}")
             scale = 1
-        matched_column = (
-            column if column in csv_table.columns else match_name(column, csv_table.columns)
-        )
-        _check_column(context, matched_column or column, path, csv_table)
-        _check_mapped_key(context, key, path)
+        header = _find_column(context, column, path, csv_table)
+        key = _check_mapped_key(context, key, path)
         if key in (existing.key for existing in column_maps):
             context.add_issue(path, f"another column is already mapped to {key}")
-        column_maps.append(_ColumnMap(matched_column or column, key, scale))
+        column_maps.append(_ColumnMap(header, key, scale))
     return column_maps
 
 
-def _check_column(
-    context: ParseContext, column: object, path: KeyPath, csv_table: CsvTable
-) -> None:
-    if column not in csv_table.columns:
-        hint = format_choices(str(column), csv_table.columns)
-        message = f"{Path(csv_table.path).name} has no column {format_value(column)}"
-        context.add_issue(path, message, hint)
+def _find_column(context: ParseContext, name: object, path: KeyPath, csv_table: CsvTable) -> str:
+    """Return the header that `name` stands for, in any letter case; report it if there is none."""
+    column, headers = str(name), csv_table.columns
+    header = column if column in headers else match_name(column, headers)
+    if header is None:
+        message = f"{Path(csv_table.path).name} has no column {format_value(name)}"
+        context.add_issue(path, message, format_choices(column, headers))
+    return header or column
 
 
-def _check_mapped_key(context: ParseContext, key: str, path: KeyPath) -> None:
+def _check_mapped_key(context: ParseContext, key: str, path: KeyPath) -> str:
+    """Return the row field, quantity or canonical plan key that a column is mapped to."""
     prefix, _, name = key.partition(".")
-    if key in _ROW_KEYS:
-        return
     if prefix == "measured":
         context.check_quantity(name, path)
-    else:
-        context.check_plan_key(key, path)
+    elif key not in _ROW_KEYS:
+        return context.check_plan_key(key, path)
+    return key
 
 
 def _parse_derived_keys(context: ParseContext, csv_table: CsvTable) -> list[_ColumnMap]:
     """Parse the score file's `[derived]` section: plan keys that are a column times a factor."""
     column_maps = []
-    for key, derivation in context.get_table(("derived",)).items():
-        path = ("derived", key)
-        context.check_plan_key(key, path)
+    for name, derivation in context.get_table(("derived",)).items():
+        path = ("derived", name)
+        key = context.check_plan_key(name, path)
         valid_key_sets = {"from", "divide_by"}, {"from", "multiply_by"}
         if not isinstance(derivation, dict) or derivation.keys() not in valid_key_sets:
             hint = 'write { from = "gpus", divide_by = 8 }, or multiply_by'
@@ -137,9 +135,9 @@ def _parse_derived_keys(context: ParseContext, csv_table: CsvTable) -> list[_Col
         if not is_number(operand) or operand <= 0:
             context.add_issue(path, f"must be a positive number, got {format_value(operand)}")
             continue
-        _check_column(context, derivation["from"], path, csv_table)
+        header = _find_column(context, derivation["from"], path, csv_table)
         factor = 1 / operand if is_quotient else float(operand)
-        column_maps.append(_ColumnMap(str(derivation["from"]), key, factor))
+        column_maps.append(_ColumnMap(header, key, factor))
     return column_maps
 
 

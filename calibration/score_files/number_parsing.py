@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.units import UnitError, parse_quantity
@@ -65,8 +66,8 @@ def _parse_unitless(value: object) -> float | None:
 
 
 def is_number(value: object) -> bool:
-    """Return whether a value is an int or a float, but not a bool."""
-    return isinstance(value, int | float) and not isinstance(value, bool)
+    """Return whether a value is a finite float, or an int that a float can hold."""
+    return type(value) in {int, float} and abs(value) <= sys.float_info.max  # type: ignore[arg-type]  # checked first
 
 
 def is_integer(value: object) -> bool:

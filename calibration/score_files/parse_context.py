@@ -9,6 +9,7 @@ from typing import Any
 from rehearsal.calibration.score_files.kernel_plan import KERNEL_KEYS, is_kernel_plan
 from rehearsal.calibration.score_files.records import QUANTITIES
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
@@ -64,8 +65,9 @@ class ParseContext:
                     (*path, key), f"unknown key {format_value(key)}", format_choices(key, allowed)
                 )
 
-    def check_plan_key(self, key: str, path: KeyPath) -> None:
-        """Report a dotted key that is not a plan key."""
+    def check_plan_key(self, name: str, path: KeyPath) -> str:
+        """Return the plan key that a dotted key or alias stands for; report it if there is none."""
+        key = canonical_key(name)
         allowed, plan = plan_keys(), self.mapping.get("plan")
         if isinstance(plan, dict) and is_kernel_plan(plan):
             allowed = (*allowed, *KERNEL_KEYS)
@@ -74,6 +76,7 @@ class ParseContext:
             if key in KERNEL_KEYS:
                 hint = "add the table [plan.kernel]"
             self.add_issue(path, f"{format_value(key)} is not a plan key", hint)
+        return key
 
     def check_quantity(self, name: str, path: KeyPath) -> bool:
         """Return whether `name` is a known quantity, and report it if not."""

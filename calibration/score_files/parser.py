@@ -55,11 +55,13 @@ from rehearsal.calibration.score_files.records import (
     ScoreRow,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.suggestions import closest_name, format_choices
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
+from rehearsal.topologies.long_numbers import find_long_number
 
 _TOP_LEVEL_KEYS = (
     *("meta", "plan", "row", "table", "columns", "derived", "fit_every", "fit_rows"),
@@ -105,9 +107,12 @@ def _parse_row_entry(
             continue  # other keys with text values are remarks
         hint = f"{format_choices(key, _ROW_ENTRY_KEYS)}; other keys must be text remarks"
         context.add_issue((*path, key), f"unknown key {format_value(key)}", hint)
-    overrides = dict(_flatten_keys(context.get_table((*path, "set"))))
-    for key in overrides:
-        context.check_plan_key(key, (*path, "set", key))
+    overrides: dict[str, Any] = {}
+    for name, value in _flatten_keys(context.get_table((*path, "set"))):
+        key = context.check_plan_key(name, (*path, "set", name))
+        if key in overrides:
+            context.add_issue((*path, "set", name), f"sets {key} again", "remove one of the two")
+        overrides[key] = value
     # Any other text under `outcome` is a remark, as it was before the key existed.
     is_oom = str(row_table.get("outcome")).lower() == "oom"
     if "measured" not in row_table and not is_oom:
@@ -207,6 +212,9 @@ def read_score_file(path: str | os.PathLike[str]) -> ScoreFile:
         text, mapping = load_toml(path)
     except PlanError as error:
         raise PlanError(map(_reword_for_score_file, error.faults), file_name) from None
+    if number := find_long_number(text, has_comments=True):
+        issue = PlanIssue("file", number.problem, "", number.line, number.column)
+        raise PlanError([issue], file_name)
     context = ParseContext(file_name, mapping, IssueCollector(text))
     score_file = _parse_score_file(context) if _check_structure(context) else None
     if score_file is None or context.collector.issues:
@@ -266,11 +274,11 @@ def _parse_score_file(context: ParseContext) -> ScoreFile | None:
     return ScoreFile(
         path=context.source,
         title=str(meta.get("title", Path(context.source).stem)),
-        plan=resolve_paths(context.get_table(("plan",)), folder),
+        plan=resolve_paths(resolve_aliases(context.get_table(("plan",))), folder),
         rows=tuple(
             replace(row, overrides=resolve_override_paths(row.overrides, folder)) for row in rows
         ),
-        quantity=quantity if quantity in QUANTITIES else "",
+        quantity=quantity if str(quantity) in QUANTITIES else "",
         baselines=tuple(_parse_baselines(context, rows)),
         notes={k: str(v) for k, v in context.get_table(("notes",)).items()},
         text=context.collector.text,

@@ -148,7 +148,7 @@ class FileScore:
     @property
     def not_compared(self) -> list[RowScore]:
         """Rows that ran and were predicted, but have no comparable quantity."""
-        return [score for score in self._non_oom_rows if score.prediction and not score.main]
+        return [score for score in self._non_oom_rows if score.prediction and score.reason]
 
     @property
     def _non_oom_rows(self) -> list[RowScore]:

@@ -23,6 +23,7 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import (
     CLASS_QUANTITIES,
     CONSTANT_MFU,
+    QUANTITIES,
     SPEEDUPS,
     Baseline,
     ScoreFile,
@@ -185,8 +186,9 @@ def _score_file(file: ScoreFile, predictions: Sequence[_PredictionOrReason]) -> 
         for row, prediction in rows_and_predictions
         if isinstance(prediction, TrainingPrediction)
     }
+    is_memory_file = _scores_memory(file)
     row_scores = tuple(
-        _score_row(file, row, prediction, prediction_by_id)
+        _score_row(file, row, prediction, prediction_by_id, is_memory_file=is_memory_file)
         for row, prediction in rows_and_predictions
     )
     baselines = [_score_baseline(baseline, row_scores) for baseline in file.baselines]
@@ -200,6 +202,8 @@ def _score_row(
     row: ScoreRow,
     predicted: _PredictionOrReason,
     prediction_by_id: Mapping[str, TrainingPrediction],
+    *,
+    is_memory_file: bool,
 ) -> RowScore:
     if isinstance(predicted, str):
         return RowScore(row=row, reason=f"{row.location}: {predicted}")
@@ -227,14 +231,26 @@ def _score_row(
             value = predicted.quantity(rate_name) / baseline.quantity(rate_name)
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
     interval = predicted.interval and interval_without_source(predicted.interval, get_source(file))
+    main = next((c for c in comparisons if _is_memory(c.quantity) == is_memory_file), None)
     return RowScore(
         row=row,
-        main=comparisons[0] if comparisons else None,
-        others=tuple(comparisons[1:]),
+        main=main,
+        others=tuple(comparison for comparison in comparisons if comparison is not main),
         prediction=predicted,
         interval=interval,
         reason="" if comparisons else reason,
     )
+
+
+def _scores_memory(file: ScoreFile) -> bool:
+    """Return whether a file's main error is of memory; it never mixes memory and speed."""
+    if file.quantity:
+        return _is_memory(file.quantity)
+    return all(_is_memory(name) for row in file.rows for name in row.measured)
+
+
+def _is_memory(quantity: str) -> bool:
+    return QUANTITIES[quantity] == "B"
 
 
 def _score_baseline(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineScore | None:

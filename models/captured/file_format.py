@@ -10,6 +10,8 @@ import re
 from functools import lru_cache
 from typing import Any, Literal
 
+from rehearsal.topologies.long_numbers import explain_json_error
+
 CAPTURE_FORMAT_NAME = "rehearsal-capture"
 VERSION = 1
 MAX_FILE_SIZE = "32 MB"
@@ -19,6 +21,7 @@ MAX_STEPS = 100_000
 
 Precision = Literal["bf16", "autocast", "fp32"]
 _FORMAT_PATTERN = re.compile(rf'"format"\s*:\s*"{CAPTURE_FORMAT_NAME}"')
+_MAYBE_UNPRINTABLE = re.compile(r"\\[bfnrtu]|[^\0-~]")  # JSON escapes the rest
 
 
 def is_capture(text: str) -> bool:
@@ -35,12 +38,26 @@ def parse_capture(text: str) -> dict[str, Any]:
     """
     try:
         content = json.loads(text)
+        if _MAYBE_UNPRINTABLE.search(text):
+            content = _make_printable(content)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"is not valid JSON ({error}); capture it again") from None
+        reason = explain_json_error(error, text)
+        raise ValueError(f"is not valid JSON ({reason}); capture it again") from None
     version = content.get("version") if isinstance(content, dict) else None
     if version != VERSION:
         raise ValueError(
             f"has format version {str(version)[:20]}, but this release reads version"
             f" {VERSION}; upgrade Rehearsal, or capture the model again"
         )
+    if not isinstance(content.get("precisions"), dict) or not content["precisions"]:
+        raise ValueError("is damaged (precisions holds no trace); capture the model again")
     return dict(content)
+
+
+def _make_printable(value: Any) -> Any:
+    """Replace the control characters in all strings, since reports print names and notes."""
+    if isinstance(value, str):
+        return "".join(c if c.isprintable() else " " if c.isspace() else "?" for c in value)
+    if isinstance(value, dict):
+        return {_make_printable(key): _make_printable(item) for key, item in value.items()}
+    return [*map(_make_printable, value)] if isinstance(value, list) else value

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.topologies.long_numbers import explain_json_error
 
 MAX_DIMENSION = 1_073_741_824
 """Upper limit for any dimension, equal to the limit of the corresponding plan keys."""
@@ -31,7 +32,7 @@ class HfConfig:
         except RecursionError:
             raise ConfigError("is nested too deeply") from None
         except ValueError as error:
-            raise ConfigError(f"is not JSON: {error}") from None
+            raise ConfigError(f"is not JSON: {explain_json_error(error, text)}") from None
         if not isinstance(content, dict):
             raise ConfigError("is not a JSON object of keys and values")
         return cls(content)

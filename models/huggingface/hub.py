@@ -6,8 +6,50 @@ without asking the Hub, so that a plan gives the same prediction offline and eve
 
 from __future__ import annotations
 
+from concurrent.futures import Future
+from threading import Thread
+from time import monotonic
+
 CONFIG_FILE = "config.json"
+TIMEOUT = 30.0  # seconds; the client retries for minutes
 _FALLBACK_HINT = "or set model.file to a config.json"
+
+
+class _Downloader:
+    """Downloads files from the Hub, and gives up on one that does not answer."""
+
+    def __init__(self) -> None:
+        self._retry_time = 0.0
+
+    def download(self, repository: str, file_name: str) -> str:
+        """Return the local path of a repository's file.
+
+        Raises:
+            TimeoutError: The Hub has not answered within `TIMEOUT`, now or just before.
+        """
+        import huggingface_hub as hub  # noqa: PLC0415 - slow to import, and rarely needed
+
+        path: Future[str] = Future()
+
+        def run() -> None:
+            try:
+                path.set_result(hub.hf_hub_download(repository, file_name))
+            except Exception as error:  # noqa: BLE001 - the caller's thread raises it
+                path.set_exception(error)
+
+        # One command asks several times, and should wait only once.
+        if monotonic() >= self._retry_time:
+            # A daemon thread, since a blocked socket cannot be interrupted.
+            thread = Thread(target=run, daemon=True)
+            thread.start()
+            thread.join(TIMEOUT)
+            if path.done():
+                return path.result()
+            self._retry_time = monotonic() + TIMEOUT
+        raise TimeoutError(f"no answer within {TIMEOUT:g} s")
+
+
+download_file = _Downloader().download
 
 
 def fetch_config(repository: str) -> str:
@@ -22,7 +64,7 @@ def fetch_config(repository: str) -> str:
         cached = hub.try_to_load_from_cache(repository, CONFIG_FILE)
         if isinstance(cached, str):
             return cached
-        return hub.hf_hub_download(repository, CONFIG_FILE)
+        return download_file(repository, CONFIG_FILE)
     except Exception as error:  # noqa: BLE001 - the HTTP client's have no common base
         raise ValueError(f"name: {repository[:100]!r} {_describe_error(error)}") from None
 
@@ -56,6 +98,8 @@ def _describe_error(error: Exception) -> str:
             f" name the base model, {_FALLBACK_HINT}"
         )
     reason = f"HTTP {status}" if status else type(cause).__name__
+    if isinstance(error, TimeoutError):
+        reason = str(error)
     return (
         f"could not be fetched from the Hugging Face Hub ({reason}); check the"
         f" connection and your token, {_FALLBACK_HINT}"

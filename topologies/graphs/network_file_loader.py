@@ -25,6 +25,7 @@ from xml.etree.ElementTree import ParseError
 
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
 from rehearsal.topologies.graphs.random_graphs import is_connected
+from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
 
@@ -76,7 +77,10 @@ def from_file(*, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds) 
 
 
 def _read_json(path: Path) -> _ParsedGraph:
-    data = json.loads(decode_text(read_bytes(path, _MAX_JSON_SIZE)))
+    text = decode_text(read_bytes(path, _MAX_JSON_SIZE))
+    if number := find_long_number(text):
+        raise GraphError(number.format())
+    data = json.loads(text)
     if not isinstance(data, dict) or not isinstance(data.get("nodes"), list):
         raise GraphError("the list 'nodes' is missing; write the file with networkx.node_link_data")
     links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
@@ -100,8 +104,8 @@ def _read_graphml(path: Path) -> _ParsedGraph:
 
     try:
         graph = nx.read_graphml(io.BytesIO(_read_xml_bytes(path)))
-    except nx.NetworkXError as error:
-        raise GraphError(str(error)) from None
+    except (nx.NetworkXError, LookupError) as error:  # the latter for an unknown encoding
+        raise GraphError(str(error)[:200]) from None
     return _ParsedGraph(
         [(str(node), attributes) for node, attributes in graph.nodes(data=True)],
         [(str(a), str(b), attributes) for a, b, attributes in graph.edges(data=True)],
@@ -112,6 +116,8 @@ def _read_graphml(path: Path) -> _ParsedGraph:
 def _read_xml_bytes(path: Path) -> bytes:
     """Read XML, converting UTF-16 to UTF-8 whatever its declaration says."""
     content = read_bytes(path, _MAX_GRAPHML_SIZE)
+    if number := find_long_number(content.decode(errors="replace")):
+        raise GraphError(number.format())
     if not content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content
     return re.sub(r"\A\s*<\?xml[^>]*>", "", decode_text(content)).encode()

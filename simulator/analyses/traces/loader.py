@@ -26,6 +26,7 @@ from rehearsal.simulator.analyses.traces.rank_trace import RankTrace
 from rehearsal.simulator.analyses.traces.traced_step import InvalidTraceError, TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.long_numbers import explain_json_error
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
 
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -209,8 +210,8 @@ def _parse_json(text: str) -> Any:
     """Parse JSON, dropping the incomplete last event of a truncated array."""
     try:
         return json.loads(text)
-    except ValueError:
-        if not text.startswith("["):
-            raise
+    except ValueError as error:
+        if not (text.startswith("[") and isinstance(error, json.JSONDecodeError)):
+            raise ValueError(explain_json_error(error, text)) from None
     complete_events = text[: text.rfind("}") + 1]
     return json.loads(f"{complete_events}]")

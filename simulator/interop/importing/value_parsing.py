@@ -6,9 +6,11 @@ from contextlib import suppress
 
 from rehearsal.models.integer_parsing import coerce_integer
 
+_MAX_INTEGER = 2**63  # no training library takes more
+
 
 def parse_int(value: object) -> int | None:
-    """Return the integer that a value represents, or None.
+    """Return the integer that a value represents, or None if there is none of 64 bits.
 
     >>> [parse_int(value) for value in (2.0, "2", "-1", "5e8", 2.5, "auto", True)]
     [2, 2, -1, 500000000, None, None, None]
@@ -17,7 +19,7 @@ def parse_int(value: object) -> int | None:
     if isinstance(number, str):
         with suppress(ValueError):
             number = coerce_integer(float(number))
-    return number if isinstance(number, int) and not isinstance(number, bool) else None
+    return number if type(number) is int and abs(number) < _MAX_INTEGER else None
 
 
 def parse_bool(value: object) -> bool | None:
