@@ -59,9 +59,8 @@ def _iter_automatic_defaults(plan: Plan) -> Iterator[str]:
     if network is None or has_topology_file:
         return
     has_choice = cluster.devices_per_node > 1 and network.bandwidth is None
-    if "network" not in cluster.model_fields_set or (
-        has_choice and cluster.nodes > 1 and _has_default_nics(plan)
-    ):
+    has_link = "network" in cluster.model_fields_set and "link" in network.model_fields_set
+    if not has_link or (has_choice and cluster.nodes > 1 and _has_default_nics(plan)):
         nics_text = pluralize(network.adapters_per_node, f"{network.link} NIC")
         yield f"{nics_text} per node"
 
@@ -142,9 +141,9 @@ def _node_warnings(plan: Plan) -> list[str]:
         return []
     if "devices_per_node" not in cluster.model_fields_set:
         consequence = f"each of the {cluster.nodes:,} nodes has only 1 {device_noun}"
-        return [f"cluster.devices_per_node is not set, so {consequence}"]
+        return [f"cluster.gpus_per_node is not set, so {consequence}"]
     is_shared = network is not None and network.adapters_per_node == 1
     if is_shared and cluster.devices_per_node >= _MIN_MULTI_NIC_DEVICES and _has_default_nics(plan):
         consequence = f"the {cluster.devices_per_node} {device_noun}s of a node share 1 NIC"
-        return [f"cluster.network.adapters_per_node is not set, so {consequence}"]
+        return [f"cluster.network.nics_per_node is not set, so {consequence}"]
     return []

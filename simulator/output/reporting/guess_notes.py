@@ -7,6 +7,7 @@ from typing import Any
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_comment, toml_value
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
@@ -19,7 +20,7 @@ def describe_guesses(*plans: Plan) -> list[str]:
     """Return a line for each guess and dropped setting of imported plans, without duplicates."""
     sections = [plan.imported for plan in plans if plan.imported]
     lines = [
-        f"guessed {guess.key} = {toml_value(guess.value)}: {guess.reason}"
+        f"guessed {display_key(guess.key)} = {toml_value(guess.value)}: {guess.reason}"
         for section in sections
         for guess in section.guesses
     ]

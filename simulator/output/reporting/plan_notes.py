@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -126,7 +127,7 @@ def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
 
 def unused_key_notes(reasons: Mapping[str, str]) -> list[str]:
     """Return a note for each explicit key that does not affect the prediction."""
-    return [f"{key} has no effect: {reason}" for key, reason in reasons.items()]
+    return [f"{display_key(key)} has no effect: {reason}" for key, reason in reasons.items()]
 
 
 def engine_notes(plan: Plan, engine: str) -> list[str]:

@@ -11,7 +11,7 @@ from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
 from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
-from rehearsal.simulator.planning.captured_models import KERNEL_KEYS
+from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.link_calibration import (
@@ -80,12 +80,8 @@ def _unmodelled_op_notes(result: Prediction) -> list[str]:
 
 def _ignored_kernel_notes(result: Prediction) -> list[str]:
     model_section = result.job.plan.model
-    ignored_keys = [
-        f"model.{name}"
-        for name in KERNEL_KEYS
-        if name in model_section.model_fields_set and getattr(model_section, name)
-    ]
-    if not ignored_keys and model_section.kernels in {None, *_EAGER_KERNELS}:
+    ignored_keys = find_ignored_kernel_keys(model_section)
+    if not ignored_keys and model_section.kernels in {None, "compiled", *_EAGER_KERNELS}:
         return []
     ignored_text = ", ".join(ignored_keys) or f'the library\'s kernels = "{model_section.kernels}"'
     return [f"a capture is priced with the kernels that it recorded, not with {ignored_text}"]

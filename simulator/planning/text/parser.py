@@ -17,6 +17,7 @@ from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
 from rehearsal.simulator.planning.libraries import with_library_defaults
+from rehearsal.simulator.planning.rollout_layout import with_rollout_length
 from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS, table_keys
@@ -170,7 +171,7 @@ TRAINING_PLAN = PlanKind(
 )
 _TRAINING_TABLES = (
     *("model", "batch", "parallelism", "training", "synchronization"),
-    *("stage_times", "device_step", "run", "expect", "imported"),
+    *("rollout", "stage_times", "device_step", "run", "expect", "imported"),
 )
 COLLECTIVE_PLAN = PlanKind(
     ("collective", "cluster"),
@@ -251,7 +252,7 @@ def parse_sections(
         ]
     if issues:
         # Report cross-key issues too, so that one run shows every error.
-        issues += validate_sections(with_library_defaults(sections))
+        issues += validate_sections(with_rollout_length(with_library_defaults(sections)))
         raise PlanError(attribute_to_overrides(overrides, issues))
     return sections
 
