@@ -41,6 +41,7 @@ from rehearsal.simulator.analyses.search.request import (
     SearchRequest,
     make_search_request,
 )
+from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.training_budget import (
@@ -51,7 +52,6 @@ from rehearsal.simulator.analyses.search.training_budget import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
-from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
@@ -221,27 +221,45 @@ def search_layouts(  # noqa: PLR0913 - the arguments of `search`
     with SweepExecutor(on) as executor:
         predictions = PointEvaluator(request.plan, executor, is_fresh=fresh)
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
-        state, is_interrupted = SearchState(), True
-        with suppress(KeyboardInterrupt):
-            _search_node_counts(request, predictions, state, deadline)
-            is_interrupted = False
-        if user_point.measures and request.plan.cluster.nodes in request.nodes:
-            layout = get_layout(request.plan)
-            state.points.pop(layout, None)
-            state.points = {layout: user_point, **state.points}  # first, so that it wins ties
-        if not is_interrupted:
-            try:
-                _simulate_best(request, predictions, state, deadline)
-            except KeyboardInterrupt:
-                is_interrupted = True
-        ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
-        is_complete = state.is_complete and not is_interrupted
-        suggestion = None
-        relaxation_hints: tuple[str, ...] = ()
-        if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
-            suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
-        if not ranked and not over_limits and is_complete:
-            relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
+        cache = SearchCache(request, user_point, predictions, _get_max_work(request))
+        if cached := cache.load():
+            return cached
+        result = _run_search(request, user_point, predictions, deadline)
+    # Without a budget, the limits on work stop a search at the same place every time.
+    has_ended = result.is_complete and time.monotonic() < deadline
+    if not result.is_interrupted and (has_ended or not budget):
+        cache.save(result)
+    return result
+
+
+def _get_max_work(request: SearchRequest) -> Count:
+    return inf if request.budget else MAX_WORK
+
+
+def _run_search(
+    request: SearchRequest, user_point: SweepPoint, predictions: PointEvaluator, deadline: Seconds
+) -> Search:
+    state, is_interrupted = SearchState(), True
+    with suppress(KeyboardInterrupt):
+        _search_node_counts(request, predictions, state, deadline)
+        is_interrupted = False
+    if user_point.measures and request.plan.cluster.nodes in request.nodes:
+        layout = get_layout(request.plan)
+        state.points.pop(layout, None)
+        state.points = {layout: user_point, **state.points}  # first, so that it wins ties
+    if not is_interrupted:
+        try:
+            _simulate_best(request, predictions, state, deadline)
+        except KeyboardInterrupt:
+            is_interrupted = True
+    ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
+    is_complete = state.is_complete and not is_interrupted
+    suggestion = None
+    relaxation_hints: tuple[str, ...] = ()
+    if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
+        suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
+    if not ranked and not over_limits and is_complete:
+        relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
     closest = None
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
@@ -266,11 +284,7 @@ def to_search_input(
     plan: Plan | SearchInput | str | os.PathLike[str], keep: Sequence[str]
 ) -> SearchInput:
     """Convert any input that `search` accepts to a `SearchInput`."""
-    if isinstance(plan, SearchInput):
-        return plan
-    if isinstance(plan, Plan):
-        return SearchInput(plan)
-    return SearchInput.from_text(*load_toml(plan), plan, [], keep)
+    return SearchInput.from_source(plan, None, keep)
 
 
 def _predict_user_layout(
@@ -309,9 +323,7 @@ def _search_node_counts(
                 state.pruned["node counts not searched"] += num_remaining
                 state.is_complete = False
                 return
-            limit = SearchLimit(
-                now + (deadline - now) / num_remaining, inf if request.budget else MAX_WORK
-            )
+            limit = SearchLimit(now + (deadline - now) / num_remaining, _get_max_work(request))
             with gc_disabled():
                 for assumed in _iter_offload_assumptions(request, limit.deadline):
                     evaluator = LayoutEvaluator(request, predictions)

@@ -48,8 +48,8 @@ class SweepCache:
     def put(self, key: str, result: Any) -> None:
         """Queue a JSON-serializable result, and write to disk if the sweep has run over 1 s."""
         self._pending_lines.append(json.dumps([key, result]))
-        if self._is_writable and time.monotonic() - self._start_time > _MIN_SWEEP_TIME:
-            self._flush()
+        if time.monotonic() - self._start_time > _MIN_SWEEP_TIME:
+            self.flush()
 
     def _files_of_all_versions(self) -> Iterator[Path]:
         return self._directory.glob(f"{self._plan_hash}-*.jsonl")
@@ -71,8 +71,10 @@ class SweepCache:
                 continue  # truncated when a sweep was killed
             yield key, result
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Append all pending lines in one write, so that sweeps can share a file."""
+        if not self._is_writable:
+            return
         # The newline comes first, so that a truncated line cannot corrupt the next.
         text = "".join(f"\n{line}" for line in self._pending_lines)
         path = self._path()

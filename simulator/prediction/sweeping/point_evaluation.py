@@ -50,14 +50,17 @@ class PointEvaluator:
         is_fresh: Whether to ignore cached results.
 
     Fields:
+        cache: The plan's file of results.
         num_cached: Number of points served from the cache.
     """
 
     def __init__(self, plan: Plan, executor: SweepExecutor, *, is_fresh: bool = False) -> None:
         explicit_keys = plan.model_dump(by_alias=True, exclude_unset=True)
         plan_key = f"{plan.content_hash} {json.dumps(explicit_keys, default=repr)}"
-        self._executor, self._cache = executor, SweepCache(plan_key, is_fresh=is_fresh)
+        self._executor, self.cache = executor, SweepCache(plan_key, is_fresh=is_fresh)
         self.num_cached = 0
+        # By the id of a point's plan, which the entry keeps alive.
+        self._changes: dict[int, tuple[Plan | None, Mapping[str, Any]]] = {}
 
     def evaluate(
         self, requests: Sequence[PointRequest], *, more_may_follow: bool = False
@@ -66,11 +69,11 @@ class PointEvaluator:
         cache_keys = [_cache_key(request) for request in requests]
         uncached = []
         for index, request in enumerate(requests):
-            if (cached_result := self._cache.get(cache_keys[index])) is None:
+            if (cached_result := self.cache.get(cache_keys[index])) is None:
                 uncached.append(index)
             else:
                 self.num_cached += 1
-                yield index, _from_cache_entry(request, cached_result)
+                yield index, self._remember(_from_cache_entry(request, cached_result), request)
         pending = [requests[index] for index in uncached]
         results = self._executor.map_unordered(
             evaluate_request, pending, more_may_follow=more_may_follow
@@ -79,8 +82,27 @@ class PointEvaluator:
             index = uncached[position]
             # Do not cache a plan rejected by this process's limits, which may be raised.
             if point.status != "invalid" or point.plan is None:
-                self._cache.put(cache_keys[index], _to_cache_entry(point))
-            yield index, point
+                self.cache.put(cache_keys[index], _to_cache_entry(point))
+            yield index, self._remember(point, requests[index])
+
+    def _remember(self, point: SweepPoint, request: PointRequest) -> SweepPoint:
+        self._changes[id(point.plan)] = point.plan, request.changes
+        return point
+
+    def dump_point(self, point: SweepPoint) -> dict[str, Any]:
+        """Return a point that `evaluate` has predicted as JSON data; its settings may differ."""
+        labels = {"settings": point.settings, "devices": point.devices}
+        return {**_to_cache_entry(point), **labels, "changes": self._changes[id(point.plan)][1]}
+
+    @staticmethod
+    def load_point(plan: Plan, entry: Mapping[str, Any]) -> SweepPoint:
+        """Rebuild a point of `plan` from the result of `dump_point`."""
+        settings = {
+            key: tuple(value) if isinstance(value, list) else value
+            for key, value in entry["settings"].items()
+        }
+        request = PointRequest(plan, settings, entry["changes"], "event", entry["devices"])
+        return _from_cache_entry(request, entry)
 
 
 def _cache_key(request: PointRequest) -> str:
