@@ -1,0 +1,132 @@
+"""The plan keys that the panel of `explore` offers, and the values of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, get_args
+
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.reporting.catalogue_listing import get_catalogue_rows
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
+from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
+from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
+from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.topologies import catalogue
+
+RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
+
+_GROUP_SIZES = (1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
+_NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})
+
+
+class Control(NamedTuple):
+    """One input of the panel.
+
+    Fields:
+        choices: The values of a drop-down list. Without any, the control is a text field.
+        unset_label: What the control shows while the plan leaves the key unset. If empty, it shows
+            the key's default value.
+        applies: Whether the control is shown for a plan.
+    """
+
+    key: str
+    label: str
+    choices: Sequence[Any] = ()
+    unset_label: str = ""
+    applies: Callable[[Plan], bool] = lambda _: True
+
+
+def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list[Control]]:
+    """Return the controls for a plan, by the heading of their group.
+
+    Raises:
+        PlanError: One of `extra_keys` is not a plan key.
+    """
+    links = [
+        name for name in catalogue.link_names() if catalogue.get_link(name).kind in _NETWORK_KINDS
+    ]
+    models = [row["name"] for row in get_catalogue_rows("models")]
+    length_name = _find_run_length_name(plan)
+    groups = {
+        "Job": [
+            Control("model.name", "model", models, "the plan's own"),
+            Control("model.sequence_length", "seq. length", (), "the model's", _has_tokens),
+            Control("batch.global", "global batch"),
+            Control("batch.micro", "micro-batch", (), "auto"),
+            Control("training.precision", "precision", get_args(Precision)),
+            Control(f"run.{length_name}", f"{length_name} to train", (), "not set"),
+        ],
+        "Cluster": [
+            Control("cluster.device", "GPU", catalogue.device_names()),
+            Control("cluster.nodes", "nodes"),
+            Control("cluster.devices_per_node", "GPUs per node"),
+            Control("cluster.network.link", "network", links, "the GPU's usual"),
+            Control("cluster.network.adapters_per_node", "NICs per node", (), "default"),
+        ],
+        "Layout": [
+            Control("parallelism.tensor", "TP", _GROUP_SIZES),
+            Control("parallelism.pipeline", "PP", _GROUP_SIZES),
+            Control("parallelism.context", "CP", _GROUP_SIZES),
+            Control("parallelism.expert", "EP", (*_GROUP_SIZES, 128, 256), applies=_has_experts),
+            Control("parallelism.schedule", "schedule", get_args(Schedule), applies=_has_pipeline),
+            Control("parallelism.virtual_stages", "virtual stages", applies=_has_pipeline),
+        ],
+        "Memory and synchronization": [
+            Control("parallelism.zero", "ZeRO stage", range(4), "auto"),
+            Control("parallelism.recompute", "checkpointing", RECOMPUTE_MODES, "auto"),
+            Control("synchronization.scheme", "scheme", get_args(Scheme)),
+            _build_scheme_control("workers", "one per DP rank"),
+            _build_scheme_control("period"),
+        ],
+    }
+    offered = {control.key for controls in groups.values() for control in controls}
+    keys = {expand_value_key(key): key for key in extra_keys}
+    if unknown := [key for canonical, key in keys.items() if not is_plan_key(canonical)]:
+        raise PlanError(map(unknown_dotted_key_issue, unknown), "the request")
+    groups["More"] = [
+        Control(canonical, key.rpartition(".")[2], (), "default")
+        for canonical, key in keys.items()
+        if canonical not in offered
+    ]
+    return {heading: controls for heading, controls in groups.items() if controls}
+
+
+def read_values(plan: Plan, controls: Iterable[Control]) -> dict[str, Any]:
+    """Return what each control shows for a plan, by key; None for its `unset_label`."""
+    written, effective = dump_written_keys(plan), plan.model_dump(by_alias=True)
+    return {
+        control.key: get_by_dotted_key(written if control.unset_label else effective, control.key)
+        for control in controls
+    }
+
+
+def dump_written_keys(plan: Plan) -> dict[str, Any]:
+    """Return the tables of a plan with only the keys that its author set."""
+    return plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+
+
+def _find_run_length_name(plan: Plan) -> str:
+    """Return the key of `[run]` that gives the plan's length, or the one that suits its model."""
+    names = (name for name in RUN_LENGTH_NAMES if getattr(plan.run, name, None))
+    return next(names, "tokens" if _has_tokens(plan) else "samples")
+
+
+def _build_scheme_control(name: str, unset_label: str = "") -> Control:
+    def applies(plan: Plan) -> bool:
+        return name in plan.synchronization.spec.keys
+
+    return Control(f"synchronization.{name}", name, (), unset_label, applies)
+
+
+def _has_tokens(plan: Plan) -> bool:
+    return plan.build_model().tokens_per_sample > 1
+
+
+def _has_experts(plan: Plan) -> bool:
+    return any(layer.expert_parameters for layer in plan.build_model().layers)
+
+
+def _has_pipeline(plan: Plan) -> bool:
+    return plan.parallelism.pipeline > 1

@@ -1,0 +1,147 @@
+"""Predict a plan and keep the figures that the panel of `explore` shows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.exploring.controls import RUN_LENGTH_NAMES
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, device_noun, pluralize
+from rehearsal.simulator.output.reporting.summary import (
+    collect_warnings,
+    format_interval_label,
+    format_layout,
+    memory_verdict,
+)
+from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.topologies.units import (
+    Seconds,
+    format_count,
+    format_dollars,
+    format_duration,
+    format_memory,
+    format_quantity,
+)
+
+_ASSUMED_TOKENS, _ASSUMED_SAMPLES = 100e9, 100e6  # the run length of a plan without `[run]`
+
+
+class Headline(NamedTuple):
+    """One of the main figures of a prediction.
+
+    Fields:
+        value: The number behind `text`, of which less is better; None if it is unknown.
+        detail: Its interval, or why it is unknown.
+        is_alarming: Whether it says that the job may not run.
+    """
+
+    text: str
+    value: float | None
+    detail: str
+    is_alarming: bool = False
+
+
+class Figures(NamedTuple):
+    """What the panel shows of one plan; every mapping is by label.
+
+    Fields:
+        facts: Descriptions of the job, including the values that were chosen automatically.
+        breakdown: The components of the step time.
+    """
+
+    plan: Plan
+    headlines: Mapping[str, Headline]
+    facts: Mapping[str, str]
+    breakdown: Mapping[str, Seconds]
+    warnings: tuple[str, ...]
+
+
+def predict_figures(plan: Plan) -> Figures:
+    """Predict a plan as `simulate` does, with an assumed run length if it has none."""
+    result = predict(plan if plan.run else _with_assumed_run(plan))
+    headlines = {
+        "memory": _describe_memory(result),
+        "step time": _describe_estimate(
+            result, result.step_time_s, lambda time: format_quantity(time, "s")
+        ),
+        **_describe_run(result),
+    }
+    facts = _describe_job(result)
+    facts["run length"] += "" if plan.run else " (assumed)"
+    breakdown = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}
+    return Figures(plan, headlines, facts, breakdown, tuple(collect_warnings(result)))
+
+
+def _with_assumed_run(plan: Plan) -> Plan:
+    if plan.build_model().tokens_per_sample > 1:
+        return plan.replace({"run.tokens": _ASSUMED_TOKENS})
+    return plan.replace({"run.samples": _ASSUMED_SAMPLES})
+
+
+def _describe_memory(result: Prediction) -> Headline:
+    peak, device = result.memory_peak_bytes, result.memory_device
+    detail = f"{format_memory(peak)} of {format_memory(device.memory)} per {device_noun(device)}"
+    return Headline(memory_verdict(result), None, detail, is_alarming=result.fits != "yes")
+
+
+def _describe_estimate(
+    result: Prediction, value: float, format_value: Callable[[float], str]
+) -> Headline:
+    """Describe a figure that is proportional to the step time, with its interval."""
+    low, high = (format_value(value * bound / result.step_time_s) for bound in result.interval_s)
+    label = format_interval_label(is_measured=result.is_interval_measured)
+    condition = "if it fit; " if result.status == "out_of_memory" else ""
+    return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
+
+
+def _describe_run(result: Prediction) -> dict[str, Headline]:
+    try:
+        cost = result.cost
+    except Infeasible as error:
+        return {
+            "duration": Headline("endless", None, str(error), is_alarming=True),
+            "cost": Headline("unknown", None, ""),
+        }
+    assert cost
+    price = Headline("no price", None, "set run.price, or add this GPU to [run.prices]")
+    if cost.money is not None:
+        price = _describe_estimate(result, cost.money, format_dollars)
+    return {"duration": _describe_estimate(result, cost.time_s, format_duration), "cost": price}
+
+
+def _describe_job(result: Prediction) -> dict[str, str]:
+    plan, model = result.plan, result.job.model
+    cluster, network = plan.cluster, plan.cluster.network
+    devices = " + ".join(
+        f"{num_nodes * cluster.devices_per_node:,} x {device.name}"
+        for device, num_nodes in count_nodes_by_device(cluster)
+    )
+    links = "none"
+    if network and cluster.nodes > 1:
+        links = f"{network.adapters_per_node} x {network.link} per node"
+        links += f", {network.topology}" * (network.topology != "switch")
+    micro_batches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
+    recompute = result.job.plan.parallelism.recompute
+    checkpointing = f"{'no' if recompute == 'none' else recompute} checkpointing"
+    rate, unit = result.samples_per_s, "samples"
+    if model.tokens_per_sample > 1:
+        rate, unit = result.tokens_per_s, "tokens"
+    length_name = next(name for name in RUN_LENGTH_NAMES if getattr(plan.run, name))
+    length = getattr(plan.run, length_name)
+    return {
+        "model": model.name,
+        "cluster": devices,
+        "network": links,
+        "layout": format_layout(result),
+        "batch": f"{plan.batch.global_:,} ({micro_batches} of {plan.batch.micro})",
+        "training": f"{plan.training.precision}, {checkpointing}, {plan.synchronization.scheme}",
+        "run length": f"{format_count(length) if length >= 1e6 else f'{length:,g}'} {length_name}",
+        "peak memory": format_memory(result.memory_peak_bytes),
+        "throughput": f"{format_rate(rate)} {unit}/s, MFU {result.mfu:.1%}",
+    }

@@ -1,0 +1,119 @@
+"""Apply the edits of a panel to a plan, and unset the keys that they make obsolete.
+
+Edits always apply to the original plan, so undoing one brings back every key that it unset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.analyses.exploring.controls import dump_written_keys
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.plan import Plan
+
+_ARCHITECTURE_KEYS = tuple(
+    f"model.{name}"
+    for name in (
+        *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_width", "feed_forward"),
+        *("decoder_length", "vocabulary", "tied_embeddings", "experts", "top_k"),
+        *("expert_feed_forward", "shared_experts", "dense_layers", "query_rank", "kv_rank"),
+        *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
+    )
+)
+_MEASUREMENTS = ("stage_times", "device_step")
+# Keys that would stay valid after an edit, but describe the old value.
+_OBSOLETE_KEYS = {
+    "model.name": (*_ARCHITECTURE_KEYS, *_MEASUREMENTS),
+    "model.sequence_length": _MEASUREMENTS,
+    "training.precision": _MEASUREMENTS,
+    "batch.micro": ("stage_times",),
+    "cluster.device": (
+        *("cluster.profile", "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
+        *_MEASUREMENTS,
+    ),
+    "cluster.network.link": ("cluster.network.bandwidth", "cluster.network.latency"),
+    **{
+        f"parallelism.{name}": ("stage_times",)
+        for name in ("tensor", "pipeline", "context", "expert", "recompute")
+    },
+}
+# The tables whose keys give way to an edit that they conflict with, besides `[parallelism]`.
+_YIELDING_TABLES = {
+    "model.name": "model",
+    "synchronization.scheme": "synchronization",
+    "cluster.nodes": "cluster.network",
+}
+# A conflict with one of these is the user's to resolve.
+_FIXED_KEYS = frozenset(
+    {
+        *(f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "zero", "recompute")),
+        *(f"cluster.network.{name}" for name in ("topology", "link", "adapters_per_node")),
+    }
+)
+_DP_SIZE_KEY = "parallelism.data"
+
+
+class EditedPlan(NamedTuple):
+    """The outcome of edits: a plan, or the error that prevents one.
+
+    Fields:
+        overrides: The edits, and None for each key that they unset.
+        unset: Why each of those keys is unset.
+    """
+
+    plan: Plan | PlanError
+    overrides: Mapping[str, Any]
+    unset: Mapping[str, str]
+
+
+def apply_edits(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
+    """Return `original` with new values by dotted key."""
+    if not edits:
+        return EditedPlan(original, {}, {})
+    written = dump_written_keys(original)
+
+    def may_unset(key: str) -> bool:
+        is_handled = key in edits or key in unset
+        return not is_handled and get_by_dotted_key(written, key) is not None
+
+    unset: dict[str, str] = {}
+    for edited_key in edits:
+        reason = f"it belongs to the previous {edited_key}"
+        unset |= dict.fromkeys(filter(may_unset, _OBSOLETE_KEYS.get(edited_key, ())), reason)
+    tables = {"parallelism", *(_YIELDING_TABLES.get(key, "") for key in edits)} - {""}
+    while True:
+        overrides = _drop_emptied_tables(written, {**dict.fromkeys(unset), **edits})
+        try:
+            plan = original.replace(overrides)
+        except PlanError as error:
+            conflicts = (
+                (key, problem)
+                for key, problem in _iter_conflicts(error)
+                if may_unset(key) and key.rpartition(".")[0] in tables and key not in _FIXED_KEYS
+            )
+            if (conflict := next(conflicts, None)) is None:
+                return EditedPlan(error, overrides, unset)
+            unset[conflict[0]] = conflict[1]
+        else:
+            unset.pop(_DP_SIZE_KEY, None)  # it is derived again, so nothing is lost
+            return EditedPlan(plan, overrides, unset)
+
+
+def _iter_conflicts(error: PlanError) -> Iterator[tuple[str, str]]:
+    """Yield the keys that may cause an error, each with its problem; the likeliest first."""
+    yield _DP_SIZE_KEY, ""
+    yield from ((issue.key, issue.problem) for issue in error.faults)
+    yield from ((key, issue.problem) for issue in error.faults for key in issue.related_keys)
+
+
+def _drop_emptied_tables(written: Mapping[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
+    """Unset an optional table as a whole if the overrides unset all of its keys."""
+    for table in ("cluster.network", "run"):
+        keys = {f"{table}.{name}" for name in get_by_dotted_key(written, table) or ()}
+        changes = {key: value for key, value in overrides.items() if key.startswith(f"{table}.")}
+        if changes and keys <= changes.keys() and all(value is None for value in changes.values()):
+            overrides = {key: overrides[key] for key in overrides if key not in changes}
+            overrides[table] = None
+    return overrides
