@@ -64,7 +64,7 @@ def test_cached_points_are_not_predicted_again(cache_dir, forbid_prediction):
     with pytest.raises(AssertionError):
         scale(small_plan(), SWEEP_GRID, fresh=True)
     with pytest.raises(AssertionError):
-        scale(small_plan(), SWEEP_GRID, "event")
+        scale(small_plan(), SWEEP_GRID, "analytical")
     with pytest.raises(AssertionError):
         scale(small_plan().replace({"model.hidden": 512}), SWEEP_GRID)
 
