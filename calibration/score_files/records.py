@@ -24,6 +24,12 @@ CLASS_QUANTITIES: dict[str, tuple[DetailedClass, tuple[Phase, ...]]] = {
 COMPONENT_QUANTITIES = (KERNEL_QUANTITY, *CLASS_QUANTITIES)
 """Times of parts of a step, which enter no step-time statistic, interval or fit."""
 
+PHASE_QUANTITIES = tuple(
+    f"{phase}_time_s"
+    for phase in ("generation", "logprob", "update", "weight_sync", "sync_and_generation")
+)
+"""The phases of an RL step. The last is the sum that verl's `gen` timer measures."""
+
 QUANTITIES: dict[str, str] = {
     "step_time_s": "s",
     "samples_per_s": "1",
@@ -37,6 +43,7 @@ QUANTITIES: dict[str, str] = {
     "memory_allocated_bytes": "B",
     "memory_reserved_bytes": "B",
     "staleness_mean": "1",
+    **dict.fromkeys(PHASE_QUANTITIES, "s"),
     "collective_time_s": "s",
     **dict.fromkeys(COMPONENT_QUANTITIES, "s"),
 }

@@ -38,7 +38,8 @@ class LayerParameter:
         bounds: The range that measurements of the component allow. The fit stays within it.
         between: Log standard deviation between sites, which is the prior for calibrating one site.
         off: The value that disables the effect.
-        needs: Whether it matters only with several `gpus`, several `nodes`, or MoE `experts`.
+        needs: Whether it matters only with several `gpus`, several `nodes`, MoE `experts`, or
+            a `rollout`.
         reason: Justification of the prior.
     """
 
@@ -50,7 +51,7 @@ class LayerParameter:
     between: float
     off: float
     unit: Literal["1", "s"] = "1"
-    needs: Literal["", "gpus", "nodes", "experts"] = ""
+    needs: Literal["", "gpus", "nodes", "experts", "rollout"] = ""
     reason: str
 
 

@@ -61,7 +61,7 @@ def _format_profile_parameters(result: Prediction) -> list[str]:
     return [
         f"{name} = {format_quantity(profile.parameters[name], parameter.unit)}: {parameter.meaning}"
         for name, parameter in layer_parameters().items()
-        if profile.is_layered
+        if profile.is_layered and (parameter.needs != "rollout" or result.rollout)
     ]
 
 
@@ -71,6 +71,8 @@ def _interval_source(result: Prediction) -> str:
         return "the [error] table of the profile"
     if result.interval_kind == "calibrated":
         return "errors on published runs, narrowed by the profile's runs and their explanations"
+    if result.interval_kind == "rollout":
+        return "errors on the few published RL steps of NeMo-RL and verl, widened by judgement"
     if result.interval_kind == "assumed":
         return "errors on all published steps, because few resemble this job"
     source = f"errors on published {WORDS[result.interval_kind]}"

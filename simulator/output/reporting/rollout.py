@@ -113,7 +113,7 @@ def format_generator_oom(record: RolloutRecord) -> str:
 
 def list_phase_memory(record: RolloutRecord) -> list[str]:
     """Return the peak memory per GPU of each phase as text; empty for the weight sync."""
-    return [*map(format_memory, record.memory), ""]
+    return [*map(format_memory, record.memory.by_phase), ""]
 
 
 def format_rollout(record: RolloutRecord) -> str:
@@ -159,6 +159,8 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     yield "decode", f"{iteration_text} per iteration ({shares_text})"
     yield "KV cache", _format_cache(record)
     yield "weight sync", _format_weight_sync(record)
+    if num_bytes := record.memory.offloaded_reference:
+        yield "reference", f"waits in host memory, which saves {format_memory(num_bytes)} per GPU"
     if "critic" in record.trainer.updates:
         times = (record.trainer.scoring["critic"], record.trainer.updates["critic"])
         values_text, update_text = (format_quantity(time, "s") for time in times)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     from rehearsal.simulator.planning.tables.rollout import RolloutSection
     from rehearsal.simulator.prediction.results.prediction import Prediction
+    from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
     from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
     from rehearsal.simulator.prediction.rollout.trainer import TrainerPhases
     from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
@@ -42,14 +43,6 @@ class IdleShares(NamedTuple):
     trainer: Ratio
 
 
-class PhaseMemory(NamedTuple):
-    """The peak memory of a GPU in each phase. A generator allocates its whole KV cache."""
-
-    generation_bytes: Bytes
-    logprob_bytes: Bytes
-    update_bytes: Bytes
-
-
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RolloutRecord:
     """The outcome of a simulated RL run.
@@ -65,7 +58,7 @@ class RolloutRecord:
     resolved: ResolvedPlan
     phases: Phases
     idle: IdleShares
-    memory: PhaseMemory
+    memory: RolloutMemory
     run: SchemeRun
     generators: GeneratorLayout
     generator_totals: GeneratorTotals
@@ -110,7 +103,7 @@ class RolloutRecord:
             "scheme": self.section.scheme,
             "idle": self.idle._asdict(),
             "staleness_shares": self.staleness_shares,
-            "memory": self.memory._asdict(),
+            "memory": self.memory.by_phase._asdict(),
             "generators": {
                 "count": generators.count,
                 "tensor": generators.tp_size,
@@ -128,6 +121,7 @@ class RolloutRecord:
                 "updates": self.num_updates,
                 "micro_batches": self.micro_batches.count,
                 "micro_batch_tokens": self.micro_batches.tokens,
+                "offloaded_reference_bytes": self.memory.offloaded_reference,
                 "logprob_s": self.trainer.scoring,
                 "update_s": self.trainer.updates,
             },

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import astuple, fields, replace
 from math import ceil
 from statistics import fmean
-from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
@@ -14,13 +13,9 @@ from rehearsal.simulator.engines.rollout_schemes import SchemeRun, TrainerTimes,
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
-from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
 from rehearsal.simulator.prediction.post_training_passes import (
-    resident_bytes,
-    scoring_peak,
     scoring_roles,
     trained_roles,
-    update_peak,
 )
 from rehearsal.simulator.prediction.results.flops_utilization import forward_flop
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -32,13 +27,13 @@ from rehearsal.simulator.prediction.rollout.generators import (
     lay_out_generators,
 )
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
+from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
 from rehearsal.simulator.prediction.rollout.micro_batches import (
     form_micro_batches,
     mean_attended_length,
 )
 from rehearsal.simulator.prediction.rollout.record import (
     IdleShares,
-    PhaseMemory,
     Phases,
     RolloutRecord,
 )
@@ -48,17 +43,9 @@ from rehearsal.simulator.prediction.rollout.trainer import (
     time_trainer_phases,
 )
 from rehearsal.simulator.prediction.rollout.weight_sync import estimate_weight_sync
-from rehearsal.topologies.units import Bytes, Flop, Seconds
+from rehearsal.topologies.units import Flop, Seconds
 
 _MIN_ASYNCHRONOUS_STEPS = 8
-
-
-class _Memory(NamedTuple):
-    """The memory of all phases, the trainer's peak, and what it offloads during generation."""
-
-    by_phase: PhaseMemory
-    trainer_peak: PeakMemory
-    offloaded_bytes: Bytes
 
 
 def predict_rollout(
@@ -70,16 +57,17 @@ def predict_rollout(
     sample_lengths = list_sample_lengths(plan, steps)
     micro_batches = form_micro_batches(plan, sample_lengths)
     update = predict_update(build_update_plan(plan, micro_batches))
-    trainer = time_trainer_phases(update, rollout.num_samples // plan.batch.global_)
-    memory = _find_memory(plan, layout)
-    sync = estimate_weight_sync(plan, memory.offloaded_bytes, seed)
+    memory = find_rollout_memory(plan, layout)
+    num_updates = rollout.num_samples // plan.batch.global_
+    trainer = time_trainer_phases(update, num_updates, memory.offloaded_reference)
+    sync = estimate_weight_sync(plan, memory.offloaded_states, seed)
     times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
     run, generator_totals = simulate_rl_steps(plan, layout, steps, times)
     record = RolloutRecord(
         resolved=plan,
         phases=Phases(run.generation_time, *times),
         idle=_find_idle_shares(plan, layout, run, times),
-        memory=memory.by_phase,
+        memory=memory,
         run=run,
         generators=layout,
         generator_totals=generator_totals,
@@ -90,7 +78,7 @@ def predict_rollout(
         sample_length=fmean(sample_lengths),
         sample_flop=_count_sample_flop(plan, sample_lengths),
     )
-    return _build_prediction(record, memory.trainer_peak)
+    return _build_prediction(record)
 
 
 def simulate_rl_steps(
@@ -116,27 +104,6 @@ def simulate_rl_steps(
     totals = [generator.totals for generator in generators]
     sums = GeneratorTotals(*map(sum, zip(*map(astuple, totals), strict=True)))
     return run, replace(sums, peak_cache_bytes=max(total.peak_cache_bytes for total in totals))
-
-
-def _find_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> _Memory:
-    scoring, update = (
-        max((find_peak(plan, role) for role in roles), key=lambda peak: peak.breakdown.total)
-        for find_peak, roles in (
-            (scoring_peak, scoring_roles(plan)),
-            (update_peak, trained_roles(plan)),
-        )
-    )
-    generation_bytes, offloaded_bytes = max(layout.budget_bytes, layout.required_bytes), 0.0
-    if not get_rollout(plan).gpus:
-        states, capacity = resident_bytes(plan), plan.built_cluster.device.memory
-        generation_bytes += plan.profile.device_overhead  # the trainer's own CUDA context
-        if generation_bytes + sum(states) <= capacity:
-            generation_bytes += sum(states)
-        else:  # gradients are freed, not copied
-            offloaded_bytes = states.weights + states.optimizer
-    by_phase = PhaseMemory(generation_bytes, scoring.breakdown.total, update.breakdown.total)
-    peak = max(update, scoring, key=lambda peak: peak.breakdown.total)
-    return _Memory(by_phase, peak, offloaded_bytes)
 
 
 def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun) -> Seconds:
@@ -176,10 +143,11 @@ def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flo
     return num_forwards * forward + num_updates * (forward + backward)
 
 
-def _build_prediction(record: RolloutRecord, peak: PeakMemory) -> Prediction:
+def _build_prediction(record: RolloutRecord) -> Prediction:
     """Turn the prediction of one update into that of the RL step."""
     plan, update, step_time = record.resolved, record.update, record.run.step_time
     device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
+    peak = record.memory.trainer_peak
     samples_per_s = record.section.num_samples / step_time
     peak_rate = num_gpus * peak_flops(device, plan.training.precision)
     mfu = record.sample_flop * samples_per_s / peak_rate

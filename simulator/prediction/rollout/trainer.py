@@ -20,7 +20,8 @@ from rehearsal.simulator.prediction.resolve import automatic_values, resolve_pla
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches, get_padding
 from rehearsal.simulator.pricing.generation import get_parameter
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.topologies.units import Bytes, Seconds
 
 
 class TrainerPhases(NamedTuple):
@@ -58,22 +59,27 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
     return resolve_plan(update, plan.explicit_profile)
 
 
-def time_trainer_phases(update: Prediction, num_updates: int) -> TrainerPhases:
+def time_trainer_phases(
+    update: Prediction, num_updates: int, offloaded_reference: Bytes
+) -> TrainerPhases:
     """Time the scoring passes and all updates, given the prediction of one policy update."""
-    plan = update.job.resolved
-    scale = get_parameter(plan.profile, "software.rl_trainer")
+    plan, profile = update.job.resolved, update.job.profile
     num_sequences = num_updates * plan.batch.global_
-    update_times = {
-        role: update.step_time_s if role == "policy" else time_update(plan, role)
-        for role in trained_roles(plan)
+    slowdown = get_parameter(profile, "software.rl_scoring")
+    scoring: dict[str, Seconds] = {
+        role: slowdown * time_scoring_pass(plan, role, num_sequences)
+        for role in scoring_roles(plan)
     }
-    return TrainerPhases(
-        {
-            role: scale * time_scoring_pass(plan, role, num_sequences)
-            for role in scoring_roles(plan)
-        },
-        {role: scale * num_updates * time for role, time in update_times.items()},
-    )
+    if offloaded_reference:
+        host_rates = estimate_host_rates(plan.built_cluster, profile)
+        scoring["reference"] += offloaded_reference / host_rates.copy_bandwidth
+    slowdown = get_parameter(profile, "software.rl_update")
+    host_time = profile.components.host * get_parameter(profile, "software.rl_update_host")
+    step_times = {"policy": update.step_time_s}
+    if "critic" in trained_roles(plan):
+        step_times["critic"] = time_update(plan, "critic")
+    updates = {role: num_updates * (slowdown * t + host_time) for role, t in step_times.items()}
+    return TrainerPhases(scoring, updates)
 
 
 def list_sample_lengths(plan: ResolvedPlan, steps: Sequence[Sequence[int]]) -> list[int]:

@@ -34,7 +34,7 @@ from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Message, Pattern
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
 _COPY_PASSES = 4  # shards are concatenated, and tensors packed into buckets: two reads, two writes
@@ -62,7 +62,7 @@ class WeightSync:
 
     Fields:
         copy_time: Copies within GPU memory.
-        host_time: Python's handling of each tensor.
+        host_time: Python's handling of each tensor, and waking and filling a colocated generator.
         offloaded_bytes, offload_time: The trainer's states that make room for a generator.
     """
 
@@ -96,15 +96,19 @@ def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) 
             collectives.append(
                 WeightCollective(op, group, int(layout.ranks), num_bytes, num_buckets, time)
             )
-    tensor_time = profile.components.host * get_parameter(profile, "software.weight_sync_host")
+    num_tensors = count_checkpoint_tensors(plan.built_model)
+    host_time = num_tensors * get_parameter(profile, "software.weight_sync_host")
+    if not get_rollout(plan).gpus:
+        handover_time = get_parameter(profile, "software.weight_handover")
+        host_time += handover_time * convert_to_unit(total_bytes, "GB")
+        host_time += get_parameter(profile, "software.generator_wake")
     copy_bandwidth = estimate_host_rates(plan.built_cluster, profile).copy_bandwidth
-    pageable_slowdown = get_parameter(profile, "software.pageable_copy")
     return WeightSync(
         collectives=tuple(collectives),
         copy_time=_COPY_PASSES * total_bytes / cost_model.copy_bandwidth,
-        host_time=tensor_time * count_checkpoint_tensors(plan.built_model),
+        host_time=profile.components.host * host_time,
         offloaded_bytes=offloaded_bytes,
-        offload_time=2 * offloaded_bytes * pageable_slowdown / copy_bandwidth,
+        offload_time=2 * offloaded_bytes / copy_bandwidth,
     )
 
 
