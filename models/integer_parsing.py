@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from json import JSONDecodeError
 
 _INTEGER_PATTERN = re.compile(r"\d{1,3}(?:,\d{3})+|\d{1,3}(?:[ \u00a0\u2009\u202f]\d{3})+|\d+")
+_UNREADABLE_INTEGER = re.compile(r"(?<![\w.])\d{641,}")  # Python's limit cannot be set lower
 _MAX_LENGTH = 40  # characters; longer numbers stay text, which every reader rejects
 _MAX_EXACT_FLOAT = 2**53  # floats represent every integer up to this
 
@@ -24,3 +26,11 @@ def coerce_integer(value: object) -> object:
     ):
         return int(re.sub(r"\D", "", value))
     return value
+
+
+def explain_json_error(error: Exception, text: str) -> str:
+    """Return the JSON parser's message, or the line of an integer that is too long for Python."""
+    if isinstance(error, JSONDecodeError) or not (match := _UNREADABLE_INTEGER.search(text)):
+        return str(error)
+    line = text.count("\n", 0, match.start()) + 1
+    return f"line {line} has a number of {len(match[0]):,} digits"

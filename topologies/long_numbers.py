@@ -39,10 +39,3 @@ def find_long_number(text: str, *, has_comments: bool = False) -> LongNumber | N
             line = text.count("\n", 0, line_start) + 1
             return LongNumber(problem, line, match.start() - line_start + 1)
     return None
-
-
-def explain_json_error(error: Exception, text: str) -> str:
-    """Return the JSON parser's message, or the line of the number that it could not convert."""
-    # Only syntax errors have a position.
-    number = None if hasattr(error, "lineno") else find_long_number(text)
-    return number.format() if number else str(error)

@@ -10,7 +10,7 @@ import re
 from functools import lru_cache
 from typing import Any, Literal
 
-from rehearsal.topologies.long_numbers import explain_json_error
+from rehearsal.models.integer_parsing import explain_json_error
 
 CAPTURE_FORMAT_NAME = "rehearsal-capture"
 VERSION = 1

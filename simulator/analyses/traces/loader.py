@@ -15,6 +15,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from rehearsal.models.integer_parsing import explain_json_error
 from rehearsal.simulator.analyses.traces.horovod_timeline import (
     is_horovod_timeline,
     read_horovod_timeline,
@@ -26,7 +27,6 @@ from rehearsal.simulator.analyses.traces.rank_trace import RankTrace
 from rehearsal.simulator.analyses.traces.traced_step import InvalidTraceError, TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.long_numbers import explain_json_error
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
 
 _GZIP_MAGIC = b"\x1f\x8b"
