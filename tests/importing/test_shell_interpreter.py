@@ -9,6 +9,7 @@ import pytest
 from rehearsal.simulator.interop.importing.shell.expansion import (
     ShellLimitError,
     display_text,
+    is_unknown,
     positional_variables,
 )
 from rehearsal.simulator.interop.importing.shell.interpreter import interpret_script
@@ -58,7 +59,7 @@ def test_shell_interpreter_expands_commands_as_bash_does(tmp_path):
         ),
         "--kind eight now",
     ]
-    assert trace.here_documents == ['{"size": "small"}']
+    assert trace.contexts[-1].written_files["config.json"] == '{"size": "small"}\n'
     if bash := shutil.which("bash"):
         text = SCRIPT.replace("> log.txt 2>&1", "")
         process = subprocess.run(
@@ -135,3 +136,54 @@ def test_python_operators_in_shell_arithmetic_are_left_unevaluated(expression):
 def test_division_rounds_towards_zero_as_in_bash(left, right, quotient, remainder):
     (command,) = interpret_script(f"A={left}; B={right}; echo $((A / B)) $((A % B))").commands
     assert command[1:] == [str(quotient), str(remainder)]
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("A=1; A=2 true; echo $A", "1"),
+        ("A=1; A=2 echo $A", "1"),
+        ("A=1; f() { echo $A; }; A=2 f", "2"),
+        ("A=1; f() { local A=2; B=$A; }; f; echo $A $B", "1 2"),
+        ("A=1; g() { A=3; }; f() { local A; g; }; f; echo $A", "1"),
+        ("A=1; f() { declare -g A=2; }; f; echo $A", "2"),
+        ("A=1; (A=2; true); echo $A", "1"),
+        ("A=1; (A=2; echo $A) 2>&1", "2"),
+        ("A=1; export B=2; bash -c 'echo ${A:-none} $B'", "none 2"),
+        ("set -a; A=1; set +a; bash -c 'echo $A'", "1"),
+        ("export A=1; bash -c 'A=2'; echo $A", "1"),
+        ("A=1; unset A; echo ${A:-3} $A", "3"),
+        ("A=1; ((A *= 4)); ((A++)); ((B = A > 4 ? 2 ** 3 : 0, A <<= 1)); echo $A $B", "10 8"),
+        (
+            "A=1; let A+=2 'B = A % 2'; ((0 && (A = 9))); echo $A $B $((-7 / 2)) $((010))",
+            "3 1 -3 8",
+        ),
+        ("declare -i A=2*3; echo $A", "6"),
+        ("echo --steps 4 > /dev/stdout", "--steps 4"),
+        ("A=(a b c); I=1; echo ${A[$I]} ${A[I+1]} ${A[-1]}", "b c c"),
+        (
+            "A=x/y/z.json; echo ${A##*/} ${A%.*} ${A//y/w} $(basename $A)",
+            "z.json x/y/z x/w/z.json z.json",
+        ),
+        ('A=0,1,2; IFS=, read -ra B <<< "$A"; echo ${#B[@]}', "3"),
+        ("A=0,1,2; echo $(echo $A | tr ',' '\\n' | wc -l)", "3"),
+        ("A=0,1,2; echo $(echo $A | awk -F',' '{print NF}')", "3"),
+        ("N=2\nread -r -d '' A <<END\n--a $N \\\n --b \\$N\nEND\necho $A", "--a 2 --b $N"),
+        ("A=$(cat <<END\n--a 1\nEND\n)\necho $A", "--a 1"),
+        ("set -- a b c; shift 2; echo $1", "c"),
+        ("echo 1\nexit 0\necho 2", "1"),
+    ],
+)
+def test_variables_have_the_scope_and_value_that_bash_gives_them(script, expected):
+    commands = interpret_script(script).commands
+    assert [" ".join(words[1:]) for words in commands if words[0] == "echo"] == [expected]
+    if bash := shutil.which("bash"):
+        process = subprocess.run([bash, "-c", script], capture_output=True, text=True, check=True)
+        assert process.stdout.split() == expected.split()
+
+
+@pytest.mark.parametrize(
+    "expression", ["A *= N", "A = 9 ** 99", "A = 1 << 9999", "A /= 0", "A = 1 +"]
+)
+def test_arithmetic_that_cannot_be_evaluated_leaves_its_variable_unknown(expression):
+    assert is_unknown(interpret_script(f"A=2; (({expression}))").variables["A"])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ast
-import operator
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
 
+from rehearsal.simulator.interop.importing.shell.arithmetic import evaluate_arithmetic
 from rehearsal.simulator.interop.importing.shell.tokenizer import tokenize, word_part_end
 
 _UNKNOWN_START, _UNKNOWN_END = "\ue000", "\ue001"  # enclose a runtime-only value
@@ -22,80 +22,14 @@ _DIRECTORY_COMMAND = re.compile(
 )
 _MAX_EXPANSION_LENGTH = 200_000
 _MAX_DEPTH = 20
+_ESCAPED_QUOTES = {'"': r"\"", r"\"": r"\\\""}
+_MAX_TRIMMED_LENGTH = 1000
+_COUNT_ITEMS = re.compile(
+    r"tr(-s)?,(n|)\|wc-[lw]|awk-F,\{printNF\}|seds/,//g\|wc-w|grep-o\[0-9\]\+\|wc-l"
+)
+"""Pipelines that count the items of a comma-separated list, without quotes and spaces."""
 
 ShellVariables = dict[str, str | list[str]]
-
-_MAX_EXPRESSION_LENGTH = 400
-_MAX_ARITHMETIC_VALUE = 2**63
-_MAX_EXPRESSION_DEPTH = 40
-_BINARY_OPERATORS: Mapping[type[ast.operator], Callable[[int, int], int]] = {
-    ast.Add: operator.add,
-    ast.Sub: operator.sub,
-    ast.Mult: operator.mul,
-    # Bash rounds quotients towards zero, and Python rounds them down.
-    ast.FloorDiv: lambda a, b: a // b if (a < 0) == (b < 0) else -(-a // b),
-    ast.Mod: lambda a, b: a % abs(b) if a >= 0 else -(-a % abs(b)),
-}
-_COMPARISON_OPERATORS: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
-    ast.Eq: operator.eq,
-    ast.NotEq: operator.ne,
-    ast.Lt: operator.lt,
-    ast.LtE: operator.le,
-    ast.Gt: operator.gt,
-    ast.GtE: operator.ge,
-}
-
-
-def evaluate_arithmetic(text: str, lookup: Callable[[str], str]) -> int | None:
-    """Evaluate a shell arithmetic expression; return None if part of it is unknown.
-
-    >>> evaluate_arithmetic("8 * nodes / 3", {"nodes": "4"}.get)
-    10
-    """
-    if len(text) > _MAX_EXPRESSION_LENGTH:
-        return None
-    # Shell division is integer division. The text is only parsed, never executed.
-    python_source = re.sub(r"(?<!/)/(?!/)", "//", text.strip())
-    python_source = python_source.replace("&&", " and ").replace("||", " or ").replace("$", "")
-    try:
-        return _evaluate_node(ast.parse(python_source, mode="eval").body, lookup, 0)
-    except (SyntaxError, ValueError, ArithmeticError, RecursionError, MemoryError):
-        return None
-
-
-def _evaluate_node(node: ast.AST, lookup: Callable[[str], str], depth: int) -> int:
-    """Evaluate one AST node of a shell arithmetic expression.
-
-    Raises:
-        ValueError: If the node is unknown or is not arithmetic.
-    """
-    if depth > _MAX_EXPRESSION_DEPTH:
-        raise ValueError("is nested too deeply")
-
-    def evaluate(child: Any) -> int:
-        return _evaluate_node(child, lookup, depth + 1)
-
-    match node:
-        case ast.Constant(value=bool() | int() as value):
-            result = int(value)
-        case ast.Name(id=name):
-            result = int(lookup(name) or 0)
-        case ast.UnaryOp(op=ast.USub(), operand=operand):
-            result = -evaluate(operand)
-        case ast.BinOp(left=left, op=op, right=right) if type(op) in _BINARY_OPERATORS:
-            result = _BINARY_OPERATORS[type(op)](evaluate(left), evaluate(right))
-        case ast.Compare(left=left, ops=[op], comparators=[right]) if (
-            type(op) in _COMPARISON_OPERATORS
-        ):
-            result = int(_COMPARISON_OPERATORS[type(op)](evaluate(left), evaluate(right)))
-        case ast.BoolOp(op=op, values=values):
-            combine = all if isinstance(op, ast.And) else any
-            result = int(combine(map(evaluate, values)))
-        case _:
-            raise ValueError("is not a supported arithmetic expression")
-    if abs(result) >= _MAX_ARITHMETIC_VALUE:
-        raise ValueError("is too large")
-    return result
 
 
 class ShellLimitError(ValueError):
@@ -181,7 +115,23 @@ def expand_text(raw_word: str, variables: ShellVariables, depth: int = 0) -> str
 
 def expand_here_document(text: str, variables: ShellVariables) -> str:
     """Expand the variables in a here document."""
-    return expand_text('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"', variables)
+    # Quotes are ordinary characters here, so a backslash before one stays.
+    escaped = re.sub(r'\\.|"', lambda match: _ESCAPED_QUOTES.get(match[0], match[0]), text)
+    return expand_text(f'"{escaped}"', variables)
+
+
+def expand_arithmetic(raw: str, variables: ShellVariables, depth: int = 0) -> int | None:
+    """Expand and evaluate an arithmetic expression, and apply its assignments."""
+
+    def assign(name: str, value: int | None) -> None:
+        variables[name] = unknown_marker(f"$(({raw}))") if value is None else str(value)
+
+    def lookup(name: str) -> str:
+        # A variable that the script does not set comes from its environment.
+        return _variable_text(variables, name, default="?")
+
+    text = expand_text('"' + raw.replace('"', "") + '"', variables, depth + 1)
+    return evaluate_arithmetic(_UNKNOWN.sub("_unknown", text), lookup, assign)
 
 
 def _iter_word_parts(raw_word: str, variables: ShellVariables, depth: int) -> Iterator[_WordPart]:
@@ -245,13 +195,7 @@ def _name_end(text: str, position: int) -> int:
 def _expand_substitution(source: str, variables: ShellVariables, depth: int) -> list[str]:
     """Expand `$NAME`, `${NAME…}`, `$(…)`, `$((…))` or a command in backquotes."""
     if source.startswith("$(("):
-        expression = expand_text('"' + source[3:-2] + '"', variables, depth + 1)
-        if is_unknown(expression):
-            return [unknown_marker(source)]
-        # A variable that the script does not set comes from its environment.
-        result = evaluate_arithmetic(
-            expression, lambda name: _variable_text(variables, name, default="?")
-        )
+        result = expand_arithmetic(source[3:-2], variables, depth)
         return [unknown_marker(source) if result is None else str(result)]
     if source.startswith(("$(", "`")):
         command = source[2:-1] if source[0] == "$" else source[1:-1]
@@ -267,19 +211,28 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
     # Files are searched for relative to the script, so "." stands for any of its folders.
     if _DIRECTORY_COMMAND.fullmatch(command):
         return "."
-    words = [token.text for token in tokenize(command)]
-    # The two forms are `echo WORD` and `echo EXPRESSION | bc`.
-    if words[:1] == ["echo"] and words[2:] in ([], ["|", "bc"]) and words[1:]:
-        text = expand_text(words[1], variables, depth + 1)
-        if not words[2:]:
-            return text
-        result = None if is_unknown(text) else evaluate_arithmetic(text, lambda _: "?")
-        return unknown_marker(source) if result is None else str(result)
-    if words[:1] == ["expr"]:
-        text = " ".join(expand_text(word, variables, depth + 1) for word in words[1:])
-        result = None if is_unknown(text) else evaluate_arithmetic(text, lambda _: "")
-        return unknown_marker(source) if result is None else str(result)
-    return unknown_marker(source)
+    tokens = tokenize(command.strip())
+    words = [token.text for token in tokens if token.text != "\n"]
+    output: object = None
+    match words:
+        case ["cat", text] if tokens[1].kind.endswith("document"):
+            is_literal = tokens[1].kind == "quoted document"
+            output = text if is_literal else expand_here_document(text, variables)
+        case ["echo", word]:
+            output = expand_text(word, variables, depth + 1)
+        case ["basename", word]:
+            output = expand_text(word, variables, depth + 1).rstrip("/").rpartition("/")[2]
+        case ["echo", word, "|", "bc"]:
+            output = evaluate_arithmetic(expand_text(word, variables, depth + 1), lambda _: "?")
+        case ["echo", word, "|", *rest] if _COUNT_ITEMS.fullmatch(
+            re.sub(r"""['"\\ ]""", "", "".join(rest))
+        ):
+            text = expand_text(word, variables, depth + 1)
+            output = None if is_unknown(text) else len(text.replace(",", " ").split())
+        case ["expr", *operands]:
+            text = " ".join(expand_text(word, variables, depth + 1) for word in operands)
+            output = evaluate_arithmetic(text, lambda _: "?")
+    return unknown_marker(source) if output is None else str(output)
 
 
 def _expand_parameter(
@@ -292,13 +245,26 @@ def _expand_parameter(
     name, modifier = match["name"], match["rest"]
     value = variables.get("@" if name in {"#", "*"} else name)
     if match["count"] or name == "#":
+        if name != "#" and (value is None or is_unknown("".join(value))):
+            return [unknown_marker(source)]
         return [str(len(value) if isinstance(value, list) else len(value or ""))]
     if name in {"@", "*"}:
-        return value if isinstance(value, list) else []
+        first = re.fullmatch(r":(\d{1,4})", modifier)
+        return value[max(0, int(first[1]) - 1) if first else 0 :] if isinstance(value, list) else []
     values = value if isinstance(value, list) else [value] if value else []
     if match["index"] not in {None, "@", "*"} and isinstance(value, list):
-        index = match["index"]
-        values = value[int(index) : int(index) + 1] if index.isdecimal() else []
+        index = expand_arithmetic(match["index"], variables, depth)
+        if index is None:
+            return [unknown_marker(source)]
+        values = value[index:][:1]
+    return _apply_modifier(match, values, variables, depth, source)
+
+
+def _apply_modifier(
+    parameter: re.Match[str], values: list[str], variables: ShellVariables, depth: int, source: str
+) -> list[str]:
+    """Apply what follows the name in `${NAME:-default}` or `${NAME%.*}` to its values."""
+    name, modifier = parameter["name"], parameter["rest"]
     operation = modifier.lstrip(":")
     # A program's output is unknown but not empty, so no default replaces it.
     is_set = bool(values) and (
@@ -311,11 +277,31 @@ def _expand_parameter(
         return values
     if operation[:1] == "+":
         return [expand_text(operation[1:], variables, depth + 1)] if is_set else []
-    if value is None:
+    if name not in variables:
         return [unknown_marker(source)]
+    if not modifier or operation[:1] == "?":
+        return values
+    edited = [_edit_text(element, modifier, variables, depth) for element in values]
+    return [unknown_marker(source) if text is None else text for text in edited]
+
+
+def _edit_text(text: str, modifier: str, variables: ShellVariables, depth: int) -> str | None:
+    """Apply a modifier such as the `##*/` of `${NAME##*/}`; return None if it is unsupported."""
     if modifier in {",,", "^^"}:
-        return [element.lower() if modifier == ",," else element.upper() for element in values]
-    return [unknown_marker(source)] if modifier and operation[:1] != "?" else values
+        return text.lower() if modifier == ",," else text.upper()
+    if is_unknown(text) or len(text) > _MAX_TRIMMED_LENGTH:
+        return None
+    if match := re.fullmatch(r"(/{1,2})([^/*?[#%]+)(?:/(.*))?", modifier):
+        old, new = (expand_text(part or "", variables, depth + 1) for part in match.groups()[1:])
+        return text.replace(old, new[:_MAX_TRIMMED_LENGTH], -1 if match[1] == "//" else 1)
+    if match := re.fullmatch(r"(##?|%%?)(.*)", modifier):
+        pattern = expand_text(match[2], variables, depth + 1)
+        splits = [(text[:end], text[end:]) for end in range(len(text) + 1)]
+        if match[1][0] == "%":
+            splits = [(suffix, prefix) for prefix, suffix in reversed(splits)]
+        kept = [rest for removed, rest in splits if fnmatchcase(removed, pattern)] or [text]
+        return kept[0] if len(match[1]) == 1 else kept[-1]
+    return None
 
 
 def _variable_text(variables: Mapping[str, str | list[str]], name: str, default: str) -> str:

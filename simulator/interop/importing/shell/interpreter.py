@@ -9,26 +9,36 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from posixpath import normpath
 from typing import NamedTuple
 
+from rehearsal.simulator.interop.importing.shell.builtins import (
+    ASSIGNMENT,
+    BUILTINS,
+    apply_builtin,
+    expand_assignment,
+    expand_words,
+    set_arguments,
+)
+from rehearsal.simulator.interop.importing.shell.conditions import evaluate_test
 from rehearsal.simulator.interop.importing.shell.expansion import (
     ShellLimitError,
     ShellVariables,
     display_text,
-    evaluate_arithmetic,
-    expand_fields,
+    expand_arithmetic,
     expand_here_document,
     expand_text,
     is_unknown,
-    positional_variables,
-    strip_unknown,
 )
+from rehearsal.simulator.interop.importing.shell.scope import ShellScope
 from rehearsal.simulator.interop.importing.shell.tokenizer import ShellToken, tokenize
 
-_ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)(\+?)=(.*)", re.DOTALL)
 _COMMAND_TERMINATORS = {"\n", ";", "&", "&&", "||", "|", ";;", ";&", ";;&", ")", "("}
-_REDIRECTIONS = {"<", ">", ">>", "&>", "&>>", ">&", "<&", ">|", "<<<"}
-_DECLARATIONS = {"export", "declare", "local", "readonly", "typeset", "set"}
+_STDOUT_REDIRECTIONS = {">", ">>", ">|", "1>", "1>>", "&>", "&>>"}
+_COMMAND_WRAPPERS = {"env", "nohup", "time", "exec", "setsid"}
+_IN_PLACE_EDITORS = {"sed", "yq", "perl"}
+_SCRIPT_SUFFIXES = (".sh", ".sbatch", ".slurm", ".bash")
+_PASSED_VARIABLE = re.compile(r"(?:^|^--export=|^--env=|,)([A-Z][A-Z0-9_]*)=([^=\s]*?)(?=,[A-Z]|$)")
 _SETS_NUMBER_OR_OPTION = re.compile(r"\w+\+?=(?:[\"']?\d+[\"']?$|.*--\w)", re.DOTALL)
 _COMPARISONS = {"=", "==", "!=", "-eq", "-ne", "-lt", "-le", "-gt", "-ge"}
 _SHELLS = {"sbatch", "bash", "sh", "srun", "salloc"}
@@ -37,63 +47,21 @@ _ENVIRONMENT_SETUP_FILES = re.compile(r"activate|conda|rc$|profile|set_env|lmod|
 _MAX_COMMANDS = 20_000
 _MAX_DEPTH = 8
 
-_INTEGER_COMPARISONS: Mapping[str, Callable[[int, int], bool]] = {
-    "-eq": lambda a, b: a == b,
-    "-ne": lambda a, b: a != b,
-    "-lt": lambda a, b: a < b,
-    "-le": lambda a, b: a <= b,
-    "-gt": lambda a, b: a > b,
-    "-ge": lambda a, b: a >= b,
-}
-_BRACKETS = {"[", "[[", "]", "]]", "test"}
 
+class CommandContext(NamedTuple):
+    """What a command sees when it starts.
 
-def evaluate_test(raw_words: Sequence[str], variables: ShellVariables) -> bool:
-    """Evaluate a shell condition (`[ … ]`, `[[ … ]]`, `test`) from its unexpanded words.
-
-    Unknown values count as empty and no file exists, so a script takes its default branches.
+    Fields:
+        exported: The names of the variables that are in its environment.
+        written_files: The text of each file that the script has written by then; None if it comes
+            from another program.
+        is_wrapper: Whether the command only starts shell code, whose commands follow it.
     """
-    if raw_words[0].startswith("(("):
-        text = expand_text('"' + raw_words[0][2:-2] + '"', variables)
-        value = evaluate_arithmetic(strip_unknown(text), lambda name: str(variables.get(name, "")))
-        return bool(value)
-    words = [word for word in raw_words if word not in _BRACKETS]
-    clauses: list[list[str]] = [[]]
-    operators = []
-    for word in words:
-        if word in {"&&", "||", "-a", "-o"}:
-            operators.append(word)
-            clauses.append([])
-        elif word not in {"(", ")"}:
-            clauses[-1].append(word)
-    result = _evaluate_clause(clauses[0], variables)
-    for operator, clause in zip(operators, clauses[1:], strict=True):
-        clause_result = _evaluate_clause(clause, variables)
-        is_and = operator in {"&&", "-a"}
-        result = (result and clause_result) if is_and else (result or clause_result)
-    return result
 
-
-def _evaluate_clause(raw_words: Sequence[str], variables: ShellVariables) -> bool:
-    if raw_words[:1] == ["!"]:
-        return not _evaluate_clause(raw_words[1:], variables)
-    words = [strip_unknown(expand_text(word, variables)) for word in raw_words]
-    match words:
-        case ["-z", value]:
-            return not value
-        case ["-n", value] | [value]:
-            return bool(value)
-        case [left, "=" | "==", right]:
-            return fnmatchcase(left, right)
-        case [left, "!=", right]:
-            return not fnmatchcase(left, right)
-        case [left, operator, right] if operator in _INTEGER_COMPARISONS:
-            return _INTEGER_COMPARISONS[operator](_to_int(left), _to_int(right))
-    return False
-
-
-def _to_int(text: str) -> int:
-    return int(text) if text.strip().lstrip("-").isdecimal() else 0
+    variables: ShellVariables
+    exported: frozenset[str]
+    written_files: Mapping[str, str | None]
+    is_wrapper: bool = False
 
 
 class ScriptTrace(NamedTuple):
@@ -101,12 +69,13 @@ class ScriptTrace(NamedTuple):
 
     Fields:
         commands: The expanded words of each command, in order.
+        contexts: The context of each command.
         variables: The values at the end of the script.
         warnings: (script text, assumption) pairs for parts that could not be evaluated.
     """
 
     commands: list[list[str]]
-    here_documents: list[str]
+    contexts: list[CommandContext]
     variables: ShellVariables
     warnings: list[tuple[str, str]]
 
@@ -116,7 +85,7 @@ def interpret_script(
     variables: ShellVariables | None = None,
     read_script_text: Callable[[str], str | None] = lambda _: None,
 ) -> ScriptTrace:
-    """Return the commands, here documents and variables of a script.
+    """Return the commands and variables of a script.
 
     Args:
         variables: The initial variables.
@@ -126,36 +95,47 @@ def interpret_script(
         ShellLimitError: If the script or one of its values exceeds the size limits.
     """
     trace = ScriptTrace([], [], dict(variables or {}), [])
-    interpreter = _ShellInterpreter(list(tokenize(text)), trace, read_script_text, {}, 0)
-    interpreter.parse_block(set(), execute=True)
+    scope = ShellScope(trace.variables, set(trace.variables))
+    _ShellInterpreter(tokenize(text), _Shell(trace, scope, read_script_text, {}, {}), 0).run()
     return trace
+
+
+class _Shell(NamedTuple):
+    """The state that a script shares with the functions and scripts that it calls."""
+
+    trace: ScriptTrace
+    scope: ShellScope
+    read_script_text: Callable[[str], str | None]
+    functions: dict[str, Sequence[ShellToken]]
+    written_files: dict[str, str | None]
 
 
 class _ShellInterpreter:
     """Walks a shell script's tokens and records its commands; nothing is really run."""
 
-    def __init__(
-        self,
-        script: Sequence[ShellToken],
-        trace: ScriptTrace,
-        read_script_text: Callable[[str], str | None],
-        functions: dict[str, Sequence[ShellToken]],
-        depth: int,
-    ) -> None:
-        self.script, self.trace, self.read_script_text = script, trace, read_script_text
-        self.functions, self.depth = functions, depth
+    def __init__(self, script: Sequence[ShellToken], shell: _Shell, depth: int) -> None:
+        self.script, self.shell, self.depth = script, shell, depth
+        self.trace, self.scope = shell.trace, shell.scope
         self.position = 0
         self.unknown_operand = ""  # an unknown value that the latest condition compared
+        self.piped_text: str | None = None  # what the previous command wrote into a pipe
+
+    def run(self) -> None:
+        """Interpret the script up to its end, or up to an unconditional `exit` or `return`."""
+        # Those under a condition mostly check arguments and files, which are not known.
+        self.parse_block({"exit", "return"}, execute=True)
 
     def parse_block(self, terminators: set[str], *, execute: bool) -> tuple[str, bool]:
         """Interpret statements up to a terminator; return it and whether the last one succeeded."""
         succeeded, execute_next = True, execute
         while self.position < len(self.script):
             token = self.script[self.position]
-            if token.kind in {"word", "operator"} and token.text in terminators:
+            is_conditional = self.position and self.script[self.position - 1].text in {"&&", "||"}
+            is_terminator = token.kind in {"word", "operator"} and token.text in terminators
+            if is_terminator and not (is_conditional and token.kind == "word"):
                 self.position += 1
                 return token.text, succeeded
-            if token.kind == "operator":
+            if token.kind == "operator" and token.text in _COMMAND_TERMINATORS - {"("}:
                 self.position += 1
                 runs_after = {"&&": succeeded, "||": not succeeded}
                 execute_next = execute and runs_after.get(token.text, True)
@@ -184,6 +164,9 @@ class _ShellInterpreter:
             self._parse_for(execute=execute)
         elif word == "{":
             self.parse_block({"}"}, execute=execute)
+        elif token == ("operator", "("):
+            with self.scope.enter_subshell():
+                return self.parse_block({")"}, execute=execute)[1]
         elif word == "function" or self._at_function_definition():
             self._parse_function(word)
         else:
@@ -222,9 +205,11 @@ class _ShellInterpreter:
         """Run a `for` loop once, with its first value."""
         header = self._words_until({"do"})
         name, values = header[0] if header else "", header[2:] if execute else []
-        loop_values = [field for value in values for field in self._expand_fields(value)]
+        loop_values = expand_words(values, self.trace.variables)
         if loop_values:
             self.trace.variables[name] = loop_values[0]
+        elif execute and name.startswith("(("):
+            expand_arithmetic(name[2:].partition(";")[0], self.trace.variables)
         first_command = len(self.trace.commands)
         self.parse_block({"done"}, execute=execute and (bool(loop_values) or name.startswith("((")))
         if len(loop_values) > 1 and any(
@@ -281,156 +266,173 @@ class _ShellInterpreter:
         self._words_until({"{"})
         start = self.position
         self.parse_block({"}"}, execute=False)
-        self.functions[name] = self.script[start : self.position - 1]
+        self.shell.functions[name] = self.script[start : self.position - 1]
 
     def _parse_command(self, *, execute: bool) -> bool:
         """Parse one command; return whether it succeeds, as far as that is known."""
         raw_words: list[str] = []
+        stdin, self.piped_text = self.piped_text, None
+        redirection = ("", "")  # the operator and file of the standard output
         while self.position < len(self.script):
             token = self.script[self.position]
             # Inside `[[ ]]`, `&&`, `<` and parentheses belong to the condition.
             is_test = raw_words[:1] == ["[["] and raw_words[-1] != "]]"
-            if token.kind == "operator" and token.text in _COMMAND_TERMINATORS and not is_test:
+            is_operator = token.kind == "operator" and not is_test
+            if is_operator and token.text in _COMMAND_TERMINATORS:
                 break
             self.position += 1
             if token.kind.endswith("document"):
-                if execute:
-                    is_literal = token.kind.startswith("quoted")
-                    variables = self.trace.variables
-                    text = token.text if is_literal else expand_here_document(token.text, variables)
-                    self.trace.here_documents.append(text)
-                    if raw_words and raw_words[0] in _SHELLS:
-                        self._interpret_nested(list(tokenize(text)))
-            elif token.text in _REDIRECTIONS and not is_test:
-                self.position += 1  # skip the file name
-                # Drop the file descriptor of a redirection such as `2>`.
-                if raw_words and raw_words[-1].isdecimal():
-                    raw_words.pop()
-            elif token.text != "\n":
+                stdin = self._read_here_document(token) if execute else None
+            elif is_operator and self._peek() != "(":
+                target = self._expand_text(self._peek()) if execute else ""
+                self.position += 1
+                if token.text in _STDOUT_REDIRECTIONS:
+                    redirection = (token.text, target)
+                elif token.text == "<<<":
+                    stdin = target
+            elif token.text != "\n" and not is_operator:
                 raw_words.append(token.text)
-        if not raw_words and self.position < len(self.script) and self._peek() in {"(", ")"}:
-            self.position += 1
-        return self._execute(raw_words) if execute and raw_words else True
+        if not (execute and raw_words):
+            return True
+        num_commands = len(self.trace.commands)
+        succeeded = self._execute(raw_words, stdin)
+        if len(self.trace.commands) > num_commands:
+            self._write_output(self.trace.commands[num_commands], stdin, *redirection)
+        return succeeded
 
-    def _execute(self, raw_words: list[str]) -> bool:
+    def _read_here_document(self, token: ShellToken) -> str:
+        is_literal = token.kind == "quoted document"
+        return token.text if is_literal else expand_here_document(token.text, self.trace.variables)
+
+    def _write_output(self, words: list[str], stdin: str | None, mode: str, target: str) -> None:
+        """Record the text that a command writes to a file or a pipe."""
+        program, *arguments = words or [""]
+        operands = [word for word in arguments if not re.fullmatch(r"-[a-zA-Z]{1,2}", word)]
+        files, text = self.shell.written_files, None
+        if program == "echo":
+            text = " ".join(operands).replace("\\n", "\n" if "-e" in arguments else "\\n")
+        elif program == "printf" and len(operands) == 1 and "%" not in operands[0]:
+            text = operands[0].replace("\\n", "\n")
+        elif program == "tee" or (program == "cat" and not operands):
+            text = stdin
+        if self._peek() == "|":
+            self.piped_text = text
+        if operands and program == "tee":
+            mode, target = ">>" if "-a" in arguments else ">", operands[0]
+        elif operands and program in _IN_PLACE_EDITORS and {"-i", "-pi"} & set(arguments):
+            mode, target = ">", operands[-1]
+        if target:
+            earlier = files.get(normpath(target)) if mode.endswith(">>") else ""
+            files[normpath(target)] = None if None in (text, earlier) else f"{earlier}{text}\n"
+
+    def _execute(self, raw_words: list[str], stdin: str | None) -> bool:
         is_negated = raw_words[0] == "!"
-        # A boolean as a slice start drops a leading `!` or `env`.
         raw_words = raw_words[is_negated:]
-        raw_words = raw_words[raw_words[:1] == ["env"] :]
-        while raw_words and (assignment := _ASSIGNMENT.fullmatch(raw_words[0])):
-            self._assign(assignment[1], assignment[3], is_append=bool(assignment[2]))
+        assignments = []
+        while raw_words and (
+            (assignment := ASSIGNMENT.fullmatch(raw_words[0])) or raw_words[0] in _COMMAND_WRAPPERS
+        ):
+            assignments += [assignment] if assignment else []
             raw_words = raw_words[1:]
         if not raw_words:
+            self._assign(assignments)
             return True
         if raw_words[0] in {"[", "[[", "test"} or raw_words[0].startswith("(("):
-            if _COMPARISONS & set(raw_words):
-                unknown_words = filter(is_unknown, map(self._expand_text, raw_words))
-                self.unknown_operand = display_text(next(unknown_words, self.unknown_operand))
-            return evaluate_test(raw_words, self.trace.variables) != is_negated
-        if self._apply_builtin(raw_words):
-            return True
-        words = [field for word in raw_words for field in self._expand_fields(word)]
-        self._record_command(words)
+            return self._test(raw_words) != is_negated
+        with self.scope.enter_subshell():
+            environment = self._assign(assignments)
+        # The words are expanded before the command's own variables are set.
+        is_builtin = raw_words[0] in BUILTINS
+        words = [] if is_builtin else expand_words(raw_words, self.trace.variables)
+        with self.scope.enter_command(environment):
+            if is_builtin:
+                apply_builtin(raw_words, self.scope, stdin)
+            else:
+                self._record_command(words, stdin)
         # No command is run, so every one except `false` is assumed to succeed.
         return (words[:1] == ["false"]) == is_negated
 
-    def _record_command(self, words: list[str]) -> None:
+    def _assign(self, assignments: Sequence[re.Match[str]]) -> ShellVariables:
+        """Apply assignments from left to right, and return the new values."""
+        values = {}
+        for assignment in assignments:
+            name = assignment["name"]
+            values[name] = expand_assignment(assignment, self.trace.variables)
+            self.scope.assign(name, values[name])
+        return values
+
+    def _test(self, raw_words: list[str]) -> bool:
+        if _COMPARISONS & set(raw_words):
+            unknown_words = filter(is_unknown, map(self._expand_text, raw_words))
+            self.unknown_operand = display_text(next(unknown_words, self.unknown_operand))
+        elif raw_words[0].startswith("(("):
+            # A copy keeps the assignments from being applied twice.
+            value = expand_arithmetic(raw_words[0][2:-2], dict(self.trace.variables))
+            self.unknown_operand = raw_words[0] if value is None else self.unknown_operand
+        return evaluate_test(raw_words, self.trace.variables)
+
+    def _record_command(self, words: list[str], stdin: str | None) -> None:
         commands = self.trace.commands
         if commands and words and words[0].startswith("--"):
             reason = "starts a line after a broken `\\`; read as part of the command"
             self.trace.warnings.append((display_text(words[0]), reason))
             commands[-1] = [word for word in commands[-1] if word.strip()] + words
             return
-        commands.append(words)
-        if words:
-            self._follow_call(words)
+        # Wrappers such as mpirun, srun and docker pass variables on as `NAME=VALUE` words.
+        passed = dict(pair for word in words for pair in _PASSED_VARIABLE.findall(word))
+        scope, files = self.scope, self.shell.written_files
+        with scope.enter_command(passed):
+            index = len(commands)
+            commands.append(words)
+            context = CommandContext(dict(scope.variables), frozenset(scope.exported), dict(files))
+            self.trace.contexts.append(context)
+            # The limit ends recursive functions and scripts that source each other.
+            if words and self.depth < _MAX_DEPTH:
+                self._follow_call(words, stdin)
+            if len(commands) > index + 1:
+                self.trace.contexts[index] = context._replace(is_wrapper=True)
 
-    def _apply_builtin(self, raw_words: list[str]) -> bool:
-        """Apply a variable-setting builtin such as `export`; return whether the command is one."""
-        if raw_words[0] == "shift":
-            count = self._expand_text(raw_words[1]) if len(raw_words) > 1 else "1"
-            for _ in range(min(int(count), 9) if count.isdecimal() else 1):
-                self._set_arguments(list(self.trace.variables.get("@", []))[1:])
-        elif raw_words[0] == "let":
-            for word in map(self._expand_text, raw_words[1:]):
-                name, _, expression = word.partition("=")
-                self._assign(name.strip(), f"$(({expression}))", is_append=False)
-        elif raw_words[0] in _DECLARATIONS:
-            for assignment in filter(None, map(_ASSIGNMENT.fullmatch, raw_words[1:])):
-                self._assign(assignment[1], assignment[3], is_append=bool(assignment[2]))
-        else:
-            return False
-        return True
-
-    def _set_arguments(self, words: Sequence[str]) -> list[str]:
-        """Replace the positional arguments and return the previous ones."""
-        variables = self.trace.variables
-        previous = list(variables.get("@", []))
-        for index in range(1, len(previous) + 1):
-            variables.pop(str(index), None)
-        variables.update(positional_variables(words))
-        return previous
-
-    def _follow_call(self, words: list[str]) -> None:
+    def _follow_call(self, words: list[str], stdin: str | None) -> None:
         """Interpret the function, file or string that a command runs as shell code."""
         program = words[0].rpartition("/")[2]
-        # This ends recursive functions and scripts that source each other.
-        if self.depth >= _MAX_DEPTH:
-            return
-        if program in self.functions:
-            saved_arguments = self._set_arguments(words[1:])
-            self._interpret_nested(self.functions[program])
-            self._set_arguments(saved_arguments)
+        if program in self.shell.functions:
+            saved_arguments = set_arguments(self.trace.variables, words[1:])
+            with self.scope.enter_function():
+                self._interpret_nested(self.shell.functions[program])
+            set_arguments(self.trace.variables, saved_arguments)
         elif program in {"source", "."} and len(words) > 1:
-            text = self.read_script_text(words[1])
+            text = self._read_script(words[1])
             if text is None and not _ENVIRONMENT_SETUP_FILES.search(words[1]):
                 reason = "this sourced file was not found; pass it with --with FILE"
                 self.trace.warnings.append((display_text(words[1]), reason))
-            self._interpret_nested(list(tokenize(text or "")))
+            self._interpret_nested(tokenize(text or ""))
         elif program == "eval":
-            self._interpret_nested(list(tokenize(" ".join(words[1:]))))
+            self._interpret_nested(tokenize(" ".join(words[1:])))
         elif "-c" in words and {"bash", "sh"} & {word.rpartition("/")[2] for word in words}:
             shell_index = next(i for i, word in enumerate(words) if word.endswith("sh"))
             if "-c" in words[shell_index:]:  # srun has a -c of its own
                 shell_arguments = words[words.index("-c", shell_index) + 1 :]
-                self._interpret_nested(list(tokenize("".join(shell_arguments[:1]))))
-        elif program in _SHELLS or program.endswith(".sh"):
-            self._follow_script(words)
+                self._interpret_process("".join(shell_arguments[:1]), shell_arguments[2:])
+        elif program in _SHELLS or program.endswith(_SCRIPT_SUFFIXES):
+            index = next(
+                (i for i, word in enumerate(words) if word.endswith(_SCRIPT_SUFFIXES)), None
+            )
+            if index is None:
+                self._interpret_process(stdin or "", [])
+            else:
+                self._interpret_process(self._read_script(words[index]) or "", words[index + 1 :])
 
-    def _follow_script(self, words: list[str]) -> None:
-        """Interpret another script that a command starts, if it can be read."""
-        script_index = next((i for i, word in enumerate(words) if word.endswith(".sh")), None)
-        if script_index is not None and (text := self.read_script_text(words[script_index])):
-            saved_arguments = self._set_arguments(words[script_index + 1 :])
-            self._interpret_nested(list(tokenize(text)))
-            self._set_arguments(saved_arguments)
+    def _read_script(self, name: str) -> str | None:
+        return self.shell.written_files.get(normpath(name)) or self.shell.read_script_text(name)
+
+    def _interpret_process(self, text: str, arguments: Sequence[str]) -> None:
+        """Interpret a script that another shell runs."""
+        with self.scope.enter_subshell(is_new_process=True):
+            set_arguments(self.trace.variables, arguments)
+            self._interpret_nested(tokenize(text))
 
     def _interpret_nested(self, script: Sequence[ShellToken]) -> None:
-        interpreter = _ShellInterpreter(
-            script, self.trace, self.read_script_text, self.functions, self.depth + 1
-        )
-        interpreter.parse_block(set(), execute=True)
-
-    def _assign(self, name: str, raw: str, *, is_append: bool) -> None:
-        variables = self.trace.variables
-        old_value = variables.get(name)
-        if raw.startswith("("):
-            array_tokens = tokenize(raw[1:-1])
-            words = [token.text for token in array_tokens if token.kind == "word"]
-            values = [field for word in words for field in self._expand_fields(word)]
-            old_elements = (
-                old_value if isinstance(old_value, list) else [old_value] if old_value else []
-            )
-            variables[name] = [*old_elements, *values] if is_append else values
-            return
-        value = self._expand_text(raw)
-        if is_append and isinstance(old_value, list):
-            variables[name] = [*old_value, value]
-        else:
-            variables[name] = f"{old_value or ''}{value}" if is_append else value
-
-    def _expand_fields(self, raw: str) -> list[str]:
-        return expand_fields(raw, self.trace.variables)
+        _ShellInterpreter(script, self.shell, self.depth + 1).run()
 
     def _expand_text(self, raw: str) -> str:
         return expand_text(raw, self.trace.variables)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-_OPERATORS = re.compile(r"&&|\|\||;;&|;;|;&|<<<|&>>|&>|>>|>&|<&|>\||[;&|<>()\n]")
+_OPERATORS = re.compile(r"&&|\|\||;;&|;;|;&|<<<|&>>|&>|\d?(?:>>|>&|<&|>\||[<>])|[;&|()\n]")
 _HERE_DOCUMENT = re.compile(r"<<(-?)[ \t]*(\\?)(['\"]?)([\w.-]+)\3")
 _CLOSING_BRACKET = {"(": ")", "{": "}"}
 
@@ -14,18 +13,20 @@ _CLOSING_BRACKET = {"(": ")", "{": "}"}
 class ShellToken(NamedTuple):
     """A word, operator or here document of a script.
 
-    A newline counts as an operator. A here document is expanded unless its delimiter was quoted.
+    A newline counts as an operator, and a redirection includes its file descriptor.
+    A here document is expanded unless its delimiter was quoted.
     """
 
     kind: Literal["word", "operator", "document", "quoted document"]
     text: str
 
 
-def tokenize(text: str) -> Iterator[ShellToken]:
-    """Yield the words, operators and here documents of a shell script, skipping comments."""
+def tokenize(text: str) -> list[ShellToken]:
+    """Return the words, operators and here documents of a shell script, skipping comments."""
     text = text.replace("\r\n", "\n")
     position, length = 0, len(text)
-    pending_documents: list[tuple[str, bool]] = []
+    tokens: list[ShellToken] = []
+    pending_documents: list[tuple[int, str]] = []  # the index of each token, and its delimiter
     while position < length:
         char = text[position]
         if char in " \t":
@@ -35,25 +36,28 @@ def tokenize(text: str) -> Iterator[ShellToken]:
         elif char == "#":
             position = _line_end(text, position)
         elif here_match := _HERE_DOCUMENT.match(text, position):
-            pending_documents.append((here_match[4], bool(here_match[2] or here_match[3])))
+            pending_documents.append((len(tokens), here_match[4]))
+            is_quoted = here_match[2] or here_match[3]
+            tokens.append(ShellToken("quoted document" if is_quoted else "document", ""))
             position = here_match.end()
         elif text.startswith("((", position):
-            end = _bracket_end(text, position + 1)
-            yield ShellToken("word", text[position:end])
+            end = _bracket_end(text, position)
+            tokens.append(ShellToken("word", text[position:end]))
             position = end
         elif operator_match := _OPERATORS.match(text, position):
             position = operator_match.end()
             if operator_match[0] == "\n":
                 # The body of a here document starts on the line after its `<<`.
-                for delimiter, is_quoted in pending_documents:
+                for index, delimiter in pending_documents:
                     body, position = _read_here_document(text, position, delimiter)
-                    yield ShellToken("quoted document" if is_quoted else "document", body)
+                    tokens[index] = tokens[index]._replace(text=body)
                 pending_documents.clear()
-            yield ShellToken("operator", operator_match[0])
+            tokens.append(ShellToken("operator", operator_match[0]))
         else:
             end = word_end(text, position)
-            yield ShellToken("word", text[position:end])
+            tokens.append(ShellToken("word", text[position:end]))
             position = end
+    return tokens
 
 
 def word_end(text: str, position: int) -> int:
