@@ -11,6 +11,9 @@ import re
 from collections.abc import Iterator
 
 from rehearsal.models import catalogue
+from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS
+from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS
+from rehearsal.models.transformer_shape import TransformerShape
 
 _TRUSTED_OWNERS = frozenset(
     {
@@ -19,8 +22,19 @@ _TRUSTED_OWNERS = frozenset(
         *("codellama", "microsoft", "nousresearch", "unsloth"),
     }
 )
+_OWNER_BY_LEGACY_ID = {
+    r"bert-(base|large)-[\w-]+": "google-bert",
+    r"distil(bert-base-[\w-]+|gpt2|roberta-base)": "distilbert",
+    r"(xlm-)?roberta-(base|large)(-mnli)?": "FacebookAI",
+    r"t5-(small|base|large|3b|11b)": "google-t5",
+    r"albert-(base|x{0,2}large)-v[12]": "albert",
+    r"camembert-base": "almanach",
+}
+"""The repositories that had no owner until 2024. The Hub still redirects their old ids."""
 _BNB_4_BIT = "-bnb-4bit"
-_FINE_TUNE_SUFFIXES = re.compile(r"-(instruct|chat|it|pt|base|hf|thinking|preview)(?=-|$)")
+_FINE_TUNE_SUFFIXES = re.compile(
+    r"-(instruct|chat|it|pt|(?<!bert-)base|hf|thinking|preview)(?=-|$)"
+)
 _NAME_REWRITE_RULES = (
     (r"^deepseek-r1-distill-llama-(8b|70b)$", r"llama3-\1"),
     (r"^(meta-)?llama-?3(\.[13])?-", "llama3-"),
@@ -67,8 +81,20 @@ _MODEL_SIZE_TOLERANCE = 0.2  # names round the count, or leave out the embedding
 
 
 def is_repository_id(name: str) -> bool:
-    """Return whether a model name has the form `owner/model`."""
-    return "/" in name
+    """Return whether a model name is a repository id: `owner/model`, or an older id without one."""
+    return "/" in add_legacy_owner(name)
+
+
+def add_legacy_owner(name: str) -> str:
+    """Return a repository id with the owner that the Hub's oldest ids leave out.
+
+    >>> add_legacy_owner("t5-small"), add_legacy_owner("llama3-8b")
+    ('google-t5/t5-small', 'llama3-8b')
+    """
+    owners = (
+        owner for pattern, owner in _OWNER_BY_LEGACY_ID.items() if re.fullmatch(pattern, name)
+    )
+    return "/".join([*owners, name])
 
 
 def catalogue_name(repository: str) -> str | None:
@@ -77,12 +103,17 @@ def catalogue_name(repository: str) -> str | None:
     >>> catalogue_name("meta-llama/Llama-3.3-70B-Instruct")
     'llama3-70b'
     """
-    owner, _, name = repository.lower().partition("/")
+    owner, _, name = add_legacy_owner(repository).lower().partition("/")
     if owner not in _TRUSTED_OWNERS:
         return None
     if is_stored_in_4_bits(repository):
         name = name.removesuffix(_BNB_4_BIT)
     return _normalise_name(name)
+
+
+def catalogue_shapes() -> dict[str, TransformerShape]:
+    """Return the catalogue's transformers, to recognize a checkpoint by its dimensions."""
+    return {record.name: record.shape for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHT_MODELS)}
 
 
 def guess_catalogue_name(path: str) -> str | None:

@@ -72,7 +72,10 @@ def test_sbatch_header_sets_nodes_and_gpus_per_node(
     assert_plan_values(
         result, {"cluster.nodes": num_nodes, "cluster.devices_per_node": gpus_per_node}
     )
-    assert len(result.warnings) == 1  # the guessed GPU type
+    # Only the GPU type and the network are guessed.
+    assert all(
+        warning.startswith(("cluster.device ", "cluster.net")) for warning in result.warnings
+    )
 
 
 @pytest.mark.parametrize(
@@ -232,7 +235,7 @@ def test_megatron_log_arguments_import_as_the_expected_plan_values(tmp_path):
             "cluster.nodes": 4,
         },
     )
-    assert len(result.warnings) == 1  # the guessed GPU type
+    assert len(result.warnings) == 3  # the guessed GPU type, link and NIC count
     assert CliRunner().invoke(cli, ["import", str(tmp_path / "job.log")]).exit_code == 0
 
 

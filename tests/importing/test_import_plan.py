@@ -109,7 +109,6 @@ def test_megatron_options_in_bash_arrays_import_as_model_batch_and_parallelism(t
         "feed_forward": 14336,
         "sequence_length": 8192,
         "vocabulary": 128512,
-        "attention": "flash",
     }
     assert plan["batch"] == {"micro": 1, "global": 128}
     assert plan["parallelism"] == {
@@ -188,7 +187,6 @@ def test_import_uses_variables_from_a_sourced_script_in_the_same_folder(tmp_path
     [
         ("--num-layers 32", "--num-layers 99999999999999999999"),
         ("--hidden-dropout 0.0", "--hidden-dropout 0.x"),
-        ("--micro-batch-size 1", "--micro-batch-size 0"),
         ("--hidden-size 4096", "--hidden-size 1e400"),
     ],
 )

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -17,7 +20,14 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     read_nccl_environment,
 )
 from rehearsal.simulator.interop.importing.deepspeed import read_deepspeed
+from rehearsal.simulator.interop.importing.device_names import (
+    drop_unsupported_attention,
+    read_device_name,
+)
 from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
+from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import is_rlhf_library_command
+from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
+from rehearsal.simulator.interop.importing.impossible_counts import check_counts
 from rehearsal.simulator.interop.importing.job_files import (
     CONFIG_SUFFIXES,
     SUPPORTED_FORMATS_HINT,
@@ -35,12 +45,15 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
-from rehearsal.simulator.interop.importing.megatron.log_parser import parse_log
+from rehearsal.simulator.interop.importing.megatron.log_parser import to_options
+from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_swift
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.printed.printed_job import split_printed_gpus
+from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.overrides import parse_override
+from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 
@@ -50,6 +63,7 @@ _PARALLEL_SIZE_KEYS = {
 }
 _MAX_DROPPED_KEYS = 12
 
+_RL_PROGRAM = re.compile(r"verl\.trainer\.main_ppo|openrlhf\.cli\.train_ppo")
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
@@ -107,8 +121,14 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     launch = None
     if script:
         launch = parse_launch_script(script, arguments, files.read_sourced_script, builder)
+        if _RL_PROGRAM.search(" ".join(launch.words)):
+            problem = "starts reinforcement learning with verl or OpenRLHF, which is not imported"
+            raise file_error(script.path, problem, "only their supervised commands are read")
     missing_configs = _add_referenced_configs(launch, files) if launch else []
     builder.source_text = "\n".join(f"{file.path.name}\n{file.text}" for file in files)
+    check_counts(files, launch, builder)
+    read_device_name(files.printed.gpu_name, "the job's output", builder)
+    read_gpu_type(script.text if script else "", builder)
     used_kinds = _dispatch_reader(files, launch, builder)
     if not used_kinds and script:
         if missing_configs:
@@ -119,10 +139,13 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
             " --per_device_train_batch_size"
         )
         raise file_error(script.path, problem, SUPPORTED_FORMATS_HINT)
-    for name in missing_configs:
+    for line, reason in files.printed.warnings:
+        builder.warn(line, reason)
+    drop_unsupported_attention(builder)
+    for name in () if files.printed.has_configuration else missing_configs:
         builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
     for input_file in files:
-        if input_file.kind not in {*used_kinds, "script"}:
+        if input_file.kind not in {*used_kinds, "script", "log", "wandb"}:
             builder.warn(input_file.path.name, "this file is not used with the others")
     if launch:
         read_nccl_environment(launch.environment, builder)
@@ -134,26 +157,27 @@ def _dispatch_reader(
     """Import the job with its training library's reader; return the file kinds it used."""
     options = launch.options if launch else CommandOptions([])
 
-    def launch_size() -> ClusterSize:
-        return infer_launch_size(launch, builder) if launch else ClusterSize()
+    printed = files.printed
 
-    if log := files.get("log"):
-        log_options, world_size = parse_log(log.text)
-        gpus_per_node = builder.get_int("cluster.devices_per_node", launch_size().gpus_per_node)
-        stated_size = ClusterSize.from_gpu_count(world_size, gpus_per_node)
-        read_megatron(log_options, stated_size, files, builder)
-        return "log", "deepspeed"
+    def launch_size() -> ClusterSize:
+        return _infer_size(printed.world_size or printed.dp_size, files, launch, builder)
+
+    if printed.megatron or printed.torchtitan:
+        return _read_pretraining_log(files, launch, builder)
+    if launch and "megatron" in launch.launchers:
+        read_megatron_swift(launch, files, builder)
+        return ("fine-tuning",)
     if launch and options.mentions(*MEGATRON_MARKER_OPTIONS):
-        _add_inline_config(launch, files)
+        _add_written_config(launch, files)
         read_megatron(options, launch_size(), files, builder)
         return ("deepspeed",)
     if (torchtitan_config := files.get("torchtitan")) or options.mentions("model.flavor"):
         content = torchtitan_config.content if torchtitan_config else {}
-        read_torchtitan(content, options, launch_size(), builder)
+        is_saved = bool(torchtitan_config and torchtitan_config.path.suffix == ".json")
+        read_torchtitan(content, options, launch_size(), builder, has_defaults=is_saved)
         return ("torchtitan",)
     kinds: tuple[FileKind, ...] = ("fine-tuning", "accelerate", "fsdp")
-    is_swift = launch and "swift" in launch.launchers and options.mentions("model")
-    if any(map(files.get, kinds)) or options.mentions(*TRAINER_MARKER_OPTIONS) or is_swift:
+    if any(map(files.get, kinds)) or printed.settings or (launch and _is_finetuning(launch)):
         read_finetuning(files, launch, builder)
         return (*kinds, "deepspeed")
     if name := options.get_raw("deepspeed-config", "deepspeed"):
@@ -166,24 +190,61 @@ def _dispatch_reader(
     return ()
 
 
-def _add_inline_config(launch: LaunchCommand, files: JobFiles) -> None:
-    """Read the DeepSpeed config that a script writes with a here document."""
-    # `files.add` keeps the first config, so the last one written is tried first.
-    for text in launch.here_documents[::-1] if launch.options.has("deepspeed") else ():
-        if text.lstrip().startswith("{"):
-            with suppress(PlanError):  # a missing config gets its own warning
-                files.add(text, "deepspeed")
+def _read_pretraining_log(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> tuple[FileKind, ...]:
+    """Import what Megatron-LM or torchtitan printed; return the other file kinds used."""
+    printed = files.printed
+    if printed.megatron:
+        options, world_size = to_options(printed.megatron)
+        read_megatron(options, _infer_size(world_size, files, launch, builder), files, builder)
+        return ("deepspeed",)
+    size = _infer_size(printed.world_size, files, launch, builder)
+    read_torchtitan(printed.torchtitan, CommandOptions([]), size, builder, has_defaults=True)
+    return ("torchtitan",)
+
+
+def _infer_size(
+    world_size: int, files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> ClusterSize:
+    """Return the cluster size of a printed world size, or else the launcher's."""
+    size = infer_launch_size(launch, builder) if launch else ClusterSize()
+    return split_printed_gpus(world_size, size, files.printed, builder) if world_size else size
+
+
+def _is_finetuning(launch: LaunchCommand) -> bool:
+    """Return whether a command is that of a fine-tuning tool or of a user's own program."""
+    options = launch.options
+    return (
+        options.mentions(*TRAINER_MARKER_OPTIONS)
+        or looks_like_training(options)
+        or is_rlhf_library_command(launch.words)
+        or ("swift" in launch.launchers and options.mentions("model", "model-type"))
+    )
+
+
+def _add_written_config(launch: LaunchCommand, files: JobFiles) -> None:
+    """Read the last JSON file that a script writes, if the command's own config is not found."""
+    options = launch.options
+    if options.has("deepspeed") and not files.add(options.get_raw("deepspeed-config"), "deepspeed"):
+        names = [name for name, text in files.written_files.items() if "{" in (text or "")[:9]]
+        with suppress(PlanError):  # a missing config gets its own warning
+            files.add("".join(names[-1:]), "deepspeed")
 
 
 def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]:
     """Load the config files that a launch command names; return the names not found."""
-    unreferenced_files = [file for file in files if file.kind not in {"script", "deepspeed"}]
+    files.written_files = launch.context.written_files
+    unreferenced_files = [
+        file for file in files if file.kind not in {"script", "deepspeed", "log", "wandb"}
+    ]
     names = launch.configs
     if not names and (name := launch.environment.get("CONFIG_FILE")):
         names = [name]  # torchtitan's run_train.sh reads it
     missing_configs = []
     for name in names:
-        config = files.add(name) if name.endswith(CONFIG_SUFFIXES) else None
+        is_config = name.endswith(CONFIG_SUFFIXES) or name in files.written_files
+        config = files.add(name) if is_config else None
         if config is None:
             missing_configs.append(name)
         elif config in unreferenced_files:
@@ -207,6 +268,11 @@ class Imported:
     faults: tuple[PlanIssue, ...] = ()
     warnings: tuple[str, ...] = ()
 
+    @override
+    def __repr__(self) -> str:
+        """Return the plan's text, which is what a notebook shows."""
+        return self.text
+
     @property
     def plan(self) -> Plan:
         """The imported plan.
@@ -221,7 +287,7 @@ class Imported:
 
 def import_plan(
     path: str | os.PathLike[str],
-    overrides: Iterable[str] = (),
+    overrides: Overrides = (),
     arguments: Sequence[str] = (),
     *,
     others: Iterable[str | os.PathLike[str]] = (),
@@ -231,9 +297,9 @@ def import_plan(
     The files are parsed, never executed.
 
     Args:
-        path: a Megatron-LM or Hugging Face Trainer launch script, a Megatron-LM log, or
-            a config of DeepSpeed, torchtitan, accelerate, Axolotl, LLaMA-Factory or
-            torchtune.
+        path: a launch script; a log of Megatron-LM, Hugging Face Trainer, DeepSpeed or
+            torchtitan; a W&B `config.yaml`; or a config of DeepSpeed, torchtitan,
+            accelerate, Axolotl, LLaMA-Factory or torchtune.
         overrides: plan keys that the files do not specify, e.g. `cluster.nodes=4`.
         arguments: the script's positional arguments.
         others: more files of the same job, such as its DeepSpeed config.
@@ -244,10 +310,10 @@ def import_plan(
     >>> import_plan("pretrain.sh", ["cluster.nodes=4"]).text  # doctest: +SKIP
     """
     paths = [Path(file_path) for file_path in (path, *others)]
-    parsed_overrides = [parse_override(override) for override in overrides]
+    parsed_overrides = to_overrides(overrides)
     builder = PlanBuilder(paths[0].name)
-    for override in parsed_overrides:
-        builder.set(override.key, override.value)
+    for change in parsed_overrides:
+        builder.set(change.key, change.value)
     # From here on, no reader can replace a value that the user set.
     builder.user_keys = frozenset(builder.values)
     try:
@@ -256,7 +322,7 @@ def import_plan(
         issue = PlanIssue("file", "is nested too deeply", "", 1, 1)
         raise PlanError([issue], os.fspath(path)) from None
     # `builder.set` ignores None, so removals can only be applied after reading.
-    removed_keys = [override.key for override in parsed_overrides if override.value is None]
+    removed_keys = [change.key for change in parsed_overrides if change.value is None]
     builder = builder.copy_without(*removed_keys)
     issues = tuple(builder.issues) or _drop_invalid_keys(builder)
     if not issues and builder.may_resize:

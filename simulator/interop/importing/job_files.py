@@ -9,22 +9,42 @@ import shlex
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import reduce
 from pathlib import Path
+from posixpath import normpath
 from typing import Any, Literal, NamedTuple
 
 import yaml
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.importing.megatron.log_parser import read_log_head
+from rehearsal.simulator.interop.importing.printed.log_file import parse_log
+from rehearsal.simulator.interop.importing.printed.log_lines import read_log_head
+from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
+from rehearsal.simulator.interop.importing.printed.wandb_config import (
+    is_wandb_config,
+    parse_wandb_config,
+)
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
+from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
 from rehearsal.simulator.interop.option_names import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.planning.text.file_reader import read_text
+from rehearsal.topologies.long_numbers import find_long_number
 
-FileKind = Literal["script", "log", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"]
+FileKind = Literal[
+    "script", "log", "wandb", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"
+]
 SUPPORTED_FORMATS_HINT = (
-    "`simulate import` reads launch scripts of Megatron-LM and Hugging Face Trainer, Megatron-LM"
-    " logs, and configs of DeepSpeed, torchtitan, accelerate, Axolotl, LLaMA-Factory and torchtune"
+    "`simulate import` reads launch scripts and logs of Megatron-LM and Hugging Face Trainer, logs"
+    " and configs of DeepSpeed and torchtitan, and configs of accelerate, Axolotl, LLaMA-Factory,"
+    " torchtune and W&B"
 )
+_PRINT_HINT = (
+    "log the TrainingArguments, or pass --log_level info to Trainer or --job.print_config to"
+    " torchtitan; or import the launch script"
+)
+_LOG_SUFFIXES = (".log", ".out", ".err")
+_SOURCE_SUFFIXES = (".py", ".sh", ".sbatch", ".slurm", ".ipynb")
+_PICKLE_SUFFIXES = (".bin", ".pt", ".pth", ".pkl")
 _PYTHON_PATTERN = re.compile(
     r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE
 )
@@ -39,7 +59,8 @@ _EXPORTED_ACCELERATE_COMMAND = re.compile(
 _JSON_LITERALS = {"true", "false", "null"}
 _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
     "fine-tuning": {
-        *("base_model", "model_name_or_path", "per_device_train_batch_size", "finetuning_type")
+        *("base_model", "model_name_or_path", "per_device_train_batch_size", "finetuning_type"),
+        *("tuner_type", "train_type"),
     },
     "accelerate": {"compute_environment", "distributed_type"},
     "deepspeed": {
@@ -76,6 +97,15 @@ class JobFiles:
             if first_of_kind is not input_file and input_file.kind != "script":
                 problem = f"has the same format as {first_of_kind.path.name}"
                 raise file_error(input_file.path, problem, "import one job at a time")
+        self.written_files: Mapping[str, str | None] = {}  # the texts that the script writes
+        outputs = [file for file in self._user_files if file.printed]
+        jobs = (file.printed for file in outputs if file.printed)
+        self.printed = reduce(PrintedJob.merge, jobs, PrintedJob())
+        if self.printed.deepspeed:  # it has no "auto" values, unlike the file
+            config = InputFile(
+                "deepspeed", outputs[0].path, "", self.printed.deepspeed, self.printed
+            )
+            self._by_kind["deepspeed"] = config
         for input_file in self._user_files:
             if command := _find_exported_command(input_file):
                 self._by_kind.setdefault(
@@ -105,6 +135,10 @@ class JobFiles:
         if name.lstrip().startswith("{"):
             display_path = Path(f"the inline {kind} config")
             input_file = parse_input_file(display_text(name), display_path, kind)
+        elif name and (text := self.written_files.get(normpath(name))):
+            # JSON cannot hold the markers of unknown values outside of strings.
+            text = display_text(text) if text.lstrip().startswith("{") else text
+            input_file = parse_input_file(text, Path(display_text(name)), kind)
         elif (path := self.find(name)) and os.path.isfile(path):  # noqa: PTH113
             input_file = load_input_file(path, kind)
         else:
@@ -202,12 +236,14 @@ class InputFile(NamedTuple):
 
     Fields:
         content: the parsed config; empty for a script or a log.
+        printed: the resolved configuration, if the job itself wrote the file.
     """
 
     kind: FileKind
     path: Path
     text: str
     content: Mapping[str, Any]
+    printed: PrintedJob | None = None
 
 
 def _find_exported_command(config: InputFile) -> str:
@@ -228,9 +264,15 @@ def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
     Raises:
         PlanError: If the file cannot be read or has no supported format.
     """
+    if path.suffix in _PICKLE_SUFFIXES:
+        problem = "is a pickle, which is never loaded because that can execute code"
+        raise file_error(path, problem, "import the job's log, its W&B config.yaml or its script")
     # Logs are detected first, because they may exceed the size limit of `read_text`.
-    if log_text := read_log_head(path):
-        return InputFile("log", path, log_text, {})
+    head = "" if path.suffix in {*_SOURCE_SUFFIXES, *CONFIG_SUFFIXES} else read_log_head(path)
+    if not head.startswith("#!") and (printed := parse_log(head)):
+        return InputFile("log", path, head, {}, printed)
+    if path.suffix in _LOG_SUFFIXES and head.strip():
+        raise file_error(path, "is a log without a printed configuration", _PRINT_HINT)
     try:
         return parse_input_file(read_text(path), path, kind)
     except RecursionError:
@@ -239,6 +281,9 @@ def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
 
 def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> InputFile:
     """Parse the text of a file and detect its format, unless `kind` gives it."""
+    if number := find_long_number(text, has_comments=True):
+        issue = PlanIssue("file", number.problem, "", number.line, number.column)
+        raise PlanError([issue], str(path))
     lines = (line.strip() for line in text.splitlines())
     first_line = next((line for line in lines if line and line[0] != "#"), "")
     is_json = text.lstrip()[:1] == "{" and path.suffix not in {".yaml", ".yml"}
@@ -247,12 +292,14 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         if not isinstance(content, dict):
             raise file_error(path, "has no keys and values", SUPPORTED_FORMATS_HINT)
         content = {str(key): value for key, value in content.items()}
+        if kind is None and is_wandb_config(content):
+            return _load_wandb_config(content, text, path)
         kind = kind or _detect_config_format(content, path, is_json=is_json)
         return InputFile(kind, path, text, content)
     if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
         hint = (
-            "torchtitan configs are Python since 2026 and cannot be imported; copy"
-            " their settings into a plan (`simulate init` writes an example)"
+            "import the job's log instead; torchtitan configs are Python since 2026, and it"
+            " logs them with debug.print_config"
         )
         raise file_error(path, "is a Python file, and the importer never executes code", hint)
     toml_content = _parse_toml_tables(text, path)
@@ -264,6 +311,16 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
     if not {"training", "job", "parallelism"} & toml_content.keys():
         raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
     return InputFile("torchtitan", path, text, toml_content)
+
+
+def _load_wandb_config(content: Mapping[str, Any], text: str, path: Path) -> InputFile:
+    job = parse_wandb_config(content, path)
+    if not (
+        job.megatron or job.torchtitan or any(re.search("model|batch", n) for n in job.settings)
+    ):
+        problem = "is a W&B config without a model or batch size"
+        raise file_error(path, problem, "import the job's log or launch script")
+    return InputFile("wandb", path, text, {}, job)
 
 
 def file_error(path: Path, problem: str, hint: str = "") -> PlanError:
@@ -287,6 +344,8 @@ def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bo
     if {"model_type", "architectures"} & content.keys():
         hint = f'use it in a plan\'s [model] table as file = "{path.name}"'
         raise file_error(path, "is a Hugging Face model config, not a training config", hint)
+    if {"job", "training", "model"} <= content.keys() or is_recipe_config(content):
+        return "torchtitan"  # written by its `save_config_file`
     if any(key.startswith("fsdp_") for key in content):
         return "fsdp"
     if not is_json:

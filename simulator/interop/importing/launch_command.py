@@ -5,19 +5,26 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
+from posixpath import normpath
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
+from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
 from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES, InputFile, file_error
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import (
     ShellLimitError,
-    ShellVariables,
+    display_text,
     is_unknown,
     positional_variables,
 )
-from rehearsal.simulator.interop.importing.shell.interpreter import ScriptTrace, interpret_script
+from rehearsal.simulator.interop.importing.shell.interpreter import (
+    CommandContext,
+    ScriptTrace,
+    interpret_script,
+)
+from rehearsal.simulator.interop.importing.slurm import SlurmAllocation, parse_sbatch_header
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
 MEGATRON_MARKER_OPTIONS = (
@@ -30,99 +37,38 @@ TRAINER_MARKER_OPTIONS = (
 )
 _LAUNCHER_PATTERN = re.compile(
     r"torchrun|torch\.distributed\.(run|launch)|accelerate(\.commands\.launch)?"
-    r"|deepspeed|llamafactory-cli|lmf|axolotl|tune|swift|trl|mpirun|mpiexec|horovodrun"
+    r"|deepspeed|llamafactory-cli|lmf|axolotl|tune|swift|megatron|trl|mpirun|mpiexec|horovodrun"
 )
 _NON_TRAINING_COMMANDS = {
     *("echo", "printf", "cat", "cp", "mv", "rm", "mkdir", "sed", "tee", "ls", "grep"),
     *("pip", "pip3", "conda", "git", "wget", "curl", "envsubst", "cd", "touch", "ln"),
 }
 _NON_TRAINING_SUBCOMMANDS = {
-    *("export", "chat", "eval", "infer", "preprocess", "download", "merge-lora")
+    *("export", "chat", "eval", "infer", "preprocess", "download", "merge-lora"),
+    *("deploy", "rollout", "sample", "app", "api", "webchat", "inference", "config", "env"),
 }
+_ENVIRONMENT_LAUNCHERS = {"llamafactory-cli", "lmf", "swift", "megatron"}
+"""The launchers that read NNODES and NPROC_PER_NODE."""
 _NPROC_OPTIONS = ("nproc-per-node", "num-gpus", "nproc")
-_KEY_VALUE_OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
-_CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"}
-
-_SBATCH_LINE = re.compile(r"^#SBATCH[ \t]+([^#\r\n]*)", re.MULTILINE)
-
-
-class SlurmAllocation(NamedTuple):
-    """The nodes, GPUs and tasks that a Slurm script requests; 0 where it does not say.
-
-    Fields:
-        segment: The number of nodes that share an NVLink domain.
-    """
-
-    num_nodes: int = 0
-    gpus_per_node: int = 0
-    tasks_per_node: int = 0
-    segment: int = 0
-
-    @property
-    def variables(self) -> ShellVariables:
-        """The `SLURM_*` environment variables that Slurm sets for this allocation."""
-        values = {
-            "SLURM_NNODES": self.num_nodes,
-            "SLURM_JOB_NUM_NODES": self.num_nodes,
-            "SLURM_GPUS_ON_NODE": self.gpus_per_node,
-            "SLURM_GPUS_PER_NODE": self.gpus_per_node,
-            "SLURM_NTASKS_PER_NODE": self.tasks_per_node,
-            "SLURM_NTASKS": self.num_nodes * self.tasks_per_node,
-            "SLURM_NPROCS": self.num_nodes * self.tasks_per_node,
-        }
-        return {name: str(value) for name, value in values.items() if value}
-
-    def with_step(self, command: Sequence[str]) -> SlurmAllocation:
-        """Return the resources of an `srun` command within this allocation."""
-        srun_options = takewhile(lambda word: word[:1] == "-" or word[:1].isdigit(), command[1:])
-        srun_allocation = _parse_slurm_options(" ".join(srun_options), self.num_nodes)
-        return SlurmAllocation(
-            *(new or old for new, old in zip(srun_allocation, self, strict=True))
-        )
-
-
-def parse_sbatch_header(script: str) -> SlurmAllocation:
-    """Return the resources that the `#SBATCH` lines of a script request."""
-    requested = _parse_slurm_options(" ".join(_SBATCH_LINE.findall(script)), 0)
-    is_single_node = not requested.num_nodes and requested.gpus_per_node
-    return requested._replace(num_nodes=1) if is_single_node else requested  # Slurm's default
-
-
-def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
-    def parse_int_option(name: str, short_name: str = "") -> int:
-        option_pattern = rf"--{name}(?:=|\s+)" + (rf"|-{short_name}\s*" if short_name else "")
-        pattern = rf"(?<!\S)(?:{option_pattern})[\"']?(?:[\w.-]+:)*(\d{{1,6}})(?![\w.])"
-        matches = re.findall(pattern, options)
-        # The last occurrence of an option wins, as in Slurm.
-        return int(matches[-1]) if matches else 0
-
-    num_tasks, tasks_per_node = (
-        parse_int_option("ntasks", "n"),
-        parse_int_option("n?tasks-per-node"),
-    )
-    num_nodes = (
-        parse_int_option("nodes", "N")
-        or num_nodes
-        or (num_tasks // tasks_per_node if tasks_per_node else 0)
-    )
-    tasks_per_node = tasks_per_node or (num_tasks // num_nodes if num_nodes else 0)
-    gres_counts = re.findall(r"--gres[= ]\S*?gpu(?::[\w.-]+)?:(\d{1,3})\b", options)
-    gpus_per_node = (
-        (int(gres_counts[-1]) if gres_counts else 0)
-        or parse_int_option("gpus-per-node")
-        or parse_int_option("gpus", "G") // (num_nodes or 1)
-        or parse_int_option("gpus-per-task") * tasks_per_node
-    )
-    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, parse_int_option("segment"))
+_KEY_VALUE_OVERRIDE = re.compile(r"\+{0,2}([a-z_][\w.]*)=(.*)", re.DOTALL)
+_CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"} | {
+    *("train-args-file", "train-args-json", "args-file", "train-config", "training-config"),
+    *("yaml", "yaml-path", "yaml-file", "recipe"),
+}
+_OTHER_PROGRAM = re.compile(r"eval|infer|predict|merge|convert|generate|preprocess|prepare")
 
 
 class LaunchCommand(NamedTuple):
-    """The training command of a script, with its environment and Slurm allocation."""
+    """The training command of a script, with its environment and Slurm allocation.
+
+    Fields:
+        environment: The known variables when it starts, even those that are not exported.
+    """
 
     words: Sequence[str]
     options: CommandOptions
     environment: Mapping[str, str]
-    here_documents: Sequence[str]
+    context: CommandContext
     slurm: SlurmAllocation
 
     @property
@@ -163,14 +109,21 @@ def parse_launch_script(
         trace = interpret_script(script.text, variables, read_script_text)
     except ShellLimitError as error:
         raise file_error(script.path, str(error)) from None
-    commands = [
-        list(_split_option_words(command)) for command in trace.commands if _may_train(command)
+    candidates = [
+        (list(_split_option_words(command)), context)
+        for command, context in zip(trace.commands, trace.contexts, strict=True)
+        if _may_train(command) and not context.is_wrapper
     ]
-    training_command = max(commands, key=_training_command_score, default=[])
+    commands = [command for command, _ in candidates]
+    final_context = CommandContext(trace.variables, frozenset(trace.variables), {})
+    training_command, context = max(
+        candidates, key=lambda pair: _training_command_score(pair[0]), default=([], final_context)
+    )
     if not _training_command_score(training_command)[0]:
         training_command = max(
             training_command, _options_in_variables(trace), key=_training_command_score
         )
+        context = context._replace(variables=trace.variables)
     options = CommandOptions(training_command)
     for candidate in commands:
         is_equally_likely = (
@@ -192,9 +145,18 @@ def parse_launch_script(
             and _training_command_score(list(_split_option_words(command)))[0]
         ):
             slurm = slurm.with_step(command)
-    return LaunchCommand(
-        training_command, options, _collect_environment(trace), trace.here_documents, slurm
-    )
+    for word in training_command:
+        name = word.rpartition("=")[2]
+        is_edited = context.written_files.get(normpath(name), "") is None
+        if is_edited and name.endswith(CONFIG_SUFFIXES) and "data" not in name:
+            reason = "the script edits this file with another program, whose changes are not known"
+            builder.warn(display_text(name), reason)
+    environment = {
+        name: value
+        for name, value in context.variables.items()
+        if isinstance(value, str) and not is_unknown(value)
+    }
+    return LaunchCommand(training_command, options, environment, context, slurm)
 
 
 def infer_launch_size(
@@ -207,7 +169,7 @@ def infer_launch_size(
         config_size: The size in an accelerate config, which options override.
     """
     options, slurm, launchers = launch.options, launch.slurm, launch.launchers
-    variables = launch.environment if launchers & {"llamafactory-cli", "swift"} else {}
+    variables = launch.environment if launchers & _ENVIRONMENT_LAUNCHERS else {}
     node_options = ("nnodes", "nnode", "num-nodes", "num-machines")
     num_nodes = options.get_int(*node_options) or parse_int(variables.get("NNODES")) or 0
     gpus_per_node = options.get_int(*_NPROC_OPTIONS) or 0
@@ -219,7 +181,8 @@ def infer_launch_size(
     launcher_words = takewhile(lambda word: not word.endswith(".py"), launch.words)
     # An unknown word before the program, such as `$DISTRIBUTED_ARGS`, may hold the GPU count.
     is_launcher_known = not any(map(is_unknown, launcher_words))
-    if "torchrun" in launchers and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
+    is_torchrun = any(name.startswith("torch") for name in launchers)
+    if is_torchrun and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
         gpus_per_node = 1  # its default
     gpus_per_node = gpus_per_node or _int_after(launch.words, "-npernode", "--npernode", "-ppn")
     has_node_option = options.has(*node_options, "hostfile")
@@ -230,9 +193,9 @@ def infer_launch_size(
     if not num_nodes and not has_node_option and not slurm.num_nodes and gpus_per_node:
         num_nodes = 1  # the default of every launcher
     num_nodes = num_nodes or slurm.num_nodes
-    num_visible_gpus = _count_device_ids(
-        options.get_text("gpu-ids") or launch.environment.get("CUDA_VISIBLE_DEVICES", "")
-    )
+    num_visible_gpus = _count_device_ids(options.get_text("gpu-ids") or "")
+    num_visible_gpus = num_visible_gpus or count_visible_gpus(launch)
+    _warn_of_unexported(launch, builder, uses_visible_gpus=not (gpus_per_node or world_size))
     # Without a launcher, each Slurm task is one rank.
     slurm_starts_ranks = not launchers and slurm.tasks_per_node > 1
     available_gpus = (
@@ -250,6 +213,22 @@ def infer_launch_size(
     if slurm.segment and gpus_per_node:
         builder.set("cluster.nvlink_domain", slurm.segment * gpus_per_node, "Slurm's --segment")
     return ClusterSize(num_nodes, gpus_per_node)
+
+
+def _warn_of_unexported(
+    launch: LaunchCommand, builder: PlanBuilder, *, uses_visible_gpus: bool
+) -> None:
+    """Warn of variables that set the GPU count only if the user's shell exports them."""
+    names = ["NNODES", "NPROC_PER_NODE"] if launch.launchers & _ENVIRONMENT_LAUNCHERS else []
+    for name in [*names, "CUDA_VISIBLE_DEVICES"] if uses_visible_gpus else names:
+        if launch.environment.get(name) and name not in launch.context.exported:
+            reason = "assumed to apply, although the script does not export it"
+            builder.warn(f"{name}={launch.environment[name]}", reason)
+
+
+def count_visible_gpus(launch: LaunchCommand) -> int:
+    """Return the number of GPUs in the command's `CUDA_VISIBLE_DEVICES`, or 0 if it is unset."""
+    return _count_device_ids(launch.environment.get("CUDA_VISIBLE_DEVICES", ""))
 
 
 def _count_device_ids(devices: str) -> int:
@@ -272,7 +251,10 @@ def _find_launchers(words: Sequence[str]) -> set[str]:
     pairs = pairwise(["", *words])
     # The value of `--launcher` is an argument, not a launcher that the script runs.
     names = (word.rpartition("/")[2] for previous, word in pairs if previous != "--launcher")
-    return {name for name in names if _LAUNCHER_PATTERN.fullmatch(name)}
+    launchers = {name for name in names if _LAUNCHER_PATTERN.fullmatch(name)}
+    if not {"sft", "pt", "rlhf"} & {_text_after(words, "megatron")}:  # a common word otherwise
+        launchers.discard("megatron")
+    return launchers
 
 
 def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
@@ -301,11 +283,19 @@ def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
     """Rank a shell command by how likely it starts training, then by its option count."""
     options = CommandOptions(words)
     has_configs = any(_iter_config_files(words))
+    program = "".join(options.programs[-1:]).lower()
+    is_other_work = (_OTHER_PROGRAM.search(program) and "train" not in program) or (
+        options.mentions("do-predict", "do-eval") and not options.mentions("do-train")
+    )
     if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor"):
-        return 3, len(options)
-    if _find_launchers(words) and (has_configs or len(words) > 2):
-        return 2, len(options)
-    return int(has_configs or options.has(*TRAINER_MARKER_OPTIONS)), len(options)
+        rank = 3
+    elif looks_like_training(options) or (
+        _find_launchers(words) and (has_configs or len(words) > 2)
+    ):
+        rank = 2
+    else:
+        rank = int(has_configs or options.has(*TRAINER_MARKER_OPTIONS))
+    return max(0, 2 * rank - bool(is_other_work)), len(options)
 
 
 def _use_different_configs(first_command: Sequence[str], second_command: Sequence[str]) -> bool:
@@ -322,15 +312,6 @@ def _options_in_variables(trace: ScriptTrace) -> list[str]:
         " ".join(value) if isinstance(value, list) else value for value in trace.variables.values()
     )
     return [word for value in values if "--" in value for word in value.split()]
-
-
-def _collect_environment(trace: ScriptTrace) -> dict[str, str]:
-    """Return the variables that a script sets, or passes as `-x NAME=VALUE`."""
-    words = (word for command in trace.commands for word in command if "=" in word)
-    inline_variables = dict(word.split("=", 1) for word in words)
-    scalars = {name: value for name, value in trace.variables.items() if isinstance(value, str)}
-    variables = inline_variables | scalars
-    return {name: value for name, value in variables.items() if not is_unknown(value)}
 
 
 def _split_option_words(command: list[str]) -> Iterator[str]:

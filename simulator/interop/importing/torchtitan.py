@@ -1,4 +1,4 @@
-"""Import a torchtitan TOML config, as used from 2024 to February 2026."""
+"""Import a torchtitan config: TOML, as used until February 2026, or one that a job printed."""
 
 from __future__ import annotations
 
@@ -25,6 +25,11 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     PlanBuilder,
 )
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks
+from rehearsal.simulator.interop.importing.torchtitan_recipe import (
+    count_layers,
+    is_recipe_config,
+    read_recipe_config,
+)
 from rehearsal.simulator.interop.importing.tracked_settings import abbreviate, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import (
@@ -81,6 +86,9 @@ _IGNORED_REASONS: Mapping[str, str] = {
     "training.gc_freq": REASON_OUTSIDE_STEP,
     "model.print_after_conversion": REASON_OUTSIDE_STEP,
 }
+_STRUCTURAL_SWITCH = re.compile(
+    r"disable_loss_parallel|in_backward|^fault_tolerance\.enable$|defer"
+)
 _PRECISION_BY_CONVERTER = {"float8": "fp8", "mx": "mxfp8"}
 
 _DEBUG_MODEL_BY_FAMILY = {
@@ -126,7 +134,7 @@ class _TorchtitanSettings:
     """A torchtitan config's values by dotted key, with a record of those that were read."""
 
     def __init__(self, config: Mapping[str, Any]) -> None:
-        self.values = dict(flatten_config(config))
+        self.values = {key: value for key, value in flatten_config(config) if value is not None}
         self.used: set[str] = set()
         self.unreadable: dict[str, Any] = {}  # maps a key to the default that was used
 
@@ -162,9 +170,16 @@ def read_torchtitan(
     options: CommandOptions,
     stated_size: ClusterSize,
     builder: PlanBuilder,
+    *,
+    has_defaults: bool = False,
 ) -> None:
-    """Fill in a plan from a torchtitan config and its command-line overrides."""
-    settings = _TorchtitanSettings(tables)
+    """Fill in a plan from a torchtitan config and its command-line overrides.
+
+    Args:
+        has_defaults: Whether the job wrote the config, which then lists every default.
+    """
+    is_recipe = is_recipe_config(tables)
+    settings = _TorchtitanSettings(read_recipe_config(tables, builder) if is_recipe else tables)
     for name, value in options.consume_unread().items():
         is_negated = ".no_" in name and value is True
         key = name.replace(".no_", ".") if is_negated else name
@@ -172,12 +187,13 @@ def read_torchtitan(
     builder.title = settings.get_by_path("job.description", "")[:200]
     name = settings.get_by_path("model.name", "llama3")
     flavor = settings.get_by_path("model.flavor", "debugmodel")
-    num_layers = _read_model_flavor(name, flavor, builder)
+    num_layers = count_layers(tables) if is_recipe else _read_model_flavor(name, flavor, builder)
     builder.set("model.sequence_length", settings.get_for_plan_key("model.sequence_length", 2048))
     _read_library(settings, builder)
     _read_parallel_degrees(settings, builder)
     _read_schedule(settings, builder, num_layers)
-    _read_recomputation(settings, builder)
+    if not is_recipe:
+        _read_recomputation(settings, builder)
     _read_batch(settings, builder, stated_size)
     num_steps = settings.get_for_plan_key("run.steps", 0)
     builder.set("run.steps", num_steps if num_steps > 0 else None)
@@ -186,6 +202,9 @@ def read_torchtitan(
             default = toml_value(settings.unreadable[key])
             reason = f"wrong type; the default {default} is used"
             builder.warn(f"{key} = {abbreviate(value)}", reason)
+        elif has_defaults:
+            if key not in settings.used and value is True and _STRUCTURAL_SWITCH.search(key):
+                builder.warn(f"{key} = true", REASON_UNRECOGNIZED)
         elif key not in settings.used:
             reason = _ignored_reason(key)
             needs_warning = reason == REASON_UNRECOGNIZED and value not in (False, [], "")
@@ -199,7 +218,7 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
         settings.get_by_path("compile.enable", default=False) and "model" in compiled_components
     )
     is_compiled = settings.get_by_name("compile", default=False) or is_compiled
-    builder.set("training.library", f"torchtitan{'-compiled' * is_compiled}")
+    builder.set_default("training.library", f"torchtitan{'-compiled' * is_compiled}", "")
     if is_compiled and "loss" not in compiled_components:
         builder.set("model.fused_loss", False)
     _read_precision(settings, builder)

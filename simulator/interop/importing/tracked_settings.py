@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
 
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
@@ -15,9 +15,14 @@ _NULL_VALUES = {"", "none", "null"}
 
 
 class TrackedSettings:
-    """Settings from YAML or a command line that record which of them have been read."""
+    """Settings from YAML or a command line that record which of them have been read.
 
-    def __init__(self, values: Mapping[str, Any]) -> None:
+    Args:
+        printed_names: The settings that the job printed, which include its defaults.
+    """
+
+    def __init__(self, values: Mapping[str, Any], printed_names: Collection[str] = ()) -> None:
+        self.printed_names = printed_names
         self.values = {
             name: value
             for name, value in values.items()
@@ -53,15 +58,13 @@ class TrackedSettings:
         name = self._find_and_mark_used(names) or names[0]
         return f"{name} = {abbreviate(self.values.get(name))}"
 
-    def report_unused(
-        self, builder: PlanBuilder, explain: Callable[[str, str, PlanBuilder], None]
-    ) -> None:
+    def report_unused(self, builder: PlanBuilder, explain: Callable[..., None]) -> None:
         """Warn about settings that failed to parse, and pass those never read to `explain`."""
         for name, value in self.values.items():
             if name in self._unreadable:
                 builder.warn(self.describe(name), self._unreadable[name])
             elif name not in self._used and value not in ([], {}):
-                explain(name, self.describe(name), builder)
+                explain(name, self.describe(name), builder, is_printed=name in self.printed_names)
 
     def _find_and_mark_used(self, names: tuple[str, ...]) -> str | None:
         name = next((name for name in names if name in self.values), None)

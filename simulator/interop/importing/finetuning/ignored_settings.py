@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 
@@ -29,6 +30,12 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
     ),
     "not modelled, so gradients need more memory than in the job": "optimizer_in_bwd",
     "this FSDP config was not found; pass it with --with FILE": "fsdp_config",
+    "micro-batches of a token budget are modelled with a fixed number of samples": (
+        "*use_dynamic_bsz auto_find_batch_size"
+    ),
+    "this file is not read, and may change the job": (
+        "*_config_file *_cfg_file *args_file *params_file hparams_file"
+    ),
 }
 _HARMLESS_PATTERNS: Mapping[str, str] = {
     REASON_CONVERGENCE: (
@@ -36,6 +43,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " gradient_clipping *epochs lora_alpha *dropout use_rslora loraplus_* neftune_* train_on_*"
         " label_smoothing* optimizer.* cosine_* shuffle loss_watchdog_* max_steps_per_epoch"
         " model.lora_alpha lora_fan_in_fan_out lora_bias early_stopping_* rope_* mask_history"
+        " optim.* *.lora_alpha loss_scale"
         " min_lr* pref_* *_loss_only completion_only_* average_tokens_* pissa_*"
     ),
     REASON_DATA_LOADING: (
@@ -44,13 +52,16 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " overwrite_cache *cache_dir max_samples max_train_samples lazy_* streaming"
         " remove_unused_columns val_* validation_* group_by_length system default_system_message"
         " is_*_derived_model sample_packing_* *split *splits *_file_dir processor_type *_column"
-        " *_token *_tokens task_name"
+        " *_token *_tokens task_name *_key *_keys *_truncation data.truncation data.multiturn.*"
+        " data.custom_cls.* data.*max_samples data.pad_mode *multiturn load_from_cache_file"
+        " split_dataset_ratio *num_proc truncation_strategy"
     ),
     REASON_OUTSIDE_STEP: (
         "output* overwrite_output_dir log* save* *eval* wandb_* mlflow_* swanlab_* report_to"
         " run_name plot_loss hub_* push_to_hub hf_* do_* resume_* debug auto_resume_* load_best_*"
         " metric* greater_is_better checkpointer.* profiler* disable_tqdm lora_model_dir include_*"
         " use_wandb use_tensorboard predict_* with_tracking checkpointing_steps skip_memory_metrics"
+        " trainer.* ckpt_* checkpoint.* load_checkpoint"
         " model_author zero3_save_16bit_model exp_name project*"
     ),
     REASON_LAUNCHER: (
@@ -60,7 +71,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " *revision model_type base_model_config strict device config config_file standalone"
         " max_restarts tee role hostfile jobid wait low_cpu_mem_usage use_auth_token token"
         " model._component_ kill_on_* ntasks* container_* mpi cpus_per_task cpu_bind nodes gres"
-        " gpus* use_env use_hf"
+        " gpus* use_env use_hf module *.trust_remote_code"
     ),
     REASON_NEGLIGIBLE: (
         "fsdp_* gradient_checkpointing_kwargs use_reentrant bnb_4bit_* plugins offload_*_device"
@@ -70,10 +81,20 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
     ),
 }
 """Patterns of names, by reason."""
+_STRUCTURAL_SWITCH = re.compile(
+    r"^(use|enable)_(?!.*(reentrant|rslora|fast|cache)).*(lora|galore|badam|apollo|muon|pro$|moe)"
+    r"|offload|^adafactor$|^split_batches$"
+)
 
 
-def report_unused_setting(name: str, line: str, builder: PlanBuilder) -> None:
-    """Record a fine-tuning setting that has no plan key, with a warning if it may matter."""
+def report_unused_setting(
+    name: str, line: str, builder: PlanBuilder, *, is_printed: bool = False
+) -> None:
+    """Record a fine-tuning setting that has no plan key, with a warning if it may matter.
+
+    Args:
+        is_printed: Whether the job printed it. Most such settings are defaults, and are not listed.
+    """
 
     def find_reason(reasons: Mapping[str, str]) -> str | None:
         for reason, patterns in reasons.items():
@@ -81,10 +102,13 @@ def report_unused_setting(name: str, line: str, builder: PlanBuilder) -> None:
                 return reason
         return None
 
-    is_off = line.lower().endswith("= false")
+    is_off = line.lower().endswith(("= false", "= 0", "= 0.0") if is_printed else "= false")
     unmodelled_reason = find_reason(_UNMODELLED_PATTERNS)
     if unmodelled_reason and not is_off:
         builder.warn(line, unmodelled_reason)
+    elif is_printed:
+        if line.endswith("= True") and _STRUCTURAL_SWITCH.search(name):
+            builder.warn(line, REASON_UNRECOGNIZED)
     elif harmless_reason := find_reason(_HARMLESS_PATTERNS):
         builder.ignore(line, harmless_reason)
     elif is_off:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import prod
+from math import ceil, prod
 from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -21,10 +21,18 @@ from rehearsal.simulator.interop.importing.finetuning.model import (
     REASON_MODELLED_AS_SFT,
     read_model,
 )
+from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import translate_rlhf_library
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
     find_deepspeed_config,
     read_data_parallel_backend,
     read_parallel_sizes,
+)
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    ACCUMULATION_OPTION,
+    GLOBAL_BATCH_OPTIONS,
+    MICRO_BATCH_OPTIONS,
+    note_spellings,
+    translate_spellings,
 )
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     AXOLOTL,
@@ -36,8 +44,13 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     translate_torchtune_config,
 )
 from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
-from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
+from rehearsal.simulator.interop.importing.launch_command import (
+    LaunchCommand,
+    count_visible_gpus,
+    infer_launch_size,
+)
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob, split_printed_gpus
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
@@ -60,25 +73,20 @@ _OPTIMIZERS = {
 """The plan's optimizer by name pattern, or None if unsupported. The first match wins."""
 _RLHF_PATTERN = re.compile(r"(?<![a-z])(dpo|grpo|ppo|kto|orpo|simpo|rloo|reward|rlhf)")
 _RLHF_OPTIONS = ("num_generations", "max_prompt_length", "beta")
-_GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
-_ACCUMULATION_OPTION = "gradient_accumulation_steps"
-_MICRO_BATCH_OPTIONS = (
-    *("per_device_train_batch_size", "micro_batch_size", "per_gpu_train_batch_size"),
-    "micro_train_batch_size",
-)
-
-
 _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
 
 _NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
+_DEVICE_MAPS = {"auto", "balanced", "balanced_low_0", "sequential"}
+_SWIFT_GLOBAL_BATCH_SIZE = 16  # which its default accumulation steps reach
 _GROUPED_GEMMS = {"eager": "loop", "grouped_mm": "torch", "scattermoe": "triton"}
 
 
-def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSettings:
+def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> dict[str, Any]:
     """Merge a job's settings under the names of the `accelerate launch` options.
 
-    The command line overrides the training config, which overrides the accelerate config.
+    What the job printed overrides the command line, which overrides the training config, which
+    overrides the accelerate config.
     """
     values: dict[str, Any] = {}
     if accelerate_config := files.get("accelerate"):
@@ -92,13 +100,14 @@ def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSett
     cli_values = launch.overrides | launch.options.consume_unread() if launch else {}
     if is_torchtune(content):
         dotted_values = dict(flatten_config(content)) | cli_values
-        return TrackedSettings(translate_torchtune_config(dotted_values))
-    values |= _flatten_config(content) | cli_values
+        return translate_torchtune_config(dotted_values)
+    cli_values = translate_rlhf_library(cli_values, launch.words if launch else ())
+    values |= _flatten_config(content) | cli_values | _flatten_config(files.printed.settings)
     name = values.get("fsdp_config")
     if fsdp_config := files.add(name, "fsdp") if isinstance(name, str) else files.get("fsdp"):
         values.pop("fsdp_config", None)
         values |= _flatten_config({"fsdp_config": fsdp_config.content})
-    return TrackedSettings(values)
+    return values
 
 
 def _flatten_config(content: Mapping[str, Any]) -> dict[str, Any]:
@@ -118,8 +127,10 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     """Fill in a plan from the files of a fine-tuning job."""
     # Read the launcher's options first, because merging consumes all unread ones.
     stated_size = _infer_launch_size(files, launch, builder)
-    settings = merge_settings(files, launch)
-    tool = detect_tool(settings.values, launch.launchers if launch else ())
+    values = TrackedSettings(merge_settings(files, launch)).values
+    tool = detect_tool(values, launch.launchers if launch else ())
+    renamed = translate_spellings(values) if tool is TRAINER else {}
+    settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
     read_model(settings, tool, files, builder)
     _read_grouped_gemm(settings, builder)
@@ -130,12 +141,17 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
     is_hybrid = read_data_parallel_backend(settings, tool, files, builder)
+    if launch:
+        stated_size = _read_device_map(settings, launch, stated_size, builder)
+    stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
     _infer_cluster(settings, stated_size, tool, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
         builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
     _read_batch(settings, tool, files, builder)
     if launch:
         _guess_global_batch(launch, builder)
+    _check_printed_job(files, builder)
+    note_spellings(renamed, builder)
     builder.set("run.steps", settings.get_int("max_steps", "max_train_steps"))
     settings.report_unused(builder, report_unused_setting)
     # This comes last, because the readers above collect the unreadable options.
@@ -159,12 +175,72 @@ def _infer_launch_size(
     stated_size = infer_launch_size(launch, builder, config_size)
     if launch.launchers or launch.slurm.tasks_per_node > 1 or config_size:
         return stated_size
-    if not any(stated_size) and launch.words[:1] in (["python"], ["python3"]):
+    if not any(stated_size) and re.search(r"python[\d.]*$", "".join(launch.words[:1])):
         return ClusterSize(1, 1)
-    if stated_size.gpus_per_node > 1:
+    if stated_size.gpus_per_node > 1 and launch.options.peek("device-map") not in _DEVICE_MAPS:
         reason = "modelled as DDP, although Trainer then uses DataParallel"
         builder.warn(f"{stated_size.gpus_per_node} GPUs without a launcher", reason)
     return stated_size
+
+
+def _read_device_map(
+    settings: TrackedSettings, launch: LaunchCommand, stated_size: ClusterSize, builder: PlanBuilder
+) -> ClusterSize:
+    """Model layers that one process spreads over several GPUs as a pipeline.
+
+    ms-swift does this whenever it sees more GPUs than it starts processes.
+    """
+    is_swift = launch.launchers == {"swift"}
+    num_gpus = count_visible_gpus(launch) or launch.slurm.gpus_per_node
+    if is_swift and "NPROC_PER_NODE" in launch.context.variables:
+        num_processes = parse_int(launch.environment.get("NPROC_PER_NODE")) or num_gpus
+    elif is_swift or (not launch.launchers and settings.get_text("device_map") in _DEVICE_MAPS):
+        num_processes = 1
+    else:
+        return stated_size
+    if (
+        num_gpus <= num_processes
+        or num_gpus % num_processes
+        or builder.get_int("parallelism.zero", 0) == 3
+    ):
+        return stated_size
+    num_stages = num_gpus // num_processes
+    builder.set("parallelism.pipeline", num_stages, "device_map")
+    builder.warn(
+        f"device_map spreads the layers over {num_stages} GPUs",
+        f"modelled as a pipeline, but they take turns: a step may be {num_stages} times as long",
+    )
+    return ClusterSize(stated_size.num_nodes or 1, num_gpus)
+
+
+def _read_printed_size(
+    printed: PrintedJob, settings: TrackedSettings, stated_size: ClusterSize, builder: PlanBuilder
+) -> ClusterSize:
+    """Return the cluster size that a job's output implies, or else the launcher's."""
+    num_gpus = printed.world_size or printed.dp_size * _model_parallel_size(builder)
+    if (num_local_gpus := settings.get_int("_n_gpu") or 1) > 1:
+        reason = (
+            "modelled as DDP, although Trainer then uses DataParallel or the model's device_map"
+        )
+        builder.warn(f"{num_local_gpus} GPUs without a launcher", reason)
+        num_gpus = num_gpus or num_local_gpus
+    if not num_gpus and not any(stated_size) and printed.num_node_gpus:
+        remark = "the node has that many; the job may use fewer"
+        builder.guess("cluster.devices_per_node", printed.num_node_gpus, remark)
+    return split_printed_gpus(num_gpus, stated_size, printed, builder) if num_gpus else stated_size
+
+
+def _check_printed_job(files: JobFiles, builder: PlanBuilder) -> None:
+    """Read the sample length that a job's metrics imply, and warn of what its output omits."""
+    printed = files.printed
+    mean_length = round(printed.tokens_per_step / max(1, builder.get_int("batch.global")))
+    is_padded = builder.values.get("batch.padding") in {"packed", "max-length"}
+    if 0 < mean_length <= builder.get_int("model.sequence_length") and not is_padded:
+        builder.set("batch.mean_length", mean_length, "from the tokens that the job counted")
+    is_ddp = str(builder.values.get("training.library")).startswith("hf-ddp")
+    if printed.settings and is_ddp and _dp_size(builder) > 1 and not files.get("script"):
+        reason = "DDP is assumed, but `accelerate launch` can add FSDP or DeepSpeed unseen"
+        builder.warn("the job printed no sharding", reason, key="parallelism.zero")
 
 
 def _read_grouped_gemm(settings: TrackedSettings, builder: PlanBuilder) -> None:
@@ -200,7 +276,9 @@ def _read_precision(
     has_bf16 = bool(settings.get_raw("bf16")) if is_auto else settings.get_bool("bf16")
     # Read these even if bf16 decides, so that they are not reported as unused.
     has_fp16, has_tf32 = settings.get_bool("fp16"), settings.get_bool("tf32")
-    launcher_dtype = _DTYPES.get(settings.get_text("mixed_precision"))
+    launcher_dtype = _DTYPES.get(settings.get_text("mixed_precision").removesuffix("-mixed"))
+    if launcher_dtype is None and settings.get_text("mixed_precision"):
+        builder.warn(settings.describe("mixed_precision"), "not a known precision")
     dtype = _DTYPES.get(settings.get_text("torch_dtype", "dtype"))
     config = find_deepspeed_config(settings, files)
     deepspeed_dtype = configured_precision(config.content) if config else None
@@ -269,16 +347,17 @@ def _infer_cluster(
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
         stated_size = ClusterSize.from_gpu_count(num_gpus)
-    global_batch_size = settings.get_int(*_GLOBAL_BATCH_OPTIONS)
-    micro_batch_size = settings.get_int(*_MICRO_BATCH_OPTIONS) or 0
-    samples_per_rank = micro_batch_size * (settings.get_int(_ACCUMULATION_OPTION) or 0)
+    global_batch_size = settings.get_int(*GLOBAL_BATCH_OPTIONS)
+    micro_batch_size = settings.get_int(*MICRO_BATCH_OPTIONS) or 0
+    samples_per_rank = micro_batch_size * (settings.get_int(ACCUMULATION_OPTION) or 0)
     if global_batch_size and samples_per_rank and not stated_size.gpus_per_node:
         dp_size, remainder = divmod(global_batch_size, samples_per_rank)
         if not remainder:
             stated_size = ClusterSize.from_gpu_count(dp_size * gpus_per_replica)
     guess_device(builder)
     builder.set("cluster.nodes", stated_size.num_nodes or None)
-    builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
+    if not builder.is_guess("cluster.devices_per_node"):
+        builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
     is_sharded = builder.get_int("parallelism.zero", 0) > 0
     default_gpus_per_node = max(
         gpus_per_replica, builder.get_int("parallelism.expert"), 8 if is_sharded else 1
@@ -302,7 +381,9 @@ def _infer_cluster(
 
 
 def _model_parallel_size(builder: PlanBuilder) -> int:
-    return prod(builder.get_int(f"parallelism.{name}") for name in ("tensor", "context"))
+    return prod(
+        builder.get_int(f"parallelism.{name}") for name in ("tensor", "pipeline", "context")
+    )
 
 
 def _dp_size(builder: PlanBuilder) -> int:
@@ -316,23 +397,23 @@ def _read_batch(
     config = find_deepspeed_config(settings, files)
     content = config.content if config else {}
     _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch_sizes(content)
-    stated_micro_batch = settings.get_int(*_MICRO_BATCH_OPTIONS)
+    stated_micro_batch = settings.get_int(*MICRO_BATCH_OPTIONS)
     builder.set("batch.micro", stated_micro_batch or deepspeed_micro_batch or None)
     remark = f"the job sets no micro-batch size, and this is {tool.name}'s default"
     builder.guess("batch.micro", tool.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
-    accumulation_steps = settings.get_int(_ACCUMULATION_OPTION) or deepspeed_accumulation
-    global_batch_size, dp_size = settings.get_int(*_GLOBAL_BATCH_OPTIONS), _dp_size(builder)
+    accumulation_steps = settings.get_int(ACCUMULATION_OPTION) or deepspeed_accumulation
+    global_batch_size, dp_size = settings.get_int(*GLOBAL_BATCH_OPTIONS), _dp_size(builder)
     if global_batch_size and not accumulation_steps:
         accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
     if tool is AXOLOTL and not accumulation_steps:
         accumulation_steps = (settings.get_int("batch_size") or 0) // max(1, micro_batch_size)
     if tool is SWIFT and not accumulation_steps:
-        builder.warn("gradient_accumulation_steps is not set", "1 is assumed")
+        accumulation_steps = ceil(_SWIFT_GLOBAL_BATCH_SIZE / max(1, micro_batch_size * dp_size))
     accumulation_steps = accumulation_steps or 1
     if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
         reason = "the other batch settings give another size"
-        builder.warn(settings.describe(*_GLOBAL_BATCH_OPTIONS), reason)
+        builder.warn(settings.describe(*GLOBAL_BATCH_OPTIONS), reason)
     note = (
         f"micro-batch {micro_batch_size} x {accumulation_steps} accumulation steps"
         f" x {dp_size} replicas"
@@ -342,7 +423,7 @@ def _read_batch(
 
 def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
     """Guess `batch.global` from the script variable behind `gradient_accumulation_steps`."""
-    expression = display_text(launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-")))
+    expression = display_text(launch.options.get_raw(ACCUMULATION_OPTION.replace("_", "-")))
     match = _BATCH_DIVISION_PATTERN.search(expression)
     global_batch_size = parse_int(launch.environment.get(match[1])) if match else None
     samples_per_micro_step = max(1, builder.get_int("batch.micro") * _dp_size(builder))

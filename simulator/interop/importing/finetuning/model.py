@@ -6,10 +6,18 @@ import re
 from pathlib import Path
 
 from rehearsal.models import catalogue
-from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name
+from rehearsal.models.hf_model_ids import add_legacy_owner, catalogue_name, guess_catalogue_name
 from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.simulator.interop.importing.finetuning.adapter_precision import (
     read_adapter_precision,
+)
+from rehearsal.simulator.interop.importing.finetuning.printed_model import (
+    guess_lora_from_count,
+    read_printed_model,
+)
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    LENGTH_OPTIONS,
+    MODEL_NAME_OPTIONS,
 )
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     TORCHTUNE,
@@ -17,19 +25,12 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     FinetuningTool,
 )
 from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.packing import read_packing
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import strip_unknown
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
-MODEL_NAME_OPTIONS = (
-    *("model_name_or_path", "base_model", "model_id_or_path", "model_path", "model_id"),
-    *("pretrained_model_name_or_path", "model", "model_name", "config_name"),
-)
-_LENGTH_OPTIONS = (
-    *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
-    *("model_max_length", "max_length", "seq_length", "seq_len", "max_len", "pack_length"),
-)
 _METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
 _LORA_TARGET_OPTIONS = (
     *("lora_target_modules", "target_modules", "lora_target", "lora_targets"),
@@ -63,6 +64,7 @@ def read_model(
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
     _read_sequence_length(settings, builder)
+    guess_lora_from_count(settings, files.printed, builder)
     _read_lora(settings, tool, builder)
     _guess_quantization(settings, builder)
     _read_kernels(settings, builder)
@@ -72,22 +74,25 @@ def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBu
     raw_name = settings.get_raw(*MODEL_NAME_OPTIONS)
     if builder.has_user_model:
         return
+    name = str(raw_name or "").strip("'\"").rstrip("/")
+    folder = files.find(name)
+    has_folder = folder is not None and (folder / "config.json").is_file()
+    if not has_folder and read_printed_model(files.printed.model_config, name, builder):
+        return
     if raw_name is None:
-        if files.get("fine-tuning") or files.get("script"):
+        if files.get("fine-tuning") or files.get("script") or files.printed.settings:
             builder.report_unknown_model("the job names no model")
         else:
             builder.guess("model.name", "gpt2-medium", "the file names no model")
         return
-    name = str(raw_name).strip("'\"").rstrip("/")
-    folder = files.find(name)
-    if folder and (folder / "config.json").is_file():
+    if folder and has_folder:
         builder.set("model.file", str(folder.absolute()))
     elif catalogue.is_builtin_model(name):
         builder.set("model.name", name)
     elif builtin_name := catalogue_name(name):
         builder.set("model.name", name, f"{builtin_name} in the catalogue")
     else:
-        _read_hub_model(name, builder)
+        _read_hub_model(add_legacy_owner(name), builder)
 
 
 def _read_hub_model(name: str, builder: PlanBuilder) -> None:
@@ -116,7 +121,7 @@ def _can_fetch(repository: str) -> bool:
 
 
 def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> None:
-    length = settings.get_int(*_LENGTH_OPTIONS)
+    length = settings.get_int(*LENGTH_OPTIONS)
     model_name = str(builder.values.get("model.name")).lower()
     source_length = settings.get_int("max_source_length", "source_max_len")
     target_length = settings.get_int("max_target_length", "target_max_len")
@@ -132,15 +137,7 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
         512 if re.search("bert|t5|bart", model_name) else 1024 if "gpt2" in model_name else 2048
     )
     builder.guess("model.sequence_length", default_length, "the job sets no maximum length")
-    is_packed = settings.get_bool("sample_packing", "packing", "neat_packing")
-    is_padded = settings.get_bool("pad_to_sequence_len", "pad_to_max_length")
-    is_full_length = is_packed or is_padded or "block_size" in settings.values
-    if length and not is_full_length and "batch.mean_length" not in builder.values:
-        builder.warn(
-            "samples are not packed",
-            f"each is assumed to have {length} tokens; for shorter ones use --set"
-            " batch.mean_length=…",
-        )
+    read_packing(settings, builder)
 
 
 def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
@@ -164,7 +161,7 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
         if quantization:
             builder.warn(f"{quantization} weights", "only modelled with LoRA, so ignored")
         return
-    builder.set("model.adapter_rank", rank or tool.lora_rank)
+    builder.set_default("model.adapter_rank", rank or tool.lora_rank, "")
     builder.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
     _set_lora_targets(targets, tool, builder, targets_all_linear=bool(targets_all_linear))
     builder.set("model.adapter_precision", read_adapter_precision(settings, tool))
@@ -196,7 +193,7 @@ def _set_lora_targets(
         remark = f"patterns are not read ({abbreviate(targets)})"
         builder.guess("model.adapter_matrices", "all", remark)
     else:
-        builder.set("model.adapter_matrices", tool.lora_targets)
+        builder.set_default("model.adapter_matrices", tool.lora_targets, "")
         builder.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
+from rehearsal.simulator.interop.importing.finetuning.spellings import DEEPSPEED_OPTIONS
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     AXOLOTL,
     SWIFT,
@@ -28,7 +29,6 @@ _FSDP_STRATEGIES = {
     "5": "hybrid_shard_zero2",
 }
 """FSDP's sharding strategies, which older accelerate configs give by number."""
-_DEEPSPEED_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
 _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 """The DeepSpeed configs that ms-swift includes, in `swift/config`."""
 
@@ -121,8 +121,8 @@ def _read_ddp(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuil
 
 def find_deepspeed_config(settings: TrackedSettings, files: JobFiles) -> InputFile | None:
     """Return the job's DeepSpeed config, from a file or inline."""
-    values = [settings.get_raw(name) for name in _DEEPSPEED_OPTIONS]
-    for value in values:
+    values = [settings.get_raw(name) for name in DEEPSPEED_OPTIONS]
+    for value in () if files.printed.deepspeed else values:
         if isinstance(value, Mapping):
             return InputFile("deepspeed", Path("deepspeed"), "", value)
     name = next((value for value in values if isinstance(value, str)), "")
@@ -139,7 +139,7 @@ def _read_deepspeed(
 ) -> bool:
     """Import the ZeRO stage and CPU offloading; return whether the job uses DeepSpeed."""
     config = find_deepspeed_config(settings, files)
-    values = (settings.get_raw(name) for name in _DEEPSPEED_OPTIONS)
+    values = (settings.get_raw(name) for name in DEEPSPEED_OPTIONS)
     # A bare `--deepspeed` flag is a boolean, not the name of a config.
     name = next((value for value in values if parse_bool(value) is None and value), None)
     stage = settings.get_raw("zero_stage", "deepspeed_stage")

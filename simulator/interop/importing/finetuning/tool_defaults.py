@@ -122,18 +122,25 @@ LLAMA_FACTORY = FinetuningTool(
 )
 SWIFT = LLAMA_FACTORY._replace(name="ms-swift", micro_batch_size=1, loads_16_bit=True)
 TORCHTUNE = AXOLOTL._replace(name="torchtune", lora_rank=8)
+_SWIFT_NAMES = {"model", "dataset", "torch_dtype", "model_type", "model_id_or_path", "attn_impl"}
+_LLAMA_FACTORY_NAMES = {
+    *("finetuning_type", "stage", "template", "cutoff_len", "lora_target", "plot_loss"),
+    *("dataset_dir", "quantization_bit"),
+}
 
 
 def detect_tool(setting_names: Collection[str], launchers: Collection[str]) -> FinetuningTool:
     """Identify the fine-tuning tool, such as Axolotl, from a job's settings and launchers."""
     if "model._component_" in setting_names:
         return TORCHTUNE
-    # The tools share many names, so the most specific ones are tested first.
-    if "swift" in launchers or "train_type" in setting_names or "tuner_type" in setting_names:
+    # Users' own programs borrow single names, so it takes a launcher or several names.
+    names = set(setting_names)
+    has_swift_method = names & {"train_type", "tuner_type", "sft_type"}
+    if "swift" in launchers or (has_swift_method and len(names & _SWIFT_NAMES) > 1):
         return SWIFT
-    if "llamafactory-cli" in launchers or "finetuning_type" in setting_names:
+    if {"llamafactory-cli", "lmf"} & set(launchers) or len(names & _LLAMA_FACTORY_NAMES) > 2:
         return LLAMA_FACTORY
-    if "stage" in setting_names and "template" in setting_names:
+    if {"stage", "template"} <= names or {"stage", "finetuning_type"} <= names:
         return LLAMA_FACTORY
     is_axolotl = any(name in setting_names for name in ("sequence_len", "datasets", "adapter"))
     return AXOLOTL if "base_model" in setting_names and is_axolotl else TRAINER

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 from rehearsal.simulator.interop.importing.shell.expansion import (
@@ -12,7 +14,9 @@ from rehearsal.simulator.interop.importing.shell.expansion import (
 )
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
-_POSITIONAL_SUFFIXES = (".yaml", ".yml", ".json", ".toml", "-m")
+_MODULE_OPTIONS = {"-m", "--module"}
+_MODULE_NAME = re.compile(r"[A-Za-z_][\w.]*")
+_POSITIONAL_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 """Suffixes that mark a word as positional, not as another value of the preceding option."""
 
 
@@ -34,8 +38,13 @@ class CommandOptions:
         self._used: set[str] = set()
         self.unreadable: list[str] = []
         name = ""
-        for word in words:
-            if word.startswith("--") and len(word) > 2:
+        for previous, word in pairwise(["", *words]):
+            if previous in _MODULE_OPTIONS and _MODULE_NAME.fullmatch(word):
+                self.programs.append(word)
+                name = ""
+            elif word == "-m":
+                name = ""
+            elif word.startswith("--") and len(word) > 2:
                 name, equals, value = word[2:].partition("=")
                 name = name.replace("_", "-")
                 self._values_by_name[name] = [value] if equals else []
@@ -60,6 +69,10 @@ class CommandOptions:
     def mentions(self, *names: str) -> bool:
         """Return whether any of these options is present, without marking it as read."""
         return any(name in self._values_by_name for name in names)
+
+    def peek(self, name: str) -> str:
+        """Return an option's first value, without marking it as read."""
+        return "".join(self._values_by_name.get(name, [])[:1])
 
     def get_text(self, *names: str) -> str | None:
         """Return the first value of these options that is known without running the script."""

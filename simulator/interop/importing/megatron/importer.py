@@ -78,8 +78,8 @@ def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.has("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"):
         builder.set("model.attention", "flash")
     elif not is_legacy:
-        is_unfused = backend in {"unfused", "local"}
-        builder.set("model.attention", "materialized" if is_unfused else "flash")
+        # Otherwise the library's default applies, which depends on the GPU.
+        builder.set("model.attention", "materialized" if backend in {"unfused", "local"} else None)
     elif builder.values.get("model.family") == "llama":
         builder.set("model.attention", "materialized")
     builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
@@ -143,6 +143,13 @@ def read_megatron(
     # The order matters: vocabulary padding needs the TP size, and group sizes need the cluster.
     read_parallel_sizes(options, builder)
     read_model(options, builder)
+    read_megatron_job(options, stated_size, files, builder)
+
+
+def read_megatron_job(
+    options: CommandOptions, stated_size: ClusterSize, files: JobFiles, builder: PlanBuilder
+) -> None:
+    """Fill in the rest of a plan that has its model and parallel sizes."""
     read_batch(options, builder)
     read_parallelism(options, builder)
     read_training(options, builder)

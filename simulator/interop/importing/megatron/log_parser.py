@@ -6,12 +6,11 @@ Source: NVIDIA/Megatron-LM, `megatron/training/arguments.py`, `_print_args`.
 from __future__ import annotations
 
 import re
-from pathlib import Path
+from collections.abc import Mapping
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
-_MAX_LOG_BYTES = 8_000_000  # the arguments come before the first iteration
 _ARGUMENT = re.compile(r"(?<!\S)(\w{1,80}) \.{3,60} (\S.*)")
 _PADDED_VOCAB = re.compile(r"padded vocab \(size: \d+\).{0,60}\(new size: (\d{1,9})\)")
 _OPTION_BY_ARGUMENT = {
@@ -35,27 +34,21 @@ _PREREQUISITES = {
 _DTYPES = {"torch.float32": "fp32", "torch.bfloat16": "bf16", "torch.float16": "fp16"}
 
 
-def read_log_head(path: Path) -> str:
-    """Return the start of a file if it is a Megatron-LM log, otherwise ""."""
-    try:
-        if not path.is_file():  # a pipe can only be read once
-            return ""
-        with path.open("rb") as file:
-            text = file.read(_MAX_LOG_BYTES).decode(errors="replace")
-    except (OSError, ValueError):
-        return ""
-    text = text.replace("\r", "\n").replace("\N{NO-BREAK SPACE}", " ")
-    return text if re.search(r"\smicro_batch_size \.{3}", text) else ""
-
-
-def parse_log(text: str) -> tuple[CommandOptions, int]:
-    """Return a Megatron-LM log's arguments as options, and its world size (0 if missing)."""
+def read_arguments(text: str) -> dict[str, str]:
+    """Return the arguments in a Megatron-LM log as they are printed; empty for another log."""
+    if not re.search(r"(?<!\S)micro_batch_size \.{3}", text):
+        return {}
     values: dict[str, str] = {}
     for name, value in _ARGUMENT.findall(text.partition("end of arguments")[0]):
         # Several ranks may print the arguments; the first value is kept.
         values.setdefault(name, value.strip())
     if padded := _PADDED_VOCAB.search(text):
         values["padded_vocab_size"] = padded[1]
+    return values
+
+
+def to_options(values: Mapping[str, str]) -> tuple[CommandOptions, int]:
+    """Return Megatron-LM's printed arguments as options, and its world size (0 if missing)."""
     words = []
     for name, value in values.items():
         # Without a prerequisite, an argument is compared with itself and passes.

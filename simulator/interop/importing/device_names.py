@@ -1,0 +1,84 @@
+"""Find the catalogue GPU that Slurm, CUDA or a log names."""
+
+from __future__ import annotations
+
+import re
+
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+
+_BRAND_WORDS = {"nvidia", "tesla", "geforce", "quadro", "amd", "instinct", "gpu", "generation"}
+_VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])\d{2,3}(?=g|-|$)")
+_MIG_SLICE = re.compile(r"\dg\.\d+gb|mig")
+_MAX_WORDS = 8
+
+
+def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
+    """Set the plan's GPU from a name such as `a100_80gb`; return whether the catalogue has it.
+
+    It is a guess if the name fits several devices, as `a100` does.
+
+    Args:
+        origin: Who names the GPU, such as "Slurm".
+    """
+    text = re.sub(r"(?<=\d00)(?=\d\dgb?\b)", "-", name.lower())  # as in a10080gb
+    text = text.replace("80gb hbm3", "sxm 80gb")  # CUDA's name for the H100 SXM
+    words = [word for word in re.findall(r"[a-z\d]+", text) if word not in _BRAND_WORDS]
+    words = words[:_MAX_WORDS]
+    for end in () if _MIG_SLICE.search(text) else range(len(words), 0, -1):
+        if device := _find_device(words[:end]):
+            variants = _list_variants(device, _VARIANT.findall("-".join(words[1:])))
+            chosen = device if device in variants or not variants else variants[0]
+            note = f"{origin} names {abbreviate(name)}"
+            if len(variants) == 1:
+                builder.set_default("cluster.device", chosen, note)
+            else:
+                builder.guess("cluster.device", chosen, f"{note}, which has several variants")
+            return True
+    return False
+
+
+def _find_device(words: list[str]) -> str | None:
+    name = "-".join(words)
+    for candidate in (name, f"rtx-{name}", f"gtx-{name}", name.removeprefix("rtx-")):
+        try:
+            return catalogue.get_device(candidate).name
+        except UnknownHardwareError:
+            continue
+    return None
+
+
+def _list_variants(device: str, features: list[str]) -> list[str]:
+    """Return the catalogue's forms of a GPU that have the given interfaces and memory sizes."""
+    product = re.sub(r"-(sxm|pcie|nvl|\d+gb).*", "", device)
+    variants = [
+        name
+        for name in catalogue.device_names()
+        if re.fullmatch(rf"{re.escape(product)}(-(sxm|pcie|nvl|\d+gb).*)?", name)
+    ]
+    if len(variants) == 1:
+        return variants
+    matching = [name for name in variants if all(f"-{feature}" in name for feature in features)]
+    return sorted(matching, key=lambda name: "sxm" not in name)
+
+
+def drop_unsupported_attention(builder: PlanBuilder) -> None:
+    """Replace FlashAttention on NVIDIA GPUs before Ampere, which cannot run it."""
+    try:
+        device = catalogue.get_device(str(builder.values.get("cluster.device")))
+    except (UnknownHardwareError, ValueError):  # validation explains it
+        return
+    if device.architecture not in {"kepler", "maxwell", "pascal", "volta", "turing"}:
+        return
+    reason = f"FlashAttention needs Ampere or later, and {device.name} is older"
+    key = "training.attention_kernel"
+    if key not in builder.user_keys and builder.values.get(key) in {"flash-2", "flash-3", "cudnn"}:
+        builder.drop(key, reason)
+    is_requested = builder.values.get("model.attention") == "flash"
+    if is_requested and "model.attention" not in builder.user_keys:
+        del builder.values["model.attention"]
+        builder.guess("model.attention", "materialized", reason)
+    elif builder.values.get("training.library") == "megatron-lm":
+        builder.set_default("model.attention", "materialized", reason)

@@ -1,0 +1,149 @@
+"""Import the model whose `config.json` and trainable parameters a job printed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from rehearsal.models import catalogue
+from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, guess_catalogue_name
+from rehearsal.models.huggingface.config_parser import build_from_config
+from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
+from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.simulator.planning.tables.section_registry import ModelSection
+from rehearsal.topologies.units import Ratio
+
+_PARAMETER_TOLERANCE: Ratio = 0.001
+_MIN_FULL_TRAINING_SHARE: Ratio = 0.9  # of the parameters; tied tables are counted differently
+_PROBE_LENGTH = 8
+_NOTE = "from the config that the job printed"
+_DIMENSION_KEYS = ("family", "layers", "hidden", "heads", "kv_heads", "feed_forward", "vocabulary")
+_ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
+_COMMON_LORA_TARGETS = (
+    (*_ATTENTION, "gate_proj", "up_proj", "down_proj"),
+    ("q_proj", "v_proj"),
+    _ATTENTION,
+    _ATTENTION[:3],
+)
+
+
+def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilder) -> bool:
+    """Set the plan's model from a printed config; return False if a plan cannot express it.
+
+    Args:
+        name: The checkpoint's id or path, which chooses among catalogue models of one shape.
+    """
+    try:
+        model = build_from_config(
+            json.dumps(config, default=str), {"sequence_length": _PROBE_LENGTH}
+        )
+    except (ValueError, TypeError):
+        return False
+    shape = model.shape
+    if shape is None:
+        return False
+    if _set_catalogue_model(shape, name, builder):
+        return True
+    if shape.kinds or shape.latent or shape.experts or shape.recurrence or shape.has_encoder:
+        return False
+    dimensions: dict[str, Any] = {key: getattr(shape, key) for key in _DIMENSION_KEYS}
+    dimensions["tied_embeddings"] = shape.tied
+    if shape.heads * shape.head_dim != shape.hidden:
+        dimensions["head_width"] = shape.head_dim
+    for key, value in dimensions.items():
+        builder.set(f"model.{key}", value, _NOTE if key == "family" else "")
+    rebuilt = catalogue.create_model(
+        "", dimensions | {"sequence_length": shape.positions or _PROBE_LENGTH}
+    )
+    if abs(rebuilt.parameters / model.parameters - 1) > _PARAMETER_TOLERANCE or shape.window:
+        reason = f"modelled as a plain {shape.family} model; use --set model.file=config.json"
+        builder.warn(f"model_type = {abbreviate(config.get('model_type'))}", reason)
+    return True
+
+
+def _set_catalogue_model(shape: TransformerShape, name: str, builder: PlanBuilder) -> bool:
+    """Set the catalogue model that has a shape's dimensions; return whether there is one."""
+    shapes = catalogue_shapes()
+    preferred_names = filter(None, (catalogue_name(name), guess_catalogue_name(name)))
+    for candidate in (*preferred_names, *shapes):
+        known = shapes.get(candidate)
+        if known and _get_dimensions(known) == _get_dimensions(shape):
+            builder.set("model.name", candidate, _NOTE)
+            if known.vocabulary != shape.vocabulary:
+                builder.set("model.vocabulary", shape.vocabulary)
+            if known.tied != shape.tied:
+                builder.set("model.tied_embeddings", shape.tied)
+            return True
+    return False
+
+
+def _get_dimensions(shape: TransformerShape) -> tuple[object, ...]:
+    experts = shape.experts
+    feed_forward = (experts.experts, experts.expert_feed_forward) if experts else shape.feed_forward
+    return shape.family, shape.layers, shape.hidden, shape.heads, shape.kv_heads, feed_forward
+
+
+def guess_lora_from_count(
+    settings: TrackedSettings, printed: PrintedJob, builder: PlanBuilder
+) -> None:
+    """Infer LoRA, its rank and its targets from the number of trainable parameters."""
+    count, values = printed.trainable_parameters, settings.values
+    if not count or builder.has_user_model or (sizes := _describe_model(builder)) is None:
+        return
+    shape, num_parameters = sizes
+    if count >= _MIN_FULL_TRAINING_SHARE * num_parameters:
+        values.setdefault("use_lora", False)
+        return
+    if settings.get_int("lora_r", "lora_rank", "lora_dim"):
+        return
+    widths = _adapter_widths(shape)
+    stated_targets = tuple(
+        settings.get_list("lora_target_modules", "target_modules", "lora_target")
+    )
+    has_targets = bool(stated_targets) and widths.keys() >= set(stated_targets)
+    remark = f"it gives the {count:,} trainable parameters that the job printed"
+    solutions = [
+        (count // size, targets)
+        for targets in ((stated_targets,) if has_targets else _COMMON_LORA_TARGETS)
+        if count % (size := shape.layers * sum(widths[name] for name in targets)) == 0
+    ]
+    # Ranks are mostly powers of two.
+    for rank, targets in sorted(solutions, key=lambda pair: pair[0].bit_count() > 1)[:1]:
+        (builder.set if has_targets else builder.guess)("model.adapter_rank", rank, remark)
+        builder.guess("model.adapter_matrices", list(targets), remark)
+        values["use_lora"] = True
+    if not solutions:
+        reason = "no common LoRA setting gives that number; set model.adapter_rank if it is LoRA"
+        line = f"the job trains {count:,} of {num_parameters:,} parameters"
+        builder.warn(line, reason, key="model.adapter_rank")
+
+
+def _describe_model(builder: PlanBuilder) -> tuple[TransformerShape, int] | None:
+    """Return the shape and parameter count of the plan's model so far, if it is a transformer."""
+    section = builder.to_mapping().get("model", {})
+    keys = ("name", "file", *_DIMENSION_KEYS, "head_width", "tied_embeddings")
+    dimensions = {key: section[key] for key in keys if key in section}
+    if not dimensions.keys() & {"name", "file", "family"}:
+        return None
+    try:
+        source = resolve_model_source(ModelSection(**dimensions))
+        overrides = {k: v for k, v in dimensions.items() if k not in {"name", "file"}}
+        overrides["sequence_length"] = _PROBE_LENGTH
+        if source.config is None:
+            model = catalogue.create_model(source.name, overrides)
+        else:
+            model = build_from_config(source.config, overrides)
+    except ValueError:
+        return None
+    return (model.shape, model.parameters) if model.shape else None
+
+
+def _adapter_widths(shape: TransformerShape) -> dict[str, int]:
+    """Return the parameters that each unit of LoRA rank adds to each matrix."""
+    query, key = (shape.hidden + heads * shape.head_dim for heads in (shape.heads, shape.kv_heads))
+    mlp = dict.fromkeys(("gate_proj", "up_proj", "down_proj"), shape.hidden + shape.feed_forward)
+    return {"q_proj": query, "o_proj": query, "k_proj": key, "v_proj": key, **mlp}

@@ -1,0 +1,146 @@
+"""Translate the option names that users' own training programs commonly have."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+
+MODEL_NAME_OPTIONS = (
+    *("model_name_or_path", "base_model", "model_id_or_path", "model_path", "model_id"),
+    *("pretrained_model_name_or_path", "model", "model_name", "config_name"),
+)
+LENGTH_OPTIONS = (
+    *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
+    *("model_max_length", "max_length", "seq_length", "seq_len", "max_len", "pack_length"),
+)
+MICRO_BATCH_OPTIONS = (
+    *("per_device_train_batch_size", "micro_batch_size", "per_gpu_train_batch_size"),
+    "micro_train_batch_size",
+)
+GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
+ACCUMULATION_OPTION = "gradient_accumulation_steps"
+DEEPSPEED_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
+
+
+class _Spelling(NamedTuple):
+    """Other names of a setting.
+
+    Fields:
+        known_names: The names that the importer reads; the first receives the value.
+        plan_key: The key whose comment says which option it comes from.
+    """
+
+    known_names: tuple[str, ...]
+    plan_key: str
+    pattern: str
+
+
+_BATCH = r"(batch_?size|bsz?)"
+_SPELLINGS = (
+    _Spelling(
+        MODEL_NAME_OPTIONS,
+        "model.name",
+        r"(pretrain(ed)?|base|llm|hf|init|backbone)(_model)?(_(name|path|id|dir|name_or_path))?"
+        r"|model_(dir|checkpoint|ckpt|name_path|path_or_name)|pre_?train(ed)?_model_path",
+    ),
+    _Spelling(
+        LENGTH_OPTIONS,
+        "model.sequence_length",
+        r"(max_)?(sequence|context|ctx|token)_len(gth)?|(max_?)?seqlen|maxlen|max_seq|cutoff_length"
+        r"|max_(train|model|total)_len(gth)?|model_max_len|train_max_len(gth)?",
+    ),
+    _Spelling(("max_source_length",), "model.sequence_length", r"max_(input|src)_len(gth)?"),
+    _Spelling(("max_target_length",), "model.sequence_length", r"max_(output|tgt)_len(gth)?"),
+    _Spelling(
+        MICRO_BATCH_OPTIONS,
+        "batch.micro",
+        rf"(train_)?(per_(device|gpu)|micro|device|local)_(train_)?{_BATCH}"
+        rf"|(train_)?(micro_)?{_BATCH}_per_(device|gpu)|micro_batch|mbs",
+    ),
+    _Spelling(
+        GLOBAL_BATCH_OPTIONS, "batch.global", rf"(global|total|effective)_(train_)?{_BATCH}|gbs"
+    ),
+    _Spelling(
+        (ACCUMULATION_OPTION,),
+        "batch.global",
+        r"((gradient|grad)_)?(accumulation|accumulate|accum)(_(steps?|iter|grad_batches))?"
+        r"|(gradient|grad)_acc(u|um)?(_steps?)?|acc_steps?|gas",
+    ),
+    _Spelling(
+        ("gradient_checkpointing", "activation_checkpointing"),
+        "parallelism.recompute",
+        r"((use|enable)_)?(gradient|grad|activation)_(checkpoint(ing)?|ckpt)(_enabled?)?",
+    ),
+    _Spelling(
+        DEEPSPEED_OPTIONS,
+        "parallelism.zero",
+        r"(ds|deepspeed)_((config|cfg)_)?(file|path|json|cfg)",
+    ),
+    _Spelling(("zero_stage", "deepspeed_stage"), "parallelism.zero", r"(ds|ds_zero)_stage|zero"),
+    _Spelling(("bf16",), "training.precision", r"(use|enable)_(bf16|bfloat16)"),
+    _Spelling(("fp16",), "training.precision", r"(use|enable)_(fp16|float16)"),
+    _Spelling(("mixed_precision",), "training.precision", r"precision|amp_dtype"),
+    _Spelling(("lora_r", "lora_rank", "lora_dim"), "model.adapter_rank", r"peft_(lora_)?r(ank)?"),
+    _Spelling(
+        ("use_lora", "use_peft"), "model.adapter_rank", r"(enable|do|with|apply|is)_lora|peft"
+    ),
+    _Spelling(
+        ("lora_target_modules", "target_modules"),
+        "model.adapter_matrices",
+        r"lora_(trainable|target_module|module_names?)|peft_lora_target_modules",
+    ),
+    _Spelling(("load_in_4bit",), "model.quantization", r"qlora|(use_)?int4|load_4bit"),
+    _Spelling(("load_in_8bit",), "model.quantization", r"use_8bit|(use_)?int8|load_8bit"),
+)
+_AMBIGUOUS_BATCH = re.compile(rf"(train(ing)?_)?{_BATCH}|batch_size_training|train_batch")
+_TRAINING_OPTIONS = (
+    *("lr", "learning-rate", "epochs", "epoch", "num-epochs", "num-train-epochs", "max-epochs"),
+    *("max-steps", "warmup-steps", "warmup-ratio", "gradient-accumulation-steps", "do-train"),
+)
+
+
+def looks_like_training(options: CommandOptions) -> bool:
+    """Return whether a command names a model, and has an option that only training has."""
+    names = [name.replace("-", "_") for name in options.unread_names()]
+    has_model = any(
+        name in MODEL_NAME_OPTIONS or re.fullmatch(_SPELLINGS[0].pattern, name) for name in names
+    )
+    return has_model and options.mentions(*_TRAINING_OPTIONS)
+
+
+def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
+    """Rename settings to the names that the importer reads; return the old names by plan key."""
+    renamed = {}
+    for known_names, plan_key, pattern in _SPELLINGS:
+        name = next((name for name in values if re.fullmatch(pattern, name)), None)
+        # A bare `--deepspeed` only switches it on.
+        is_stated = any(values.get(known) not in (None, True) for known in known_names)
+        if name and not is_stated and not (values[name] is True and plan_key == "model.name"):
+            values[known_names[0]] = values.pop(name)
+            renamed[plan_key] = name
+    if name := next(filter(_AMBIGUOUS_BATCH.fullmatch, values), None):
+        if not values.keys() & MICRO_BATCH_OPTIONS:
+            values[MICRO_BATCH_OPTIONS[0]] = values.pop(name)
+            renamed["batch.micro"] = name
+        elif not values.keys() & {*GLOBAL_BATCH_OPTIONS, ACCUMULATION_OPTION}:
+            values[GLOBAL_BATCH_OPTIONS[0]] = values.pop(name)
+            renamed["batch.global"] = name
+    return renamed
+
+
+def note_spellings(renamed: Mapping[str, str], builder: PlanBuilder) -> None:
+    """Say in the plan which values come from options of the user's own program."""
+    for key, name in renamed.items():
+        if key not in builder.values or key in builder.user_keys or builder.is_guess(key):
+            continue
+        value, note = builder.values[key], builder.notes.get(key)
+        if _AMBIGUOUS_BATCH.fullmatch(name):
+            meaning = "per GPU" if key == "batch.micro" else "over all GPUs"
+            del builder.values[key]
+            builder.guess(key, value, f"the program's {name} is read as the batch size {meaning}")
+        else:
+            builder.set(key, value, "; ".join(filter(None, [note, f"from the program's {name}"])))

@@ -1,0 +1,85 @@
+"""Import ms-swift's `megatron sft`: a Hugging Face checkpoint with Megatron-LM's options.
+
+Source: modelscope/ms-swift @3602360a, `swift/megatron/arguments/megatron_args.py`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
+from rehearsal.simulator.interop.importing.finetuning.model import (
+    REASON_MODELLED_AS_SFT,
+    read_model,
+)
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import SWIFT
+from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
+from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
+from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+
+_DEFAULTS = {
+    "micro_batch_size": 1,
+    "global_batch_size": 16,
+    "recompute_granularity": "selective",
+    "use_distributed_optimizer": True,
+    "expert_tensor_parallel_size": 1,
+    "moe_grouped_gemm": True,
+    "padding_free": True,
+}
+_SWIFT_OPTION = re.compile(
+    r"model.*|.*dataset.*|(max_)?length|pa(cking|dding_free)|lora_.*|target_.*|(train|tuner)_type"
+    r"|freeze_.*|modules_to_save|.*epochs|system|template|use_hf|loss_scale|load_from_cache_file"
+    r"|merge_lora|report_to|truncation_strategy|lazy_tokenize|streaming|rlhf_type"
+)
+"""The options that `swift sft` has too. The others are Megatron-LM's."""
+_NEGATED_OPTIONS = {
+    "gradient_accumulation_fusion": "no-gradient-accumulation-fusion",
+    "overlap_p2p_comm": "no-overlap-p2p-communication",
+}
+_OPTION_BY_NAME = {"virtual_pipeline_model_parallel_size": "num-virtual-stages-per-pipeline-rank"}
+
+
+def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBuilder) -> None:
+    """Fill in a plan from a `megatron sft` or `megatron pt` command."""
+    stated_size = infer_launch_size(launch, builder)
+    config = files.get("fine-tuning")
+    values = {**_DEFAULTS, **(config.content if config else {}), **launch.options.consume_unread()}
+    # A converted checkpoint is named after its model.
+    values.setdefault("model", values.pop("mcore_model", None) or values.get("load"))
+    is_fp16 = str(values.pop("torch_dtype", "")) == "float16" or _is_on(values.get("fp16"))
+    values["fp16" if is_fp16 else "bf16"] = True
+    settings = TrackedSettings({k: v for k, v in values.items() if _SWIFT_OPTION.fullmatch(k)})
+    options = CommandOptions(list(_iter_megatron_words(values)))
+    read_parallel_sizes(options, builder)
+    read_model(settings, SWIFT._replace(has_lora=False), files, builder)
+    if "rlhf" in launch.words[:2]:
+        builder.warn("megatron rlhf", REASON_MODELLED_AS_SFT)
+    builder.may_resize = False
+    read_megatron_job(options, stated_size, files, builder)
+    settings.report_unused(builder, report_unused_setting)
+    for line in (*launch.options.unreadable, *launch.options.unknown_words()):
+        builder.warn(line, REASON_UNKNOWN_VALUE)
+
+
+def _iter_megatron_words(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield Megatron-LM's form of the options, whose switches take no value."""
+    for name, value in values.items():
+        if _SWIFT_OPTION.fullmatch(name) or value is None:
+            continue
+        if str(value).lower() != "false":
+            yield f"--{_OPTION_BY_NAME.get(name, name)}"
+            yield from (
+                () if _is_on(value) else map(str, value if isinstance(value, list) else [value])
+            )
+        elif name in _NEGATED_OPTIONS:
+            yield f"--{_NEGATED_OPTIONS[name]}"
+
+
+def _is_on(value: object) -> bool:
+    return str(value).lower() == "true"

@@ -1,0 +1,164 @@
+"""Read the lines of a log without their prefixes, and the JSON and Python values in them."""
+
+from __future__ import annotations
+
+import ast
+import codecs
+import gzip
+import json
+import re
+import warnings
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_MAX_LOG_BYTES = 8_000_000  # the configuration comes before the first step
+_MAX_VALUE_LENGTH = 20_000
+_MAX_DUMP_LINES = 20_000
+_GZIP_MAGIC = b"\x1f\x8b"
+# Syslog and CloudWatch write control characters as #015 and #033, and `cat -v` as ^M and ^[.
+_LINE_END = re.compile(r"\r\n|\r|\n|#015|\^M")
+_ANSI_ESCAPE = re.compile(r"(?:\x1b|#033|\^\[)\[[0-9;?]*[A-Za-z]")
+_PREFIX = re.compile(
+    r"(?:\s*(?:"
+    r"(?P<rank>\[(?:rank|default)\s?\d+\]:?|\[\d+,\d+\]<std(?:out|err)>:"  # torchrun, mpirun
+    r"|\(\w+ pid=[^)]{1,60}\)|\[pod/[^\]]{1,200}\]"  # Ray, kubectl
+    r"|[\w.-]{0,60}\d:(?= |$)|[\w.-]{1,60} {1,9}\|(?= |$))"  # srun, pdsh, docker compose
+    r"|\[?\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[\d.,:+Z-]{0,20}\]?"
+    r"|>(?= |$)"
+    r")){0,4}\s*"
+)
+_JSON_LINE = re.compile(r'["{}\[\]]|(?:-?[\d.e+-]+|true|false|null),?$')
+_FOREIGN_LINE = re.compile(r"\[[\w|]|\{'")
+_ENUM = re.compile(r"<\w+\.\w+: ('[^']*'|\d+)>")
+_FIELD = re.compile(r"(\w+)=(.*?),?$", re.DOTALL)
+_REPR_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[][(){},]""")
+
+
+class LogLine(NamedTuple):
+    """A line of a log.
+
+    Fields:
+        rank: The label that a launcher put before it, if any.
+        text: The rest, without colour codes and time stamps.
+    """
+
+    number: int
+    rank: str
+    text: str
+
+
+def read_log_head(path: Path) -> str:
+    """Return the start of a text file, which may be gzipped, or "" if it cannot be read."""
+    try:
+        if not path.is_file():  # a pipe can only be read once
+            return ""
+        with path.open("rb") as file:
+            stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
+            content = stream.read(_MAX_LOG_BYTES)
+    except (OSError, ValueError, EOFError, zlib.error):
+        return ""
+    # PowerShell redirects output as UTF-16.
+    is_utf_16 = content[:2] in {codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE}
+    return content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
+
+
+def split_log(text: str) -> list[LogLine]:
+    """Split a log into its lines that are not blank."""
+    text = _ANSI_ESCAPE.sub("", text).replace("\N{NO-BREAK SPACE}", " ")
+    lines = []
+    for number, physical_line in enumerate(text.split("\n"), start=1):
+        for part in _LINE_END.split(physical_line):
+            prefix = _PREFIX.match(part)
+            if prefix and (rest := part[prefix.end() :].rstrip()):
+                lines.append(LogLine(number, prefix["rank"] or "", rest))
+    return lines
+
+
+def _iter_following(lines: Sequence[LogLine], index: int) -> Iterator[str]:
+    """Yield the lines that the same rank printed after one."""
+    return (line.text for line in islice(lines, index + 1, None) if line.rank == lines[index].rank)
+
+
+def find_json(lines: Sequence[LogLine], marker: str) -> dict[str, Any]:
+    """Return the first JSON or Python dictionary that starts at the end of a pattern."""
+    pattern = re.compile(rf"(?:{marker})\s*(\{{.*|$)")
+    starts = ((i, match[1]) for i, line in enumerate(lines) if (match := pattern.search(line.text)))
+    # Another rank's output may break into one copy.
+    for index, first_line in islice(starts, 8):
+        value = parse_value(first_line)
+        if isinstance(value, dict):
+            return value
+        # DeepSpeed writes an infinite float as Python does.
+        parts = (
+            re.sub(r": (inf|nan)(?=,?$)", ": null", text)
+            for text in _iter_following(lines, index)
+            if _JSON_LINE.match(text) and not _FOREIGN_LINE.match(text)
+        )
+        with suppress(ValueError, RecursionError):
+            value = json.JSONDecoder().raw_decode("".join([first_line, *parts]))[0]
+            if isinstance(value, dict):
+                return value
+    return {}
+
+
+def parse_fields(lines: Sequence[LogLine], index: int, start: int) -> dict[str, Any]:
+    """Return the fields of a printed dataclass, whose opening bracket ends at `start`."""
+    if rest := lines[index].text[start:]:
+        items = list(_split_arguments(rest))
+    else:  # transformers prints one field on each line
+        items = []
+        for text in islice(_iter_following(lines, index), _MAX_DUMP_LINES):
+            if text.startswith(")"):
+                break
+            items.append(text)
+    fields: dict[str, Any] = {}
+    for match in filter(None, map(_FIELD.match, items)):
+        fields.setdefault(match[1], parse_value(match[2]))
+    return fields
+
+
+def _split_arguments(text: str) -> Iterator[str]:
+    """Yield the comma-separated parts of a text, up to an unmatched closing bracket."""
+    depth = start = 0
+    for token in _REPR_TOKEN.finditer(text):
+        depth += (token[0] in "([{") - (token[0] in ")]}")
+        if depth < 0 or (token[0] == "," and not depth):
+            yield text[start : token.start()].strip()
+            start = token.end()
+        if depth < 0:
+            return
+
+
+def parse_value(text: str) -> Any:
+    """Return the value of a Python literal or enum member, or else the text itself.
+
+    >>> parse_value("[<FSDPOption.FULL_SHARD: 'full_shard'>]"), parse_value("OptimizerNames.SGD")
+    (['full_shard'], 'sgd')
+    """
+    if member := re.fullmatch(r"[A-Z][a-zA-Z]+\.([A-Z][A-Z\d_]+)", text):
+        return member[1].lower()
+    if len(text) > _MAX_VALUE_LENGTH:
+        return text
+    try:
+        with warnings.catch_warnings(action="ignore"):  # of escape sequences
+            value = ast.literal_eval(_ENUM.sub(r"\1", text))
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        return text
+    if isinstance(value, set | tuple):
+        return sorted(value, key=str)
+    return value
+
+
+def search_lines(lines: Sequence[LogLine], pattern: str) -> re.Match[str] | None:
+    """Return the first match of a pattern in a log."""
+    return next(filter(None, map(re.compile(pattern).search, (line.text for line in lines))), None)
+
+
+def find_count(lines: Sequence[LogLine], label: str) -> int:
+    """Return the first number that follows a pattern in a log, or 0."""
+    match = search_lines(lines, rf"(?:{label}) *(\d[\d,]{{0,20}})")
+    return int(match[match.lastindex or 0].replace(",", "")) if match else 0

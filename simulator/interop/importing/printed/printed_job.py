@@ -1,0 +1,75 @@
+"""What a training job printed about itself, and the cluster size that this implies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+)
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+
+
+@dataclass(frozen=True, slots=True)
+class PrintedJob:
+    """The resolved configuration in a job's output. A field is empty if the job omits it.
+
+    Fields:
+        settings: By the names of Hugging Face Trainer's and the program's options.
+        model_config: The model's `config.json`.
+        megatron: Megatron-LM's arguments, with their values as it prints them.
+        dp_size: The number of data-parallel replicas.
+        gpus_per_node: The processes that the launcher started on each node.
+        num_node_gpus: The GPUs that the node has, whether or not the job uses them.
+        tokens_per_step: The mean number of tokens in a global batch.
+        warnings: (setting, reason) pairs for what the output leaves in doubt.
+    """
+
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    model_config: Mapping[str, Any] = field(default_factory=dict)
+    deepspeed: Mapping[str, Any] = field(default_factory=dict)
+    torchtitan: Mapping[str, Any] = field(default_factory=dict)
+    megatron: Mapping[str, str] = field(default_factory=dict)
+    world_size: int = 0
+    dp_size: int = 0
+    gpus_per_node: int = 0
+    num_node_gpus: int = 0
+    gpu_name: str = ""
+    trainable_parameters: int = 0
+    tokens_per_step: float = 0.0
+    warnings: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def has_configuration(self) -> bool:
+        """Whether any library's configuration was found."""
+        return bool(self.settings or self.deepspeed or self.torchtitan or self.megatron)
+
+    def merge(self, other: PrintedJob) -> PrintedJob:
+        """Return this job, with the settings and fields that it lacks taken from another."""
+        values = {
+            item.name: getattr(self, item.name) or getattr(other, item.name)
+            for item in fields(self)
+        }
+        return PrintedJob(**values | {"settings": {**other.settings, **self.settings}})
+
+
+def split_printed_gpus(
+    num_gpus: int, stated_size: ClusterSize, printed: PrintedJob, builder: PlanBuilder
+) -> ClusterSize:
+    """Split a job's world size into nodes; a guess if it may have had nodes of another size."""
+    num_nodes = builder.get_int("cluster.nodes", 0)
+    gpus_per_node = (
+        builder.get_int("cluster.devices_per_node", 0)
+        or (num_gpus // num_nodes if num_nodes > 0 else 0)
+        or printed.gpus_per_node
+        or stated_size.gpus_per_node
+        or min(num_gpus, printed.num_node_gpus)
+    )
+    size = ClusterSize.from_gpu_count(num_gpus, gpus_per_node)
+    if num_gpus > DEFAULT_GPUS_PER_NODE and size.gpus_per_node != gpus_per_node:
+        remark = f"the job has {num_gpus} GPUs, and does not say how many a node has"
+        builder.guess("cluster.devices_per_node", size.gpus_per_node, remark)
+    return size

@@ -1,0 +1,103 @@
+"""Read the nodes and GPUs that a Slurm script requests."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import NamedTuple
+
+from rehearsal.simulator.interop.importing.device_names import read_device_name
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.shell.expansion import ShellVariables
+
+_GPU_TYPE = re.compile(
+    r"(?:--gres[= ]\S*?gpu:|--gpus(?:-per-node|-per-task)?[= ]+|-G ?)[\"']?(?!\d{1,3}\b)(\w[\w.-]*)"
+)
+_CONSTRAINT = re.compile(r"(?<!\S)(?:--constraint[= ]+|-C ?)[\"']?([^\s\"']+)")
+_SBATCH_LINE = re.compile(r"^#SBATCH[ \t]+([^#\r\n]*)", re.MULTILINE)
+
+
+class SlurmAllocation(NamedTuple):
+    """The nodes, GPUs and tasks that a Slurm script requests; 0 where it does not say.
+
+    Fields:
+        segment: The number of nodes that share an NVLink domain.
+    """
+
+    num_nodes: int = 0
+    gpus_per_node: int = 0
+    tasks_per_node: int = 0
+    segment: int = 0
+
+    @property
+    def variables(self) -> ShellVariables:
+        """The `SLURM_*` environment variables that Slurm sets for this allocation."""
+        values = {
+            "SLURM_NNODES": self.num_nodes,
+            "SLURM_JOB_NUM_NODES": self.num_nodes,
+            "SLURM_GPUS_ON_NODE": self.gpus_per_node,
+            "SLURM_GPUS_PER_NODE": self.gpus_per_node,
+            "SLURM_NTASKS_PER_NODE": self.tasks_per_node,
+            "SLURM_NTASKS": self.num_nodes * self.tasks_per_node,
+            "SLURM_NPROCS": self.num_nodes * self.tasks_per_node,
+        }
+        return {name: str(value) for name, value in values.items() if value}
+
+    def with_step(self, command: Sequence[str]) -> SlurmAllocation:
+        """Return the resources of an `srun` command within this allocation."""
+        srun_options = takewhile(lambda word: word[:1] == "-" or word[:1].isdigit(), command[1:])
+        srun_allocation = _parse_slurm_options(" ".join(srun_options), self.num_nodes)
+        return SlurmAllocation(
+            *(new or old for new, old in zip(srun_allocation, self, strict=True))
+        )
+
+
+def parse_sbatch_header(script: str) -> SlurmAllocation:
+    """Return the resources that the `#SBATCH` lines of a script request."""
+    requested = _parse_slurm_options(" ".join(_SBATCH_LINE.findall(script)), 0)
+    is_single_node = not requested.num_nodes and requested.gpus_per_node
+    return requested._replace(num_nodes=1) if is_single_node else requested  # Slurm's default
+
+
+def read_gpu_type(script: str, builder: PlanBuilder) -> None:
+    """Set the plan's GPU to the type or node feature that the `#SBATCH` lines request."""
+    options = " ".join(_SBATCH_LINE.findall(script))
+    # A constraint with `|` leaves the choice to Slurm.
+    constraints = [text for text in _CONSTRAINT.findall(options)[-1:] if "|" not in text]
+    gpu_types = _GPU_TYPE.findall(options)[-1:]
+    features = [feature for text in constraints for feature in re.split("[&,]", text)]
+    # A feature such as `80gb` may name the variant of a type.
+    names = [*("-".join([name, *features]) for name in gpu_types), *features]
+    if not any(read_device_name(name, "Slurm", builder) for name in names) and gpu_types:
+        reason = "this GPU is not in the catalogue"
+        builder.warn(f"Slurm's GPU type {gpu_types[0]}", reason, key="cluster.device")
+
+
+def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
+    def parse_int_option(name: str, short_name: str = "") -> int:
+        option_pattern = rf"--{name}(?:=|\s+)" + (rf"|-{short_name}\s*" if short_name else "")
+        pattern = rf"(?<!\S)(?:{option_pattern})[\"']?(?:[\w.-]+:)*(\d{{1,6}})(?![\w.])"
+        matches = re.findall(pattern, options)
+        # The last occurrence of an option wins, as in Slurm.
+        return int(matches[-1]) if matches else 0
+
+    num_tasks, tasks_per_node = (
+        parse_int_option("ntasks", "n"),
+        parse_int_option("n?tasks-per-node"),
+    )
+    num_nodes = (
+        parse_int_option("nodes", "N")
+        or num_nodes
+        or (num_tasks // tasks_per_node if tasks_per_node else 0)
+    )
+    tasks_per_node = tasks_per_node or (num_tasks // num_nodes if num_nodes else 0)
+    gres_pattern = r"--gres[= ]\S*?gpu(?::(?!\d{1,3}\b)[\w.-]+)?(?::(\d{1,3})\b|(?![^\s,]))"
+    gres_counts = re.findall(gres_pattern, options)
+    gpus_per_node = (
+        (int(gres_counts[-1] or 1) if gres_counts else 0)
+        or parse_int_option("gpus-per-node")
+        or parse_int_option("gpus", "G") // (num_nodes or 1)
+        or parse_int_option("gpus-per-task") * tasks_per_node
+    )
+    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, parse_int_option("segment"))
