@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from rehearsal.calibration.torch_engine.entry_points import run, validate
     from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
     from rehearsal.simulator.analyses.comparing import Comparison, compare
+    from rehearsal.simulator.analyses.exploring import Explorer, explore
     from rehearsal.simulator.analyses.learning import learn
     from rehearsal.simulator.analyses.scaling import Scaling, scale
     from rehearsal.simulator.analyses.search import Search, search
@@ -44,6 +45,7 @@ else:
         "Calibration": "rehearsal.calibration.from_run.result",
         "Capture": "rehearsal.calibration.capture.capturing",
         "Comparison": "rehearsal.simulator.analyses.comparing",
+        "Explorer": "rehearsal.simulator.analyses.exploring",
         "Plan": "rehearsal.simulator.planning.plan",
         "PlanError": "rehearsal.simulator.errors",
         "RehearsalError": "rehearsal.simulator.errors",
@@ -57,6 +59,7 @@ else:
         "catalog": "rehearsal.simulator.output.reporting.catalogue_listing",
         "compare": "rehearsal.simulator.analyses.comparing",
         "compare_trace": "rehearsal.calibration.from_run.trace_diagnosis",
+        "explore": "rehearsal.simulator.analyses.exploring",
         "export_one_rank": "rehearsal.simulator.interop.exporting.one_rank",
         "export_plan": "rehearsal.simulator.interop.exporting",
         "import_plan": "rehearsal.simulator.interop.importing",
@@ -89,6 +92,7 @@ __all__ = [
     "Calibration",
     "Capture",
     "Comparison",
+    "Explorer",
     "Plan",
     "PlanError",
     "RehearsalError",
@@ -102,6 +106,7 @@ __all__ = [
     "catalog",
     "compare",
     "compare_trace",
+    "explore",
     "export_one_rank",
     "export_plan",
     "import_plan",

@@ -83,8 +83,12 @@ def _exclusive_schema(plan_class: type[PlanFile], required: list[str]) -> dict[s
     return {"required": required, "not": {"anyOf": forbidden_sections}}
 
 
-_FILE_CATALOGUES = ("devices", "profiles")  # these entries can also be given as files
-_TOML_FILE_SCHEMA = {"pattern": r"\.toml$"}
+# Besides a preset, these keys take a file or a Hugging Face repository id.
+_OTHER_NAME_PATTERNS = {
+    "devices": r"\.toml$",
+    "profiles": r"\.toml$",
+    "models": r"^[\w.-]+/[\w.-]+$",
+}
 
 
 def _expand_catalogues(node: object) -> None:
@@ -97,7 +101,8 @@ def _expand_catalogues(node: object) -> None:
         kind = node.pop("catalogue", None)
         if kind is not None:
             names = {"enum": _CATALOGUE_NAMES[kind]()}
-            node |= {"anyOf": [names, _TOML_FILE_SCHEMA]} if kind in _FILE_CATALOGUES else names
+            pattern = _OTHER_NAME_PATTERNS.get(kind)
+            node |= {"anyOf": [names, {"pattern": pattern}]} if pattern else names
             node["type"] = "string"
         for value in node.values():
             _expand_catalogues(value)

@@ -180,7 +180,7 @@ def test_every_key_has_a_description():
 
 def test_schema_enumerates_preset_names_and_gives_quantities_a_regex():
     defs = json_schema()["$defs"]
-    assert "gpt3-175b" in defs["ModelSection"]["properties"]["name"]["enum"]
+    assert "gpt3-175b" in defs["ModelSection"]["properties"]["name"]["anyOf"][0]["enum"]
     catalogue_name, file = defs["ClusterSection"]["properties"]["device"]["anyOf"]
     assert "a100-sxm4-80gb" in catalogue_name["enum"]
     assert file == {"pattern": r"\.toml$"}

@@ -6,7 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rehearsal.simulator.output.page import report_sections
-from rehearsal.simulator.output.page.html_elements import render_collapsible, render_paragraph
+from rehearsal.simulator.output.page.html_elements import (
+    render_collapsible,
+    render_paragraph,
+    render_section,
+)
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 
@@ -24,10 +28,10 @@ def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: 
         # The notebook's table of contents must not list the result.
         report_sections.render_headline(result).replace("h1>", "b>"),
         render_paragraph(trials.strip()),
-        *(render_paragraph(f"Note: {note}.", "note") for note in notes),
         _fold(report_sections.render_run_cost(result)),
         _fold(report_sections.render_breakdown(result)),
         _fold(report_sections.render_memory(result)),
+        _fold(render_section(f"Notes ({len(notes)})", *map(render_paragraph, notes))),
         render_collapsible("Text report", text),
     )
     return f'<style>{style}</style><div class="rehearsal">{"".join(parts)}</div>'
