@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.sweeping.cache import SweepCache
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import (
+    CLUSTER_SIZE_KEYS,
     PointMetrics,
     PointStatus,
     RunFigures,
@@ -74,6 +75,7 @@ class PointEvaluator:
             else:
                 self.num_cached += 1
                 yield index, self._remember(_from_cache_entry(request, cached_result), request)
+        uncached = _group_by_workload(requests, uncached)
         pending = [requests[index] for index in uncached]
         results = self._executor.map_unordered(
             evaluate_request, pending, more_may_follow=more_may_follow
@@ -103,6 +105,19 @@ class PointEvaluator:
         }
         request = PointRequest(plan, settings, entry["changes"], "event", entry["devices"])
         return _from_cache_entry(request, entry)
+
+
+def _group_by_workload(requests: Sequence[PointRequest], indices: list[int]) -> list[int]:
+    """Reorder requests so that those that differ only in hardware share the lowering caches."""
+    groups: dict[str, list[int]] = {}
+    for index in indices:
+        workload_changes = [
+            change
+            for change in requests[index].changes.items()
+            if change[0] in CLUSTER_SIZE_KEYS or not change[0].startswith(("cluster.", "run."))
+        ]
+        groups.setdefault(repr(workload_changes), []).append(index)
+    return [index for group in groups.values() for index in group]
 
 
 def _cache_key(request: PointRequest) -> str:
