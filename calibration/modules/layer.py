@@ -45,6 +45,7 @@ class LayerModule(nn.Module):
         recomputes_attention: Whether core attention is checkpointed.
         checkpoint_early_stop: Whether recomputation stops after the last saved tensor.
         autocast_dtype: The compute dtype, if the parameters have higher precision.
+        uses_adapters: False while the base weights serve as a reference model.
     """
 
     def __init__(self, layer: Layer, options: ModuleOptions, model: Model) -> None:
@@ -53,6 +54,7 @@ class LayerModule(nn.Module):
         self.recomputes_attention = False
         self.checkpoint_early_stop = True
         self.autocast_dtype: torch.dtype | None = None
+        self.uses_adapters = True
         self.steps: list[OperatorStep] = []
         named_inputs = (name for names in layer.operator_inputs.values() for name in names)
         self._named_outputs = {*named_inputs, *layer.skip_outputs, layer.output_name}
@@ -112,7 +114,7 @@ class LayerModule(nn.Module):
             module = self.get_submodule(step.module_name)
             arguments = [_resolve_input(values | outputs, name) for name in step.input_names]
             output = self._call_module(module, *arguments)
-            for adapter in step.adapters:
+            for adapter in step.adapters if self.uses_adapters else ():
                 low_rank = self._call_module(self.get_submodule(adapter.down), arguments[0])
                 update = self._call_module(self.get_submodule(adapter.up), low_rank)
                 output = adapter.add(output, update)

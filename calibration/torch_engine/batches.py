@@ -14,7 +14,7 @@ from rehearsal.calibration.torch_engine.local_model import (
     get_cp_token_indices,
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.training_task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask, num_sequences
 from rehearsal.models.model import Model
 
 
@@ -48,7 +48,7 @@ def get_local_batch(
 def get_global_batch(task: TrainingTask, model: Model, step: int) -> Batch:
     """Return the inputs and targets of all data-parallel ranks for a step."""
     if task.samples is None:
-        batch_size, seed = task.plan.batch.global_, task.seed + step
+        batch_size, seed = num_sequences(task.plan), task.seed + step
         return make_random_batch(model, batch_size, seed=seed, device=task.device)
     indices = _sample_indices(task, step)
     arrays = task.samples.inputs(indices), task.samples.targets(indices)
@@ -58,7 +58,7 @@ def get_global_batch(task: TrainingTask, model: Model, step: int) -> Batch:
 
 def _sample_indices(task: TrainingTask, step: int) -> list[int]:
     """Return the positions of one step's samples among all samples that the run reads."""
-    batch_size = task.plan.batch.global_
+    batch_size = num_sequences(task.plan)
     return list(range(step * batch_size, (step + 1) * batch_size))
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from importlib import import_module
+from operator import add
 from typing import Any, NamedTuple
 
 import torch
@@ -25,11 +26,16 @@ from rehearsal.calibration.modules import StageModule, build_module, make_random
 from rehearsal.calibration.modules.initialization import allocate_parameters, iter_init_specs
 from rehearsal.calibration.torch_engine.batches import cast_inputs
 from rehearsal.calibration.torch_engine.dispatch_recorder import get_storage
-from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, parallelize_chunk
+from rehearsal.calibration.torch_engine.local_model import (
+    TORCH_DTYPES,
+    build_reference_task,
+    parallelize_chunk,
+)
 from rehearsal.calibration.torch_engine.mixed_precision import unwrap_optimizer
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.calibration.torch_engine.training_task import RankReport, StageBoundary, TrainingTask
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.topologies.units import Bytes
 
 _INDEX_DTYPES = (torch.int64, torch.int32)
@@ -114,13 +120,23 @@ def with_stage_boundaries(task: TrainingTask) -> TrainingTask:
     plan = task.plan
     if plan.parallelism.num_stages == 1:
         return task
+    boundaries = _infer_boundaries(task, has_gradient=True)
+    if task.reference_layer_ranges:  # its activations follow the policy's
+        frozen = _infer_boundaries(build_reference_task(task) or task, has_gradient=False)
+        boundaries = [boundaries[0], *map(add, boundaries[1:], frozen[1:])]
+    return replace(task, boundaries=tuple(boundaries))
+
+
+def _infer_boundaries(task: TrainingTask, *, has_gradient: bool) -> list[StageBoundary]:
+    plan = task.plan
+    batch_size = plan.batch.micro * sequences_per_sample(plan.training)
     model, dtype = plan.built_model, TORCH_DTYPES[plan.training.precision]
     full_module = build_module(model, dtype=dtype, device="meta")
     with _fake_rank(task, 0) as groups, torch.no_grad():
-        activations = cast_inputs(make_random_batch(model, plan.batch.micro)[0], dtype)
+        activations = cast_inputs(make_random_batch(model, batch_size)[0], dtype)
         if plan.parallelism.context > 1:
             activations = activations.chunk(plan.parallelism.context, 1)[0]
-        boundaries = [_shapes_and_dtypes(activations)]
+        boundaries = [_describe_tensors(activations, has_gradient=False)]
         for layer_range in task.stage_layer_ranges:
             chunk = StageModule(full_module, range(*layer_range))
             parallelize_chunk(chunk, plan, groups)
@@ -128,13 +144,16 @@ def with_stage_boundaries(task: TrainingTask) -> TrainingTask:
             activations = (
                 chunk(*activations) if isinstance(activations, tuple) else chunk(activations)
             )
-            boundaries.append(_shapes_and_dtypes(activations))
-    return replace(task, boundaries=tuple(boundaries))
+            boundaries.append(_describe_tensors(activations, has_gradient=has_gradient))
+    return boundaries
 
 
-def _shapes_and_dtypes(activations: Any) -> StageBoundary:
+def _describe_tensors(activations: Any, *, has_gradient: bool) -> StageBoundary:
     tensors = activations if isinstance(activations, tuple) else (activations,)
-    return tuple((tuple(tensor.shape), tensor.dtype) for tensor in tensors)
+    return tuple(
+        (tuple(tensor.shape), tensor.dtype, has_gradient and tensor.is_floating_point())
+        for tensor in tensors
+    )
 
 
 def run_fake_step(task: TrainingTask, rank: int) -> FakeStepResult:

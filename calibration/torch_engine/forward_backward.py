@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rehearsal.calibration.torch_engine.batches import split_batch
 from rehearsal.calibration.torch_engine.local_model import LocalModel
+from rehearsal.calibration.torch_engine.objective_training import has_objective_loss
 from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
     LossFn,
     SampleSliceRunner,
@@ -23,6 +24,7 @@ from rehearsal.calibration.torch_engine.parallelism.pipeline import build_pipeli
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 
 ForwardBackwardFn = Callable[[Any, Any], list[torch.Tensor]]
@@ -100,7 +102,7 @@ def build_forward_backward_fn(  # noqa: PLR0913 - independent inputs of a step
         modules={stage.stage_index: stage.module for stage in local_model.stages},
         schedule=task.schedule,
         group=groups.group("pipeline"),
-        loss_fn=partial(_scaled_microbatch_loss, loss_fn, task.plan.num_microbatches),
+        loss_fn=partial(_scaled_microbatch_loss, loss_fn, task.plan),
         device=torch.device(task.device),
         grad_ready_callbacks=grad_ready_callbacks,
         after_backward=after_backward,
@@ -148,12 +150,12 @@ def _run_pipeline(
 
 
 def _scaled_microbatch_loss(
-    loss_fn: LossFn, num_microbatches: int, outputs: Any, targets: Any
+    loss_fn: LossFn, plan: ResolvedPlan, outputs: Any, targets: Any
 ) -> torch.Tensor:
     """Return one micro-batch's contribution to the mean loss.
 
     Torch's runtime takes one target tensor, so those of several heads are concatenated.
     """
-    if isinstance(outputs, tuple):
+    if isinstance(outputs, tuple) and not has_objective_loss(plan):
         targets = targets.split([prod(head_output.shape[1:-1]) for head_output in outputs], 1)
-    return loss_fn(outputs, targets) / num_microbatches
+    return loss_fn(outputs, targets) / plan.num_microbatches

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,6 +31,12 @@ from rehearsal.calibration.modules.matmul import LinearModule
 from rehearsal.calibration.modules.model_module import materialize_module
 from rehearsal.calibration.torch_engine.fixed_point import FIXED_POINT_DTYPES
 from rehearsal.calibration.torch_engine.mixed_precision import set_grad_dtype
+from rehearsal.calibration.torch_engine.objective_training import (
+    ObjectiveLossFn,
+    ReferenceHooks,
+    has_objective_loss,
+    reference_seed,
+)
 from rehearsal.calibration.torch_engine.parallelism import tensor_parallel
 from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
     apply_feature_sharding,
@@ -75,7 +81,9 @@ from rehearsal.simulator.planning.layer_settings import (
     neuron_split_layers,
     resolve_layer_settings,
 )
+from rehearsal.simulator.planning.objectives import reference_shares_weights
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Axis
@@ -187,6 +195,8 @@ def build_local_model(
     groups: ProcessGroups,
     transport: GradientTransport | None = None,
     progress: Callable[[str], None] = lambda _: None,
+    *,
+    is_frozen: bool = False,
 ) -> LocalModel:
     """Build this rank's stages and wrap them for data parallelism.
 
@@ -195,6 +205,7 @@ def build_local_model(
     Args:
         transport: Custom all-reduce for gradients. Defaults to the backend's.
         progress: Heartbeat callback, called for every initialized tensor.
+        is_frozen: Whether the model is a reference, which has no gradients.
     """
     plan = task.plan
     parallelism = plan.parallelism
@@ -202,7 +213,8 @@ def build_local_model(
     param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
     full_module = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
     for parameter in full_module.parameters():
-        if not parameter.requires_grad:
+        if is_frozen or not parameter.requires_grad:
+            parameter.requires_grad = False
             parameter.data = parameter.data.to(TORCH_DTYPES[plan.training.precision])
     chunks = {
         stage_index: StageModule(full_module, range(*task.stage_layer_ranges[stage_index]))
@@ -241,6 +253,36 @@ def build_local_model(
     return LocalModel(
         model, stages, shard_dims, tied_name, experts, feature_sharded_layers, unsharded
     )
+
+
+def build_reference_task(task: TrainingTask) -> TrainingTask | None:
+    """Return the task that builds the reference model; None if it has no weights of its own."""
+    plan = task.plan
+    if not task.reference_layer_ranges or reference_shares_weights(plan.model, plan.training):
+        return None
+    return replace(
+        task,
+        plan=derive_role_plan(plan, "reference"),
+        stage_layer_ranges=task.reference_layer_ranges,
+        reference_layer_ranges=(),
+        seed=reference_seed(plan, task.seed),
+        dropout=0.0,
+    )
+
+
+def attach_reference(
+    task: TrainingTask, policy: LocalModel, groups: ProcessGroups, progress: Callable[[str], None]
+) -> list[nn.Parameter]:
+    """Make each stage also run the plan's reference model; return that model's own weights."""
+    reference_task = build_reference_task(task)
+    if reference_task is None:
+        for stage in policy.stages if task.reference_layer_ranges else ():
+            ReferenceHooks(stage.chunk, None)
+        return []
+    reference = build_local_model(reference_task, groups, None, progress, is_frozen=True)
+    for stage, frozen_stage in zip(policy.stages, reference.stages, strict=True):
+        ReferenceHooks(stage.chunk, frozen_stage.chunk)
+    return list(reference.parameters().values())
 
 
 def _expert_parameters(
@@ -503,6 +545,13 @@ def _find_tied_embedding(
 
 def build_loss_fn(model: Model, plan: ResolvedPlan, groups: ProcessGroups) -> Any:
     """Build the micro-batch loss function, on vocabulary-parallel logits under TP."""
+    if has_objective_loss(plan):
+        parallelism = plan.parallelism
+        return ObjectiveLossFn(
+            plan.training.objective,
+            groups.group("tensor") if parallelism.tensor > 1 else None,
+            groups.group("context") if parallelism.context > 1 else None,
+        )
     loss_fn = get_loss_function(model)
     is_vocab_parallel = plan.parallelism.tensor > 1 and model.layers[-1].role == "head"
     if not is_vocab_parallel:

@@ -25,7 +25,7 @@ from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, 
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.torch_engine.runner import PlanRanks, RunOptions
-from rehearsal.calibration.torch_engine.training_task import TrainingTask, build_task
+from rehearsal.calibration.torch_engine.training_task import TrainingTask, build_task, num_sequences
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Ratio, Seconds
@@ -140,7 +140,7 @@ def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) 
         return LossComparison(skip_reason=reason)
     job, ranks, samples = build_job(plan), PlanRanks(plan, options), None
     if options.data is not None:
-        samples = load_dataset(options.data, plan.built_model, plan.batch.global_, 1, options.seed)
+        samples = load_dataset(options.data, plan.built_model, num_sequences(plan), 1, options.seed)
     task = build_task(
         job,
         device=options.device,

@@ -17,6 +17,7 @@ from rehearsal.calibration.torch_engine.training_task import (
     ProfiledSpans,
     RankReport,
     build_comm_table,
+    num_sequences,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
@@ -179,7 +180,7 @@ def aggregate_reports(
         warm_up=warm_up,
         world_size=plan.world_size,
         samples=plan.batch.global_,
-        tokens=plan.batch.global_ * plan.built_model.tokens_per_sample,
+        tokens=num_sequences(plan) * plan.built_model.tokens_per_sample,
         comm_table=build_comm_table(reports),
         flop=sum(report.flop for report in worker_reports),
         parameters=sum(report.parameters for report in worker_reports),

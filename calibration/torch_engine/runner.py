@@ -70,6 +70,7 @@ from rehearsal.calibration.torch_engine.training_task import (
     DeviceName,
     TrainingTask,
     build_task,
+    num_sequences,
     total_num_steps,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
@@ -284,7 +285,7 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     samples = None
     if options.data is not None:
         total_steps = num_steps + (checkpoint.steps if checkpoint else 0)
-        batch_size, model = plan.batch.global_, plan.built_model
+        batch_size, model = num_sequences(plan), plan.built_model
         samples = load_dataset(options.data, model, batch_size, total_steps, options.seed)
     target_step_times = sample_step_times(plan, options.seed, num_steps) if is_timed else ()
     job = build_job(build_local_plan(plan) if is_async else plan)
@@ -471,6 +472,6 @@ def _run_timed(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
         warm_up=1,
         world_size=plan.world_size,
         samples=plan.batch.global_,
-        tokens=plan.batch.global_ * job.model.tokens_per_sample,
+        tokens=num_sequences(plan) * job.model.tokens_per_sample,
         comm_table=timed_run.comm_table,
     )

@@ -16,9 +16,15 @@ from rehearsal.calibration.torch_engine.batches import cast_inputs, get_global_b
 from rehearsal.calibration.torch_engine.local_model import (
     TORCH_DTYPES,
     apply_activation_checkpointing,
+    build_reference_task,
     get_layers,
 )
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, set_grad_dtype
+from rehearsal.calibration.torch_engine.objective_training import (
+    ObjectiveLossFn,
+    ReferenceHooks,
+    has_objective_loss,
+)
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import compute_gradient_norm
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
@@ -73,6 +79,11 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
     loss_scaler = LossScaler() if plan.training.precision == "fp16" else None
     optimizer, loss_fn = make_optimizer(plan, parameters, loss_scaler), get_loss_function(model)
+    if has_objective_loss(plan):
+        loss_fn = ObjectiveLossFn(plan.training.objective)
+    if task.reference_layer_ranges:
+        reference_task = build_reference_task(task)
+        ReferenceHooks(module, reference_task and _build_full_model(reference_task, is_frozen=True))
     inputs, targets = get_global_batch(task, model, 0)
     inputs = cast_inputs(inputs, TORCH_DTYPES[plan.training.precision])
     # The same micro-batches as the ranks', because batch norm depends on them.
@@ -100,7 +111,7 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
     return losses
 
 
-def _build_full_model(task: TrainingTask) -> StageModule:
+def _build_full_model(task: TrainingTask, *, is_frozen: bool = False) -> StageModule:
     """Build all layers in the plan's precisions, checkpointed as planned to save memory."""
     plan, training = task.plan, task.plan.training
     dtype, compute_dtype = (
@@ -109,7 +120,8 @@ def _build_full_model(task: TrainingTask) -> StageModule:
     full_module = build_module(plan.built_model, dtype=dtype, device=task.device, seed=task.seed)
     module = StageModule(full_module, range(len(full_module.layers)))
     for parameter in module.parameters():
-        if not parameter.requires_grad:
+        if is_frozen or not parameter.requires_grad:
+            parameter.requires_grad = False
             parameter.data = parameter.data.to(compute_dtype)
     set_grad_dtype(TORCH_DTYPES[training.gradient_precision], module.parameters())
     for layer in get_layers(module):

@@ -31,6 +31,7 @@ from rehearsal.calibration.torch_engine.fixed_point import (
 from rehearsal.calibration.torch_engine.forward_backward import build_forward_backward_fn
 from rehearsal.calibration.torch_engine.gradient_sync import GradientReducer, has_sharded_gradients
 from rehearsal.calibration.torch_engine.local_model import (
+    attach_reference,
     build_local_model,
     build_loss_fn,
     gather_full_parameters,
@@ -153,6 +154,7 @@ class Trainer:
         if task.all_reduce_specs:
             self.transport = GradientTransport(task.all_reduce_specs, groups)
         self.local_model = build_local_model(task, groups, self.transport, progress)
+        self._reference_weights = attach_reference(task, self.local_model, groups, progress)
         self.loss_fn = build_loss_fn(self.local_model.model, plan, self.groups)
         if (plan.model.loss_chunks or 1) > 1:
             head = get_layers(self.local_model.stages[-1].chunk)[-1]
@@ -269,6 +271,7 @@ class Trainer:
         """Return the live parameters, gradients, buckets and optimizer state."""
         nested_state = [
             list(self.local_model.parameters().values()),
+            self._reference_weights,
             [buckets.buffers for buckets in self.gradient_reducer.buckets_by_stage.values()],
             [optimizer_tensors(optimizer) for optimizer in self.local_optimizers()],
         ]

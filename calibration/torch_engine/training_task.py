@@ -12,6 +12,9 @@ from typing import Any, Literal, NamedTuple, cast
 from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
 from rehearsal.calibration.torch_engine.datasets import DiskDataset
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.lowering.cache import get_role_stages
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.step.job import Job
@@ -24,8 +27,8 @@ DeviceName = Literal["cpu", "cuda"]
 DROPOUT = 0.1
 """The dropout probability of every model that has dropout, as in GPT-2 and BERT."""
 
-StageBoundary = tuple[tuple[tuple[int, ...], Any], ...]
-"""Shape and torch dtype of each tensor that one pipeline stage hands to the next."""
+StageBoundary = tuple[tuple[tuple[int, ...], Any, bool], ...]
+"""Shape, torch dtype and `requires_grad` of each tensor that a pipeline stage hands on."""
 
 TORCH_DTYPE_NAMES = {
     "fp32": "float32",
@@ -44,6 +47,7 @@ class TrainingTask:
 
     Fields:
         stage_layer_ranges: Start and end layer of every virtual stage.
+        reference_layer_ranges: The same for the reference model, if one runs in each step.
         warm_up, steps: Numbers of untimed and timed steps.
         samples: Dataset on disk. None means synthetic data.
         timeout: How long a rank waits for another [s].
@@ -63,6 +67,7 @@ class TrainingTask:
     plan: ResolvedPlan
     schedule: Schedule
     stage_layer_ranges: tuple[tuple[int, int], ...]
+    reference_layer_ranges: tuple[tuple[int, int], ...] = ()
     device: DeviceName = "cpu"
     warm_up: int = 3
     steps: int = 5
@@ -177,16 +182,27 @@ class RankReport:
 
 def build_task(job: Job, **task_fields: Any) -> TrainingTask:
     """Build the `TrainingTask` of a simulated job; `task_fields` set its other fields."""
-    layer_offsets = accumulate((len(lowered.stage.layers) for lowered in job.stages), initial=0)
-    layer_ranges = tuple(pairwise(layer_offsets))
+    reference_stages: tuple[LoweredStage, ...] = ()
+    if runs_reference_in_step(job.resolved.training):
+        _, reference_stages = get_role_stages(job.resolved, job.stages, "reference")
     all_reduce_specs = tuple(iter_all_reduce_specs(job))
     return TrainingTask(
         plan=job.resolved,
         schedule=job.schedule,
-        stage_layer_ranges=layer_ranges,
+        stage_layer_ranges=_layer_ranges(job.stages),
+        reference_layer_ranges=_layer_ranges(reference_stages),
         all_reduce_specs=all_reduce_specs,
         **task_fields,
     )
+
+
+def _layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...]:
+    return tuple(pairwise(accumulate((len(each.stage.layers) for each in stages), initial=0)))
+
+
+def num_sequences(plan: ResolvedPlan) -> int:
+    """Return the rows of a global batch: its samples, or both sequences of each DPO pair."""
+    return plan.batch.global_ * sequences_per_sample(plan.training)
 
 
 def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:

@@ -237,7 +237,7 @@ class _PathStage(PipelineStage):
         num_torch_stages = paths.torch_stage_index(paths.num_stages, len(paths.ranks_by_path))
         self.is_static = bool(boundaries)
         example_tensors = [
-            _make_example_tensors(boundaries[index], device, has_gradient=index > 0)
+            _make_example_tensors(boundaries[index], device)
             for index in (self.model_stage_index, self.model_stage_index + 1)
             if boundaries
         ]
@@ -290,14 +290,10 @@ class _PathStage(PipelineStage):
             return super()._prepare_forward_infra(*args, **kwargs)
 
 
-def _make_example_tensors(
-    boundary: StageBoundary, device: torch.device, *, has_gradient: bool
-) -> tuple[Tensor, ...]:
+def _make_example_tensors(boundary: StageBoundary, device: torch.device) -> tuple[Tensor, ...]:
     return tuple(
-        torch.empty(shape, dtype=dtype, device=device).requires_grad_(
-            has_gradient and dtype.is_floating_point
-        )
-        for shape, dtype in boundary
+        torch.empty(shape, dtype=dtype, device=device, requires_grad=requires_grad)
+        for shape, dtype, requires_grad in boundary
     )
 
 
