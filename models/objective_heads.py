@@ -61,11 +61,13 @@ class ObjectiveLoss(Elementwise):
         held_bytes: Not saved for backward, but referenced until the loss is complete.
         peak_bytes: The forward pass's peak on top of the saved and held bytes.
         is_tiled: Whether the logits exist one tile at a time, and are recomputed in backward.
+        sums_sequences: Whether the loss needs the sum over all tokens of each sequence.
     """
 
     held_bytes: float = 0.0
     peak_bytes: float = 0.0
     is_tiled: bool = False
+    sums_sequences: bool = False
 
 
 class _LogitCost(NamedTuple):
@@ -77,8 +79,13 @@ class _LogitCost(NamedTuple):
 
 
 def with_objective_head(model: Model, spec: HeadSpec) -> Model:
-    """Return a decoder-only transformer with the head of `spec` in place of its cross-entropy."""
+    """Return a decoder-only transformer with the head of `spec` in place of its cross-entropy.
+
+    A classifier, which DPO's pairs train as a reward model, keeps its head.
+    """
     assert model.shape is not None
+    if model.shape.is_classifier:
+        return model
     *backbone, head = model.layers
     if spec.use == "value":
         return replace(model, layers=(*backbone, _build_value_head(head, model.shape)))
@@ -151,6 +158,7 @@ def _build_loss(shape: TransformerShape, spec: HeadSpec) -> ObjectiveLoss:
         held_bytes=elements * logit_cost.held_bytes,
         peak_bytes=elements * logit_cost.peak_bytes,
         is_tiled=is_tiled,
+        sums_sequences=spec.objective == "dpo" and spec.use == "loss",
     )
 
 

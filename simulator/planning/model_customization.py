@@ -30,6 +30,7 @@ from rehearsal.topologies import catalogue
 _Fusion = Literal[
     "cudnn-lstm", "cudnn-norms", "compiled-norms", "norms-into-convolutions", "library-pooling"
 ]
+_NO_LAYER_SETTINGS = ParallelismSection()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,16 +45,11 @@ class _ModelCacheKey:
 
 
 def build_customized_model(
-    section: ModelSection,
-    training: TrainingSection,
-    parallelism: ParallelismSection,
-    device: str,
-    role: Role | None = None,
+    section: ModelSection, training: TrainingSection, parallelism: ParallelismSection, device: str
 ) -> Model:
     """Build a plan's model with its default kernel fusions and per-layer settings applied.
 
     Plans that train the same model get the same object, because lowering is cached by its identity.
-    With a `role`, the model gets that role's scoring or value head in place of the loss.
     """
     model = build_model(section)
     if model.is_captured:
@@ -65,8 +61,14 @@ def build_customized_model(
     )
     partition = (parallelism.num_stages, parallelism.stages) if depends_on_stages else None
     layer_settings = (parallelism.recompute_modules, rules, partition)
-    head = None if training.objective == "supervised" else _select_head(training, role)
+    head = None if training.objective == "supervised" else _select_head(training, None)
     return _customize_model(_ModelCacheKey(model, fusions, layer_settings, head, parallelism))
+
+
+def with_role_head(model: Model, training: TrainingSection, role: Role) -> Model:
+    """Return a plan's model with the scoring or value head of `role` in place of its loss."""
+    head = _select_head(training, role)
+    return _customize_model(_ModelCacheKey(model, (), (), head, _NO_LAYER_SETTINGS))
 
 
 def _select_head(training: TrainingSection, role: Role | None) -> HeadSpec:

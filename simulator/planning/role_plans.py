@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.model_customization import build_customized_model
+from rehearsal.simulator.planning.model_customization import build_customized_model, with_role_head
 from rehearsal.simulator.planning.objectives import (
     Role,
     build_reference_section,
@@ -26,7 +26,10 @@ def derive_role_plan(plan: ResolvedPlan, role: Role) -> ResolvedPlan:
         section = build_reference_section(section, training)
         if other_reference_name(training):  # per-layer settings are written for the policy
             parallelism = parallelism.with_derived(layers=(), recompute_modules=None)
-    model = build_customized_model(section, training, parallelism, plan.cluster.device, role)
+    model = plan.built_model
+    if section is not plan.model:
+        model = build_customized_model(section, training, parallelism, plan.cluster.device)
+    model = with_role_head(model, training, role)
     training = training.with_derived(
         objective="dpo" if training.objective == "dpo" else "supervised",  # keeps the pairs
         reference_model=False,

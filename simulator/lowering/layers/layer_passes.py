@@ -14,7 +14,7 @@ from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear, TokenExchange
-from rehearsal.models.objective_heads import find_tiled_logits
+from rehearsal.models.objective_heads import ObjectiveLoss, find_tiled_logits
 from rehearsal.models.operators import (
     Convolution,
     Elementwise,
@@ -31,6 +31,7 @@ from rehearsal.models.operators.fp8_casts import (
     transpose_kernels,
 )
 from rehearsal.models.state_space_scan import ChunkedScan
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -232,6 +233,9 @@ def _operator_forward(
         return [*_input_casts(operator, shard), *tp_items]
     items = rotary_key_collectives(operator, layer, shard, is_backward=False)
     items += [*_input_casts(operator, shard), *operator.forward(shard)]
+    if isinstance(operator, ObjectiveLoss) and operator.sums_sequences and shard.cp_size > 1:
+        sum_bytes = get_dtype_bytes("fp32") * shard.samples * shard.cp_size
+        items.append(Message(f"{operator.name} all-reduce", "all-reduce", "context", sum_bytes))
     halo_exchange = build_halo_exchange(operator, shard, is_backward=False)
     return [halo_exchange, *items] if halo_exchange else items
 

@@ -9,7 +9,11 @@ from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.objectives import build_reference_section, other_reference_name
+from rehearsal.simulator.planning.objectives import (
+    build_reference_section,
+    has_reference,
+    other_reference_name,
+)
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
     check_expert_parallelism,
@@ -43,6 +47,11 @@ def check_objective(
         problem = f"{training.objective} needs a decoder-only language model from the catalogue"
         problem += f" or a config.json, not {model.name}"
         yield PlanIssue("training.objective", problem, "remove it, or choose another model")
+    elif model.shape and model.shape.is_classifier:
+        if training.objective != "dpo" or has_reference(training):
+            problem = f"{training.objective} needs the logits of a language model, not a classifier"
+            hint = 'for a reward model on pairs, use "dpo" with reference_model = false'
+            yield PlanIssue("training.objective", problem, hint, related_keys=("model.task",))
     elif other_reference_name(training) is not None:
         reference_section = build_reference_section(section, training)
         issues = [_at_reference_key(issue, training) for issue in check_model(reference_section)]

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
+from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
@@ -61,8 +62,17 @@ def reference_weight_bytes(
     return num_params * get_dtype_bytes("fp32" if _is_cast(plan) else training.precision)
 
 
+def uncast_head_bytes(plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
+    """Return the part of autocast's weight cache that a tiled head, which casts tiles, lacks."""
+    logits = _is_cast(plan) and find_tiled_logits(rank_stages[-1].stage.layers[-1])
+    if not logits or plan.parallelism.zero == 3:
+        return 0.0
+    num_weights = logits.in_features * logits.out_features / plan.parallelism.tensor
+    return get_dtype_bytes(plan.training.precision) * num_weights
+
+
 def _is_cast(plan: ResolvedPlan) -> bool:
-    """Return whether the reference is loaded in fp32, as the policy is, and runs under autocast."""
+    """Return whether the policy, and so its reference, has fp32 weights under autocast."""
     training = plan.training
     is_fp32 = training.parameter_precision == "fp32" and plan.model.adapter_rank is None
     return training.autocast and is_fp32 and get_dtype_bytes(training.precision) < 4

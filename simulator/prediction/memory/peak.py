@@ -58,7 +58,10 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
 from rehearsal.simulator.prediction.memory.oom_risk import release_cached_blocks
-from rehearsal.simulator.prediction.memory.other_models import reference_weight_bytes
+from rehearsal.simulator.prediction.memory.other_models import (
+    reference_weight_bytes,
+    uncast_head_bytes,
+)
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, add_schedule
@@ -339,12 +342,16 @@ def rank_state_bytes(
     """Return the model states on a GPU of a pipeline rank, with a reference's and a critic's."""
     plan = job.resolved
     scheme = scheme or select_scheme(plan)
-    states = _model_state_bytes(plan, scheme, get_rank_stages(job.stages, rank))
+    rank_stages = get_rank_stages(job.stages, rank)
+    states = _model_state_bytes(plan, scheme, rank_stages)
+    if plan.training.objective == "supervised":
+        return states
     if plan.training.objective == "ppo":
         critic_plan, stages = get_role_stages(plan, job.stages, "critic")
         critic_states = _model_state_bytes(critic_plan, scheme, get_rank_stages(stages, rank))
         states = ModelStateBytes(*map(add, states, critic_states))
-    return states._replace(weights=states.weights + reference_weight_bytes(plan, job.stages, rank))
+    weights = states.weights + reference_weight_bytes(plan, job.stages, rank)
+    return states._replace(weights=weights - uncast_head_bytes(plan, rank_stages))
 
 
 def _model_state_bytes(

@@ -1,0 +1,54 @@
+"""Export a DPO plan as the arguments of TRL's `dpo` script, and refuse other objectives.
+
+Source: TRL 1.20, `trl/scripts/dpo.py` and `DPOConfig`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.planning.objectives import other_reference_name
+
+OBJECTIVE_KEYS = ("training.objective", "training.reference_model")
+"""The keys that `check_objective` checks for every format."""
+_TRL_FORMATS = ("accelerate", "deepspeed")
+_DPO_SCRIPT_NOTE = (
+    "train.py is TRL's trl/scripts/dpo.py, or your script with the same arguments. Add",
+    "--dataset_name with a data set of preference pairs.",
+)
+
+
+def check_objective(job: ExportJob) -> None:
+    """Record an error if the export format lacks the plan's objective or its reference model."""
+    training, model = job.plan.training, job.plan.model
+    if training.objective == "supervised":
+        return
+    if training.objective != "dpo" or job.target not in _TRL_FORMATS:
+        problem = f"the export to {job.target} has no {training.objective} objective"
+        hint = "use --to trl, or --to deepspeed"
+        if training.objective != "dpo":
+            hint = "no format has; --set training.objective=supervised exports the model and layout"
+        job.issues.append(PlanIssue("training.objective", problem, hint))
+        return
+    is_copy = training.reference_model == "copy" and model.adapter_rank is not None
+    if training.reference_model is False or is_copy or other_reference_name(training):
+        hint = 'TRL\'s dpo script takes true or "precomputed"'
+        job.reject("training.reference_model", hint)
+    if job.plan.batch.padding == "packed":
+        job.reject("batch.padding", "TRL does not pack pairs")
+    if not (model.fused_loss or model.kernels == "liger"):
+        job.add_note("TRL 1.15 and later need less memory: predict with model.fused_loss = true.")
+
+
+def describe_script(job: ExportJob, supervised_note: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the comment that says which training script parses the exported arguments."""
+    return _DPO_SCRIPT_NOTE if job.plan.training.objective == "dpo" else supervised_note
+
+
+def objective_arguments(job: ExportJob) -> Iterator[str]:
+    """Yield the arguments of `DPOConfig` that the plan sets."""
+    if job.plan.training.reference_model == "precomputed":
+        yield format_option("precompute_ref_log_probs", "true")
