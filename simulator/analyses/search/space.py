@@ -24,7 +24,11 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries import check_library_support, with_library_defaults
-from rehearsal.simulator.planning.model_builder import has_attention, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_builder import (
+    count_recurrent_heads,
+    has_attention,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
@@ -351,6 +355,8 @@ class SearchSpace:
                 return False
         is_ulysses = layer_layout.context_method == "ulysses"
         if is_ulysses and cp_size > 1 and self._num_heads % (tp_size * cp_size):
+            return False
+        if cp_size > 1 and count_recurrent_heads(self._model) % (tp_size * cp_size):
             return False
         return self.num_gpus % (tp_size * cp_size) == 0
 
