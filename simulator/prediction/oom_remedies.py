@@ -85,23 +85,33 @@ def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
     """Return ways to avoid a plan's OOM, in three groups that are each sorted by step time.
 
     The first group keeps the training and the library, the second needs another library, and the
-    third changes the training.
+    third changes the training. For a plan that only risks an OOM, each leaves a safe margin.
     """
-    search = _RemedySearch(plan)
-    return [remedy for changes in search.iter_groups() for remedy in search.rank(changes)]
+    utilization = find_worst_device(plan, stops_at_oom=True).utilization
+    if utilization <= _SAFE_UTILIZATION:
+        return []
+    search = _RemedySearch(plan, _MAX_UTILIZATION if utilization > 1 else _SAFE_UTILIZATION)
+    remedies: list[Remedy] = []
+    for changes in search.iter_groups():
+        remedies += search.rank(
+            change
+            for change in changes
+            if not any(remedy.change.items() <= change.items() for remedy in remedies)
+        )
+    return remedies
 
 
-def remedies_to_json(plan: ResolvedPlan) -> dict[str, Any]:
-    """Return the JSON keys of an OOM: all remedies, and the first of them on its own."""
+def remedies_to_json(plan: ResolvedPlan, *, is_oom: bool = True) -> dict[str, Any]:
+    """Return the JSON keys of all remedies and, for an OOM, of the first on its own."""
     remedies = [remedy.to_json() for remedy in find_remedies(plan)]
-    return {"remedy": next(iter(remedies), None), "remedies": remedies}
+    return {**({"remedy": next(iter(remedies), None)} if is_oom else {}), "remedies": remedies}
 
 
 class _RemedySearch:
     """Tries changes to one plan, and remembers the memory that each needs."""
 
-    def __init__(self, plan: ResolvedPlan) -> None:
-        self._resolved = plan
+    def __init__(self, plan: ResolvedPlan, max_utilization: Ratio) -> None:
+        self._resolved, self._max_utilization = plan, max_utilization
         self._plan = plan.source.replace()  # without the automatic choices
         self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
         self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
@@ -151,7 +161,7 @@ class _RemedySearch:
         for rung in rungs:
             chosen = [ladder[-1] for ladder in adjustments]
             lowest = self._utilization(_merge(rung, chosen))
-            if lowest >= _MAX_UTILIZATION:
+            if lowest >= self._max_utilization:
                 continue
             # Leave room for the prediction error if that is possible.
             limit = _SAFE_UTILIZATION if lowest < _SAFE_UTILIZATION else _MAX_UTILIZATION
@@ -208,7 +218,7 @@ class _RemedySearch:
         # The user's edited plan would get new automatic defaults, so this one must too.
         plan = resolve_plan(self._apply(change), self._resolved.explicit_profile)
         peak, device = find_worst_device(plan)
-        if peak.breakdown.total > device.memory:
+        if peak.breakdown.total >= self._max_utilization * device.memory:
             return None
         if self._step_time is None:
             self._step_time = _time_ideal_step(self._resolved)

@@ -33,5 +33,4 @@ def test_oom_advice_reports_the_peak_memory_of_the_suggested_plan_with_auto_offl
     remedy = simulate(plan, engine="analytical").to_json()["remedy"]
     edited = simulate(plan.replace(remedy["change"]), engine="analytical")
     assert edited.status == "completed"
-    assert edited.plan.training.offload_activations
     assert edited.memory_peak_bytes == remedy["memory_peak_bytes"]

@@ -161,3 +161,19 @@ def test_the_allocator_frees_its_cache_before_it_runs_out(length, status):
 
     assert result.status == status
     assert result.fits == {"completed": "close", "out_of_memory": "no"}[status]
+
+
+def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
+    # hiyouga/LlamaFactory, issue 5977: this job ran out of memory, and ran with offloading.
+    plan = job("deepspeed", length=1024, device="rtx-3090", parallelism__zero=3, batch__global=16)
+
+    remedies = find_remedies(resolve_plan(plan))
+
+    assert simulate(plan).status == "completed"
+    assert {"training.offload": True} in [remedy.change for remedy in remedies]
+    assert {remedy.fits for remedy in remedies} == {"yes"}
+    assert list_oom_advice(resolve_plan(plan))[0].startswith("it would be safe with")
+
+
+def test_a_plan_that_fits_safely_gets_no_advice():
+    assert list_oom_advice(resolve_plan(job("hf-fsdp"))) == []

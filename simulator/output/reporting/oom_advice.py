@@ -7,23 +7,28 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
+from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.topologies.units import format_memory
 
 
 def format_oom_hint(plan: ResolvedPlan) -> str:
     """Describe the first change that avoids OOM."""
-    return list_oom_advice(plan)[0]
+    return next(iter(list_oom_advice(plan)), "")
 
 
 def list_oom_advice(plan: ResolvedPlan) -> list[str]:
     """Return a line for each remedy, followed by an indented one with the library's options."""
+    is_oom = not fits_in_memory(plan)
+    first_words = "it would fit" if is_oom else "it would be safe"
     lines: list[str] = []
     for remedy in find_remedies(plan):
-        lines.append(f"{'or' if lines else 'it would fit'} with {_format_remedy(remedy)}")
+        lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy)}")
         if remedy.options:
             lines.append(f"  {'; '.join(remedy.options)}")
-    noun = cluster_noun(plan.cluster)
-    return lines or [f"no setting tried avoids OOM: use more {noun}s or a smaller model"]
+    if is_oom and not lines:
+        noun = cluster_noun(plan.cluster)
+        return [f"no setting tried avoids OOM: use more {noun}s or a smaller model"]
+    return lines
 
 
 def _format_remedy(remedy: Remedy) -> str:
