@@ -29,9 +29,10 @@ def to_any_plan(source: PlanSource | AnyPlan, overrides: Overrides | None = None
         requests = to_overrides(overrides)
         text, content = load_toml(source)
         return _select_plan_class(content).from_text(text, content, source, requests)
-    if isinstance(source, Mapping):
-        return _select_plan_class(source)._from_arguments(source, overrides)  # noqa: SLF001 - not public API
-    return to_plan(source)
+    plan_class = _select_plan_class(source) if isinstance(source, Mapping) else Plan
+    if plan_class is Plan:
+        return to_plan(source, overrides)
+    return plan_class._from_arguments(source, overrides)  # noqa: SLF001 - not public API
 
 
 def _select_plan_class(tables: Mapping[str, object]) -> type[AnyPlan]:

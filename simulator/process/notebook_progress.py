@@ -7,6 +7,7 @@ notebook.
 from __future__ import annotations
 
 import sys
+from importlib import import_module
 from typing import Any, TextIO
 
 from rehearsal.topologies.units import Seconds
@@ -32,9 +33,7 @@ class NotebookBar:
     def draw(self, num_done: int, detail: str, elapsed: Seconds, num_cached: int = 0) -> None:
         """Show the number of completed items; cached ones do not count for the rate."""
         if self._bar is None:
-            from tqdm import tqdm  # noqa: PLC0415 - only notebooks need it
-
-            self._bar = tqdm(
+            self._bar = import_module("tqdm").tqdm(
                 desc=self._label,
                 total=self._total or None,
                 file=self._stream,

@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.learning.schemes.registry import (
     iter_unsupported_settings,
 )
 from rehearsal.simulator.analyses.learning.training_task import (
-    OUTER_MOMENTUM,
     Hyperparameters,
     TrainingTask,
 )
@@ -27,6 +26,7 @@ from rehearsal.simulator.analyses.scaling.sweep import expand_sweep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
+from rehearsal.simulator.planning.tables.synchronization_schemes import OUTER_MOMENTUM
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_override
 from rehearsal.simulator.prediction.resolve import resolve_plan

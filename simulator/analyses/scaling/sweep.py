@@ -105,9 +105,6 @@ def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any
     Raises:
         PlanError: a key is unknown or has no values.
     """
-    if not isinstance(over, Mapping):
-        problem = f"must be a dict of values by key, got {type(over).__name__}"
-        raise PlanError([PlanIssue("over", problem, _SWEEP_EXAMPLE)], "the request")
     over = to_builtin_types(over)
     if issues := list(_iter_sweep_issues(over, weak=weak)):
         raise PlanError(issues, "the request")
@@ -125,7 +122,11 @@ def _canonical_keys(group: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(WrittenKey(expand_value_key(name), name) for name in names)
 
 
-def _iter_sweep_issues(over: SweepValues, *, weak: bool) -> Iterator[PlanIssue]:
+def _iter_sweep_issues(over: Any, *, weak: bool) -> Iterator[PlanIssue]:
+    if not isinstance(over, Mapping):
+        problem = f"must be a dict of values by key, got {type(over).__name__}"
+        yield PlanIssue("over", problem, _SWEEP_EXAMPLE)
+        return
     if not over:
         yield PlanIssue("over", "has no key to sweep", _SWEEP_EXAMPLE)
     swept_keys = [key for group in over for key in _canonical_keys(group)]

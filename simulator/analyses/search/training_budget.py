@@ -51,6 +51,7 @@ class RunMetrics(NamedTuple):
 
 
 RUN_METRIC_NAMES = RunMetrics._fields
+_USUAL_NAMES = {"money": "cost"}
 _EXAMPLES = {"days": "30 or '12 h'", "money": "250000", "energy": "500 MWh"}
 
 
@@ -72,7 +73,7 @@ def list_exceeded_limits(point: SweepPoint, limits: Mapping[str, float]) -> list
     """Return the limits that a layout's training run exceeds: `days`, `cost` or `energy`."""
     totals = compute_run_metrics(point)._asdict()
     exceeded = (name for name, limit in limits.items() if totals[name] > limit)
-    return ["cost" if name == "money" else name for name in exceeded]
+    return [_USUAL_NAMES.get(name, name) for name in exceeded]
 
 
 def is_within_limits(point: SweepPoint, limits: Mapping[str, float]) -> bool:
@@ -127,7 +128,11 @@ def iter_run_issues(plan: ResolvedPlan, names: Sequence[str]) -> Iterator[PlanIs
         return
     if plan.run is None:
         hint = "add [run], or --set run.tokens=300e9"
-        yield PlanIssue("objective", f"'{names[0]}' needs the length of the run", hint)
+        yield PlanIssue(
+            "objective",
+            f"'{_USUAL_NAMES.get(names[0], names[0])}' needs the length of the run",
+            hint,
+        )
         return
     if "money" in names and mean_device_price(plan) is None:
         problem = f"no price is known for {plan.cluster.device}"

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -79,7 +78,7 @@ def predict_benchmark(
     plan: CollectivePlan | SimilaritySearchPlan, seed: int
 ) -> BenchmarkPrediction:
     """Predict a collective benchmark or a similarity search."""
-    predict: Callable[[Any], Any]
+    predict: Any
     if isinstance(plan, CollectivePlan):
         from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
