@@ -270,7 +270,7 @@ def _parse_score_file(context: ParseContext) -> ScoreFile | None:
     rows = [class_row for row in rows for class_row in _split_kernel_classes(row)]
     folder = Path(context.source).parent
     meta = context.get_table(("meta",))
-    quantity = meta.get("quantity")
+    quantity = str(meta.get("quantity"))
     return ScoreFile(
         path=context.source,
         title=str(meta.get("title", Path(context.source).stem)),
@@ -278,7 +278,7 @@ def _parse_score_file(context: ParseContext) -> ScoreFile | None:
         rows=tuple(
             replace(row, overrides=resolve_override_paths(row.overrides, folder)) for row in rows
         ),
-        quantity=quantity if str(quantity) in QUANTITIES else "",
+        quantity=quantity if quantity in QUANTITIES else "",
         baselines=tuple(_parse_baselines(context, rows)),
         notes={k: str(v) for k, v in context.get_table(("notes",)).items()},
         text=context.collector.text,
