@@ -25,7 +25,13 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.objectives import (
+    has_reference,
+    reference_shares_weights,
+    runs_reference_in_step,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.prediction.memory.tracker import apply_offloading
@@ -110,8 +116,34 @@ def compute_layer_costs(
     plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
 ) -> LayerCosts:
     """Compute the time and memory of each layer of a plan, reading and filling `row_cache`."""
-    layers, shard_spec = plan.built_model.layers, build_timing_shard_spec(plan)
+    layers = plan.built_model.layers
     cost_model = replace(cost_model, dims=plan.parallelism.parallel_dims)
+    costs_per_layer = _compute_cost_rows(plan, cost_model, row_cache)
+    if has_reference(plan.training):
+        _add_reference_costs(plan, costs_per_layer, cost_model, row_cache)
+    prefix_sums = np.zeros((len(layers) + 1, len(CostColumn)))
+    np.cumsum(costs_per_layer[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
+    block_start = sum(layer.role == "embedding" for layer in layers)
+    block_end = len(layers) - sum(layer.role == "head" for layer in layers)
+    working_bytes = costs_per_layer[:, -1]
+    block_working_bytes = working_bytes[block_start:block_end]
+    return LayerCosts(
+        prefix_sums,
+        block_start,
+        block_end,
+        output_bytes=costs_per_layer[:, -2],
+        block_working_bytes=float(np.median(block_working_bytes))
+        if block_end > block_start
+        else 0.0,
+        head_working_bytes=float(working_bytes[block_end:].max(initial=0.0)),
+    )
+
+
+def _compute_cost_rows(
+    plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
+) -> CostTable:
+    """Return the result of `_compute_layer_cost_row` for each layer of a plan."""
+    layers, shard_spec = plan.built_model.layers, build_timing_shard_spec(plan)
     parallelism = plan.parallelism
     row_index_by_layer: dict[Layer, int] = {}
     distinct_layer_costs: list[list[float]] = []
@@ -133,25 +165,29 @@ def compute_layer_costs(
             row_cache[cache_key] = _compute_layer_cost_row(plan, layer, shard_spec, cost_model)
         row_index_by_layer[layer] = len(distinct_layer_costs)
         distinct_layer_costs.append(row_cache[cache_key])
-    costs_per_layer = np.array(distinct_layer_costs)[
-        [row_index_by_layer[layer] for layer in layers]
-    ]
-    prefix_sums = np.zeros((len(layers) + 1, len(CostColumn)))
-    np.cumsum(costs_per_layer[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
-    block_start = sum(layer.role == "embedding" for layer in layers)
-    block_end = len(layers) - sum(layer.role == "head" for layer in layers)
-    working_bytes = costs_per_layer[:, -1]
-    block_working_bytes = working_bytes[block_start:block_end]
-    return LayerCosts(
-        prefix_sums,
-        block_start,
-        block_end,
-        output_bytes=costs_per_layer[:, -2],
-        block_working_bytes=float(np.median(block_working_bytes))
-        if block_end > block_start
-        else 0.0,
-        head_working_bytes=float(working_bytes[block_end:].max(initial=0.0)),
-    )
+    return np.array(distinct_layer_costs)[[row_index_by_layer[layer] for layer in layers]]
+
+
+def _add_reference_costs(
+    plan: ResolvedPlan, costs: CostTable, cost_model: CostModel, row_cache: CostRowCache
+) -> None:
+    """Add a reference model's forward time and weights to the policy's layers of the same role."""
+    reference = derive_role_plan(plan, "reference")
+    rows = _compute_cost_rows(reference, cost_model, row_cache)
+    extra = np.zeros_like(rows)
+    if runs_reference_in_step(plan.training):
+        extra[:, CostColumn.FORWARD] = extra[:, CostColumn.COMPUTE] = rows[:, CostColumn.FORWARD]
+    if not reference_shares_weights(plan.model, plan.training):
+        dtype_bytes = get_dtype_bytes(plan.training.precision)
+        extra[:, CostColumn.FROZEN_BYTES] = dtype_bytes * rows[:, CostColumn.PARAMETERS]
+        expert_params = rows[:, CostColumn.EXPERT_PARAMETERS]
+        extra[:, CostColumn.FROZEN_EXPERT_BYTES] = dtype_bytes * expert_params
+    for role in ("embedding", "block", "head"):
+        own, other = (
+            np.array([layer.role == role for layer in each.built_model.layers])
+            for each in (plan, reference)
+        )
+        costs[own] += extra[other].sum(axis=0) / own.sum()
 
 
 def _compute_layer_cost_row(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name, is_repository_id
+from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER, FinetuningTool
 from rehearsal.simulator.interop.importing.job_files import JobFiles
@@ -219,7 +220,7 @@ def _read_teacher(
     name = settings.get_raw(*_TEACHER_OPTIONS)
     if settings.get_bool("kd_trainer") and name is None:
         builder.set(_REFERENCE, "precomputed", "the data set holds the teacher's log-probabilities")
-    elif model := name and _find_model(str(name), files):
+    elif model := name and (_find_model(str(name), files) or _find_repository(str(name))):
         builder.set(_REFERENCE, model, f"from {abbreviate(name)}")
     elif _REFERENCE not in builder.values:
         problem = f"the teacher {abbreviate(name)} is not a known model or a checkpoint folder"
@@ -241,5 +242,15 @@ def _find_model(name: str, files: JobFiles) -> str | None:
         return name
     if name.startswith("torchtune."):  # a builder, such as `torchtune.models.llama3_1.llama3_1_8b`
         name = re.sub(r"(?<=\d)_(?=\d_)", ".", name.rpartition(".")[2]).replace("_", "-")
-    known_name = catalogue_name(name) or guess_catalogue_name(name)
-    return known_name or (name if is_repository_id(name) else None)
+    return catalogue_name(name) or guess_catalogue_name(name)
+
+
+def _find_repository(name: str) -> str | None:
+    """Return `name` if it is a Hugging Face repository whose config.json is available."""
+    if name.startswith(".") or not is_repository_id(name):
+        return None
+    try:
+        fetch_config(name)
+    except ValueError:
+        return None
+    return name
