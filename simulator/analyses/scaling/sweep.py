@@ -27,7 +27,6 @@ from rehearsal.simulator.process.progress import Progress
 SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together."""
 
-_SWEEP_EXAMPLE = 'use e.g. {"cluster.nodes": [8, 16]}'
 _ZERO_KEY = "parallelism.zero"
 _DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
 _CLUSTER_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
@@ -123,12 +122,10 @@ def _canonical_keys(group: str | Iterable[str]) -> tuple[str, ...]:
 
 
 def _iter_sweep_issues(over: Any, *, weak: bool) -> Iterator[PlanIssue]:
-    if not isinstance(over, Mapping):
-        problem = f"must be a dict of values by key, got {type(over).__name__}"
-        yield PlanIssue("over", problem, _SWEEP_EXAMPLE)
+    if not isinstance(over, Mapping) or not over:
+        problem = "has no key to sweep" if not over else "must be a dict of values by key"
+        yield PlanIssue("over", problem, 'use e.g. {"cluster.nodes": [8, 16]}')
         return
-    if not over:
-        yield PlanIssue("over", "has no key to sweep", _SWEEP_EXAMPLE)
     swept_keys = [key for group in over for key in _canonical_keys(group)]
     for key in dict.fromkeys(swept_keys):
         if not is_plan_key(key):

@@ -112,7 +112,10 @@ def search(  # noqa: PLR0913 - public API
     result = search_layouts(search_input, objective, **options)
     if result.is_interrupted or not search_input.plan.is_run:
         return result
-    with SweepExecutor(on) as executor:
-        points = add_standard_errors(result.points, executor, is_fresh=fresh)
+    try:
+        with SweepExecutor(on) as executor:
+            points = add_standard_errors(result.points, executor, is_fresh=fresh)
+    except KeyboardInterrupt:
+        return replace(result, is_interrupted=True)
     own = next(new for old, new in zip(result.points, points, strict=True) if old is result.own)
     return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)

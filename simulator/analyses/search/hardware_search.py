@@ -81,10 +81,9 @@ def search_hardware(
             )
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
-            if search.is_interrupted:
-                results.append(result)
-                break
             results.append(_with_standard_error(result, is_fresh=kwargs.get("fresh", False)))
+            if results[-1].search and results[-1].search.is_interrupted:
+                break
     return HardwareSearch(results=tuple(results), limits=limits)
 
 
@@ -125,8 +124,11 @@ def _build_result(
 
 
 def _with_standard_error(result: HardwareResult, *, is_fresh: bool) -> HardwareResult:
-    if result.point is None:
+    if not (result.search and result.point) or result.search.is_interrupted:
         return result
-    with SweepExecutor() as executor:
-        (point,) = add_standard_errors([result.point], executor, is_fresh=is_fresh)
+    try:
+        with SweepExecutor() as executor:
+            (point,) = add_standard_errors([result.point], executor, is_fresh=is_fresh)
+    except KeyboardInterrupt:
+        return replace(result, search=replace(result.search, is_interrupted=True))
     return replace(result, point=point)
