@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+
+_CONTROL_CHARACTER = re.compile(r"[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 
 
 def load_plan(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | SimilaritySearchPlan:
@@ -53,10 +56,15 @@ def print_json(content: dict[str, Any]) -> None:
     print_result(json.dumps(versioned, indent=2, allow_nan=False))
 
 
+def _to_terminal_line(text: str) -> str:
+    """End a line, and replace the control characters that a user's file may have put into it."""
+    return _CONTROL_CHARACTER.sub("?", f"{text}\n")
+
+
 def print_stderr(text: str) -> None:
     """Print a diagnostic message to stderr."""
     if sys.stderr is not None:  # a shell may have closed it
-        sys.stderr.write(f"{text}\n")
+        sys.stderr.write(_to_terminal_line(text))
 
 
 def print_notes(notes: Iterable[str]) -> None:
@@ -69,7 +77,7 @@ def print_result(text: str) -> None:
     """Print to stdout, ignoring a closed pipe so that files are still written."""
     try:
         if sys.stdout is not None:
-            sys.stdout.write(f"{text}\n")
+            sys.stdout.write(_to_terminal_line(text))
             sys.stdout.flush()
     except BrokenPipeError:
         # Later writes, and the flush at exit, must not raise again.

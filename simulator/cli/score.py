@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.command_io import print_json
+from rehearsal.simulator.cli.command_io import print_json, print_result
 from rehearsal.simulator.cli.options import debug_option, json_option, on_option
 
 _SCORING_MODULE = "rehearsal.calibration.scoring.entry_point"
@@ -42,7 +42,7 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
     elif markdown:
         click.echo(report.markdown(), nl=False)
     elif files or rows:
-        click.echo(report.text())
+        print_result(report.text())
     else:
         click.echo(_format_medians(report))
     if report.is_interrupted:
