@@ -69,6 +69,11 @@ def _min_tokens(plan):
     return max_length * min(fill_fraction, 1)
 
 
+def _attention_share(model_file):
+    """Return the fraction of the blocks that have softmax attention."""
+    return 0.5 if model_file.endswith("qwen3_5.json") else 1
+
+
 def _transformer_size(model):
     hidden, layers, tokens = model["hidden"], model["layers"], model["sequence_length"]
     qkv_width = hidden + 2 * hidden * model.get("kv_heads", model["heads"]) / model["heads"]
@@ -80,17 +85,18 @@ def _transformer_size(model):
     else:
         block_params += ffn_matrices * hidden * model["feed_forward"]
     head_params = hidden * model["vocabulary"]
-    active_params = (
-        layers * (block_params + params_per_expert * model.get("top_k", 0)) + head_params
-    )
+    active_params = layers * (block_params + params_per_expert * model.get("top_k", 0))
+    is_classifier = model.get("task", "").endswith("classification")
+    active_params += 0 if is_classifier else head_params
     # QK^T and PV, forward and twice that backward; a causal mask skips half.
     attention_flop = 12 * layers * tokens * hidden / (1 if model["family"] == "bert" else 2)
+    attention_flop *= _attention_share(model.get("file", ""))
     if "adapter_rank" in model:
         # Frozen weights get no gradient, and the first block's input needs none.
         flop = 4 * active_params - 2 * hidden * qkv_width + attention_flop
         lora_params = layers * model["adapter_rank"] * (hidden + qkv_width)
         return ModelSize(lora_params, 0, tokens * flop)
-    embeddings = head_params * (2 if model["family"] == "llama" else 1)
+    embeddings = head_params * (2 if model["family"] == "llama" and not is_classifier else 1)
     expert_params = layers * params_per_expert * model.get("experts", 0)
     return ModelSize(
         layers * block_params + embeddings,
@@ -295,6 +301,8 @@ def _add_activations(traffic, ranks, plan, settings):
 
     heads = plan["model.heads"]
     kv_bytes = 2 * size * plan.get("model.kv_heads", heads) / heads / parallelism.tensor
+    # A pipeline stage may have only the blocks with linear attention.
+    kv_bytes *= _attention_share(plan.get("model.file", "")) == 1
     # Without balancing, a causal mask lets early tokens ignore the later ones.
     if parallelism.context_balanced:
         for group in _group_ranks_by(
