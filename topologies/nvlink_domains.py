@@ -18,6 +18,7 @@ from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.routing import Routes, concat_routes
+from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,8 @@ class NvlinkDomainGraph:
     def _nvlink_uplinks(self, gpus: IntArray) -> IntArray:
         """Return the link from each GPU to its node's NVLink switch."""
         graph = self.graph
+        if isinstance(graph, SiteNetwork):
+            return graph.first_link(graph.site_of_host[gpus]) + 4 * graph.local_host[gpus]
         if isinstance(graph, RoutedNetwork):
             return 4 * gpus  # the first of each host's two cables
         node, local_rank = np.divmod(gpus, self.gpus_per_node)

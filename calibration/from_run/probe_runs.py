@@ -117,6 +117,7 @@ def _make_probe(
     """Return a variant, by default with one micro-batch per stage; None if it cannot run."""
     # Only keys that differ are listed, so that the user has few to type.
     changes = automatic_values(plan) | changes | {"parallelism.data": None}
+    changes |= {"cluster.sites": None, "parallelism.site_axis": None}  # a probe runs at one site
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
     try:
         num_gpus = changes.get("cluster.devices_per_node", plan.cluster.devices_per_node)

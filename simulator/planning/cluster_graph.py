@@ -10,15 +10,21 @@ from __future__ import annotations
 
 import difflib
 from functools import lru_cache
-from math import isfinite
-from typing import Any, NamedTuple
+from math import ceil, isfinite
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.pcie_hosts import on_typical_host
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME, build_host_memory_link
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection, NodeSection
+from rehearsal.simulator.planning.sites import count_sites, locate_sites, one_site
+from rehearsal.simulator.planning.tables.cluster import (
+    ClusterSection,
+    NetworkSection,
+    NodeSection,
+    SitesSection,
+)
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.topology_defaults import (
@@ -32,8 +38,12 @@ from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.graphs.site_network import connect_sites
 from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
 from rehearsal.topologies.units import BytesPerSecond
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _RAIL_OPTIMIZED = "rail-optimized"
 # The multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
@@ -52,6 +62,30 @@ class LinkBandwidths(NamedTuple):
     fabric: BytesPerSecond
 
 
+class NodePlacement(NamedTuple):
+    """Where a job's nodes are in the network.
+
+    Fields:
+        nodes_per_block: Consecutive nodes that are at the same site; 0 for all of a site's.
+        num_servers: Dedicated parameter servers, on hosts that follow the job's nodes.
+    """
+
+    nodes_per_block: int = 0
+    num_servers: int = 0
+
+    @classmethod
+    def from_plan(cls, plan: ResolvedPlan) -> NodePlacement:
+        """Return the placement of a training plan's nodes and servers."""
+        sites, sync = locate_sites(plan), plan.synchronization
+        return cls(
+            sites.devices_per_block // plan.cluster.devices_per_node if sites else 0,
+            (sync.servers or plan.cluster.nodes) if sync.dedicated_servers else 0,
+        )
+
+
+DEFAULT_PLACEMENT = NodePlacement()
+
+
 def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
     """Return each link's data sheet bandwidth times its efficiency [B/s]."""
     hardware = build_cluster(cluster)
@@ -66,7 +100,7 @@ def build_cluster_graph(
     bandwidths: LinkBandwidths | None = None,
     *,
     seed: int = 0,
-    include_unused_hosts: bool = False,
+    placement: NodePlacement = DEFAULT_PLACEMENT,
 ) -> ClusterGraph | RoutedNetwork | None:
     """Build the topology graph of all GPUs, or return None if the plan sets no topology.
 
@@ -76,7 +110,6 @@ def build_cluster_graph(
     Args:
         bandwidths: Defaults to the data sheet values.
         seed: Seed of the path hash for ECMP routing.
-        include_unused_hosts: Whether to include, after the plan's nodes, the network's other hosts.
 
     Raises:
         GraphError: If the plan describes no valid graph.
@@ -84,13 +117,13 @@ def build_cluster_graph(
     if not cluster.has_graph:
         return None
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
-    routed_network = build_routed_network(cluster, bandwidths, seed=seed)
+    routed_network = build_routed_network(cluster, bandwidths, seed=seed, placement=placement)
     network = cluster.network
     is_single_gpu_node = cluster.node is None and cluster.devices_per_node == 1
     if is_single_gpu_node or (network and network.topology == _RAIL_OPTIMIZED):
         return routed_network
     node = _build_node(cluster, bandwidths, _max_ports_per_host(routed_network.network))
-    num_nodes = 0 if include_unused_hosts or cluster.background else cluster.nodes
+    num_nodes = 0 if placement.num_servers or cluster.background else cluster.nodes
     return _build_machine_cached(inter_node=routed_network, node=node, num_nodes=num_nodes)
 
 
@@ -101,12 +134,16 @@ _build_machine_cached = lru_cache(maxsize=4)(ClusterGraph)
 
 
 def build_routed_network(
-    cluster: ClusterSection, bandwidths: LinkBandwidths | None = None, *, seed: int = 0
+    cluster: ClusterSection,
+    bandwidths: LinkBandwidths | None = None,
+    *,
+    seed: int = 0,
+    placement: NodePlacement = DEFAULT_PLACEMENT,
 ) -> RoutedNetwork:
     """Build the inter-node network and its routes.
 
-    A plan without an inter-node topology gets a star, or a single host. The arguments are those of
-    `build_cluster_graph`.
+    A plan without an inter-node topology gets a star at each site, or a single host. The arguments
+    are those of `build_cluster_graph`.
 
     Raises:
         GraphError: If the network is invalid, or lacks a named link or a path.
@@ -114,12 +151,47 @@ def build_routed_network(
     section = cluster.network
     if section is None or cluster.nodes < 2:
         return single_node_network()
-    network = build_network(cluster, section, bandwidths or datasheet_bandwidths(cluster))
-    return _route_network_cached(network, section, seed)
+    bandwidths = bandwidths or datasheet_bandwidths(cluster)
+    if count_sites(cluster) == 1:
+        return _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
+    site = one_site(cluster)
+    assert cluster.sites is not None
+    layout = _SiteLayout(
+        cluster.sites,
+        site.nodes,
+        placement.nodes_per_block or site.nodes,
+        cluster.devices_per_node if section.topology == _RAIL_OPTIMIZED else 1,
+    )
+    if section.topology == "switch":  # a star, with as many hosts as are needed
+        section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
+        num_hosts = site.nodes + ceil(placement.num_servers / cluster.sites.count)
+        site = site.with_derived(nodes=max(num_hosts, 2))
+    return _route_network_cached(build_network(site, section, bandwidths), section, seed, layout)
+
+
+class _SiteLayout(NamedTuple):
+    """The arguments of `connect_sites`."""
+
+    sites: SitesSection
+    nodes_per_site: int
+    nodes_per_block: int
+    hosts_per_node: int
 
 
 @lru_cache(maxsize=8)
-def _route_network_cached(network: Network, section: NetworkSection, seed: int) -> RoutedNetwork:
+def _route_network_cached(
+    network: Network, section: NetworkSection, seed: int, layout: _SiteLayout | None = None
+) -> RoutedNetwork:
+    if layout is not None:
+        return connect_sites(
+            _route_network_cached(network, section, seed),
+            layout.sites.count,
+            bandwidth=layout.sites.bandwidth,
+            latency=layout.sites.latency,
+            nodes_per_site=layout.nodes_per_site,
+            nodes_per_block=layout.nodes_per_block,
+            hosts_per_node=layout.hosts_per_node,
+        )
     bandwidth_factors = {
         link: cable.factor
         for cable in section.degraded

@@ -12,7 +12,7 @@ _NIC_KEYS = {"link", "adapters_per_node", "bandwidth", "latency"}
 
 def with_ideal_switch(plan: Plan) -> Plan:
     """Return the plan on an idle non-blocking network, or unchanged if that is invalid."""
-    changes: dict[str, Any] = {"cluster.node": None, "cluster.background": None}
+    changes: dict[str, Any] = dict.fromkeys(("cluster.node", "cluster.background", "cluster.sites"))
     if network := plan.cluster.network:
         changes["cluster.network"] = network.model_dump(include=_NIC_KEYS, exclude_none=True)
     try:

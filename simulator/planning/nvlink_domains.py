@@ -3,15 +3,16 @@
 A plan counts hosts, as Slurm does. The cost model treats each domain as one node with the GPUs and
 NICs of all its hosts, which is also how NCCL builds its rings and trees (MNNVL).
 
-Limits: a domain consists of consecutive nodes, and only the last may be smaller. Intra-node graphs,
-background traffic and schemes other than all-reduce are modelled per host, so with them NVLink does
-not extend beyond a node.
+Limits: a domain consists of consecutive nodes of one site, and only the last may be smaller.
+Intra-node graphs, background traffic and schemes other than all-reduce are modelled per host, so
+with them NVLink does not extend beyond a node.
 """
 
 from __future__ import annotations
 
 from math import ceil
 
+from rehearsal.simulator.planning.sites import one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
 
@@ -25,7 +26,7 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     The default is the largest divisor of the node count that fills more than half a
     rack, as Slurm's `--segment` allocates: 64 nodes get 16 of each rack's 18.
     """
-    num_nodes, devices_per_node = cluster.nodes, cluster.devices_per_node
+    num_nodes, devices_per_node = one_site(cluster).nodes, cluster.devices_per_node
     if cluster.nvlink_domain is not None:
         return max(min(cluster.nvlink_domain // devices_per_node, num_nodes), 1)
     nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node

@@ -13,6 +13,7 @@ from itertools import chain
 
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sites import count_sites, one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.units import Seconds
@@ -152,7 +153,8 @@ def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
     """Yield the simulator's cost of routing every worker to every parameter server."""
     cluster, sync = plan.cluster, plan.synchronization
     is_synchronous = sync.spec.pushes_in_step
-    if cluster.network is None or cluster.network.topology == "switch":
+    is_switch = cluster.network is None or cluster.network.topology == "switch"
+    if is_switch and count_sites(cluster) == 1:
         return
     if is_synchronous or sync.has_central_servers:
         num_servers = sync.servers or cluster.nodes
@@ -161,13 +163,13 @@ def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
             _COST_PER_SYNC_SERVER_ROUTE if is_synchronous else _COST_PER_ASYNC_SERVER_ROUTE,
             "synchronization.servers",
             f"{cluster.nodes:,} nodes need a route to each of {num_servers:,} servers",
-            'use fewer servers, or topology = "switch"',
+            "use fewer servers" + ', or topology = "switch"' * (count_sites(cluster) == 1),
         )
 
 
 def _routing_costs(cluster: ClusterSection, time_per_pair: Seconds) -> Iterator[SimulationCost]:
     """Yield the simulator's cost of finding routes from every node of a random topology."""
-    network, num_nodes = cluster.network, cluster.nodes
+    network, num_nodes = cluster.network, one_site(cluster).nodes
     if network is None:
         return
     if network.topology in {"random", "random-regular"}:

@@ -15,7 +15,8 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import fixed_algorithm
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm,
     select_algorithm_on_topology,
@@ -62,6 +63,7 @@ from rehearsal.simulator.pricing.price import (
     make_blocking,
     message_timing,
 )
+from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     SMALL_MESSAGE_AXES,
@@ -121,6 +123,7 @@ class CostModel:
         kernel_table: Kernels measured in the plan's dtype, if the profile has any.
         measured_scale: Factor that scales kernel times to a measured step time.
         straggler_factor: Kernel time on the slowest device relative to the mean.
+        sites: None if the cluster is at one site.
     """
 
     cluster: Cluster
@@ -133,6 +136,7 @@ class CostModel:
     kernel_table: KernelTable | None = None
     measured_scale: Ratio = 1.0
     straggler_factor: Ratio = 1.0
+    sites: Sites | None = None
     _sequence_cache: dict[tuple[int, Phase], tuple[tuple[SequenceItem, ...], OpTiming]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -145,6 +149,9 @@ class CostModel:
         default_factory=dict, init=False, repr=False, compare=False
     )
     _groups: dict[tuple[Axis, tuple[int, int], Pattern], CommGroup] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    _site_counts: dict[tuple[Axis, tuple[int, int]], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
     device_rates: DeviceRates = field(init=False, repr=False, compare=False)
@@ -301,6 +308,30 @@ class CostModel:
         group = self.comm_group(message)
         if group.num_ranks <= 1:
             return 0.0
+        time = self._single_site_time(message, group)
+        if self.sites is None or (num_sites := self.count_sites(message)) == 1:
+            return time
+        is_collective = message.pattern not in {"send", "neighbour-exchange"}
+        site_time = site_transfer_time(
+            message,
+            self.sites,
+            self.dims,
+            num_ranks=group.num_ranks,
+            num_sites=num_sites,
+            algorithm=self.collective_estimate(message).algorithm if is_collective else "",
+        )
+        return maximum(time, site_time)
+
+    def count_sites(self, message: Message) -> int:
+        """Return the number of sites that a message's process group spans."""
+        if self.sites is None:
+            return 1
+        cache_key = (message.axis, message.pair)
+        if cache_key not in self._site_counts:
+            self._site_counts[cache_key] = count_spanned_sites(self.sites, self.dims, *cache_key)
+        return self._site_counts[cache_key]
+
+    def _single_site_time(self, message: Message, group: CommGroup) -> Seconds:
         if message.sends:
             return self._neighbour_exchange_time(message, group)
         if message.pattern in {"send", "neighbour-exchange"}:

@@ -72,6 +72,13 @@ class RoutedNetwork:
         """Bandwidth of every link [B/s]."""
         return self.network.bandwidth
 
+    @property
+    def needs_route_per_pair(self) -> bool:
+        """Whether link loads come from each pair's route, not from flows merged by receiver."""
+        has_closed_form_routing = self.network.layout is not None and self.network.num_switches > 0
+        is_single_path = self.spread != "split" or self.paths == "dimension-order"
+        return has_closed_form_routing or is_single_path or bool(self.failed)
+
     def link_name(self, link: int) -> str:
         """Return `from → to`, using the labels of the link's end nodes."""
         return self.network.link_name(link)
@@ -151,9 +158,7 @@ def compute_link_loads(
         PartitionError: Failed links separate a pair.
     """
     network = routed_network.network
-    has_closed_form_routing = network.layout is not None and network.num_switches > 0
-    is_single_path = routed_network.spread != "split" or routed_network.paths == "dimension-order"
-    if has_closed_form_routing or is_single_path or routed_network.failed:
+    if routed_network.needs_route_per_pair:
         loads = np.zeros(network.num_links)
         for start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
             batch = slice(start, start + _MAX_PAIRS_PER_BATCH)

@@ -19,6 +19,7 @@ from rehearsal.calibration.torch_engine.timed.rank_programs import MessageKind, 
 from rehearsal.calibration.torch_engine.timed.task import TimedRankResult, run_rank_program
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
@@ -104,12 +105,17 @@ def build_emulated_topology(cluster_section: ClusterSection) -> RoutedNetwork:
     Links get the plan's line rate; the profile accounts for protocol overhead.
 
     Raises:
-        UnrunnableError: There is a single node, or routing is multipath.
+        UnrunnableError: There is a single node or several sites, or routing is multipath.
     """
     if cluster_section.network is None or cluster_section.nodes == 1:
         raise UnrunnableError(
             "cluster.nodes: a single node has no network to emulate; use more nodes,"
             " or remove --network emulated"
+        )
+    if count_sites(cluster_section) > 1:
+        raise UnrunnableError(
+            "cluster.sites: several sites cannot be emulated; describe them with"
+            ' topology = "file", or remove --network emulated'
         )
     if cluster_section.network.multipath != "one":
         raise UnrunnableError(

@@ -31,6 +31,7 @@ from rehearsal.simulator.analyses.search.stage_partitions import get_blocks_per_
 from rehearsal.simulator.lowering.stage_lowering import sends_activation_shards
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model, plan_straggler_factor
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -212,7 +213,9 @@ class LayoutEstimator:
         if cache_key not in self._mesh_cost_models:
             plan = self._space.build_unvalidated_plan(layout)
             dims = plan.parallelism.parallel_dims
-            self._mesh_cost_models[cache_key] = replace(self._get_cost_model(plan), dims=dims)
+            self._mesh_cost_models[cache_key] = replace(
+                self._get_cost_model(plan), dims=dims, sites=locate_sites(plan)
+            )
         return self._mesh_cost_models[cache_key]
 
     def _freeze_layout(self, layout: Layout) -> ResolvedPlan:
@@ -232,7 +235,7 @@ class LayoutEstimator:
             # `plan` is a layout's. The cluster is built first, because it depends on the scheme.
             cost_model = build_cost_model(replace(freeze_plan(plan), source=synchronous_plan))
             # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
-            self._cost_models[cache_key] = replace(cost_model, straggler_factor=1.0)
+            self._cost_models[cache_key] = replace(cost_model, straggler_factor=1.0, sites=None)
         return self._cost_models[cache_key]
 
 
@@ -244,4 +247,4 @@ def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:
 
 def _mesh_key(layout: Layout) -> tuple[object, ...]:
     """Return the fields that decide which GPUs form each process group."""
-    return layout[:6], layout.expert_tensor, layout.order, layout.shard
+    return layout[:6], layout.expert_tensor, layout.order, layout.shard, layout.site_axis

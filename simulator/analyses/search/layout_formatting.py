@@ -9,6 +9,8 @@ from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import format_quantity
 
+SITE_AXIS_LABELS = {"data": "DP", "pipeline": "PP"}
+
 
 def format_gpu_count(count: int) -> str:
     """Return `1 GPU` or `1,024 GPUs`."""
@@ -49,6 +51,8 @@ def describe_layout(layout: Layout) -> str:
         phrases.append(f"{layout.schedule}{virtual_stages_text}")
     if layout.order != RANK_ORDERS[0]:
         phrases.append("rank order TP-PP-DP")
+    if layout.site_axis:
+        phrases.append(f"{SITE_AXIS_LABELS[layout.site_axis]} across sites")
     if layout.zero:
         shard_group_size = partial_shard_size(layout)
         phrases.append(

@@ -48,6 +48,7 @@ class Layout(NamedTuple):
     context_method: str | None = None
     overlap_passes: bool | None = None
     recompute_modules: tuple[str, ...] | None = None
+    site_axis: str | None = None
 
     @classmethod
     def from_point(cls, point: SweepPoint) -> Layout:
@@ -76,11 +77,11 @@ class Layout(NamedTuple):
 
     @property
     def family(self) -> tuple[int, ...]:
-        """The parallel sizes and use of FSDP, which fix the communication pattern.
+        """The parallel sizes, use of FSDP and site axis, which fix the communication pattern.
 
         Layouts of one family share most of their prediction error.
         """
-        return (*self[:6], self.zero == 3)
+        return (*self[:6], self.zero == 3, self.site_axis == "data" and self.pipeline > 1)
 
 
 LAYOUT_KEYS = {
@@ -104,6 +105,7 @@ LAYOUT_KEYS = {
     "context_method": "parallelism.context_method",
     "overlap_passes": "parallelism.overlap_passes",
     "recompute_modules": "parallelism.recompute_modules",
+    "site_axis": "parallelism.site_axis",
 }
 """The plan key of each field of a `Layout`."""
 
@@ -137,6 +139,7 @@ def get_layout(plan: Plan) -> Layout:
         context_method=parallelism.context_method if has_explicit_cp_method else None,
         overlap_passes=parallelism.overlap_passes,
         recompute_modules=parallelism.recompute_modules,
+        site_axis=parallelism.site_axis,
     )
 
 

@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     num_experts,
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
+from rehearsal.simulator.planning.sites import count_devices_per_block, count_sites
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
@@ -108,6 +109,7 @@ class LayerLayout(NamedTuple):
 
 
 _LAYER_FIELDS = attrgetter(*LayerLayout._fields)
+_PIPELINE_FIELDS = attrgetter("pipeline", "order", "site_axis")
 
 
 def divisors(number: int) -> tuple[int, ...]:
@@ -151,6 +153,7 @@ class SearchSpace:
             nodes=worker_layout.nodes_per_worker,
             devices_per_node=cluster.devices_per_node // worker_layout.workers_per_node,
             network=network and network.with_derived(topology="switch"),
+            sites=cluster.sites if self._num_workers == 1 else None,
         )
         sections["batch"] = sections["batch"].with_derived(global_=self.batch_size)
         return {**dict(self._request.plan), **sections}
@@ -334,7 +337,7 @@ class SearchSpace:
                 return variants[:1]
 
     def pipelines(self, layer_layout: LayerLayout) -> list[Layout]:
-        """Return a layout for each PP size and rank order that suits `layer_layout`."""
+        """Return a layout for each PP size, rank order and site axis that suits `layer_layout`."""
         if layer_layout not in self._pipelines:
             layouts = self._iter_pipelines(layer_layout) if self._is_possible(layer_layout) else ()
             keys = (*LayerLayout._fields, "pipeline", "order")
@@ -382,7 +385,26 @@ class SearchSpace:
             has_choice = has_choice and layout.context == layout.expert == 1
             orders = RANK_ORDERS if has_choice else RANK_ORDERS[:1]
             for order in self._unless_pinned("order", orders):
-                yield layout._replace(order=order)
+                ordered = layout._replace(order=order)
+                for axis in self._unless_pinned("site_axis", self._site_axes(ordered)):
+                    yield ordered._replace(site_axis=axis)
+
+    def _site_axes(self, layout: Layout) -> list[str | None]:
+        """Return the axes that can cross the sites; None gives each site consecutive ranks."""
+        cluster = self._sections["cluster"]
+        num_sites = count_sites(cluster)
+        if num_sites == 1:
+            return [None]
+        parallelism = self._request.plan.parallelism.with_derived(
+            tensor=layout.tensor, pipeline=layout.pipeline, order=layout.order
+        )
+        axes: list[str | None] = []
+        for axis, size in (("pipeline", layout.pipeline), ("data", layout.data)):
+            crossing = parallelism.with_derived(site_axis=axis)
+            block_size = count_devices_per_block(cluster, crossing, has_workers=False)
+            if size % num_sites == 0 and block_size % self._domain_size == 0:
+                axes.append(axis)
+        return axes or [None]
 
     @property
     def _max_stages(self) -> int:
@@ -444,7 +466,7 @@ class SearchSpace:
 
     def shardings(self, layout: Layout) -> list[tuple[int, int | None]]:
         """Return the ZeRO stages and shard group sizes to try first with a layout."""
-        cache_key = (layout[:6], layout.expert_tensor)
+        cache_key = (layout[:6], layout.expert_tensor, layout.site_axis)
         if cache_key not in self._shardings:
             *shard_group_sizes, all_replicas = self._shard_group_sizes(layout)
             domain_size = self._domain_size // layout.tensor
@@ -456,6 +478,9 @@ class SearchSpace:
             for size in shard_group_sizes:
                 if size >= _SHARD_SIZE_RATIO * selected_sizes[-1]:
                     selected_sizes.append(size)
+            if layout.site_axis == "data":  # shard within each site
+                site_size = all_replicas // count_sites(self._sections["cluster"])
+                selected_sizes += {site_size} & {*shard_group_sizes} - {*selected_sizes}
             self._shardings[cache_key] = self._supported_shardings(
                 layout, [all_replicas, *selected_sizes]
             )
@@ -508,10 +533,7 @@ class SearchSpace:
         was_sharded_fully = layout.shard in {None, all_replicas}
         for candidate in dict.fromkeys([layer_layout, *changed_layer_layouts]):
             for base_layout in self.pipelines(candidate):
-                has_same_pipeline = (base_layout.pipeline, base_layout.order) == (
-                    layout.pipeline,
-                    layout.order,
-                )
+                has_same_pipeline = _PIPELINE_FIELDS(base_layout) == _PIPELINE_FIELDS(layout)
                 if not has_same_pipeline and candidate != layer_layout:
                     continue
                 shard_group_sizes = self._shard_group_sizes(base_layout)
@@ -559,6 +581,7 @@ class SearchSpace:
             recompute=layout.recompute,
             balance=layout.balance,
             order=layout.order,
+            site_axis=layout.site_axis,
             expert_tensor=layout.expert_tensor,
             shard=layout.shard or dp_size * layout.context,
             stages=layout.stages,

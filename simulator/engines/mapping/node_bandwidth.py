@@ -15,6 +15,7 @@ from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.link_calibration import host_bandwidth_limit, nic_bandwidth
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.site_network import SiteNetwork
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 from rehearsal.topologies.profile import Profile
@@ -112,7 +113,19 @@ def _relative_link_bandwidths(
     return float(relative_bandwidths.max()), float(host_totals.max())
 
 
+def find_site_network(router: Router) -> SiteNetwork | None:
+    """Return the inter-node network of a topology with several sites, or else None."""
+    network = _whole_network(router)
+    return network if isinstance(network, SiteNetwork) else None
+
+
 def _inter_node_network(router: Router) -> RoutedNetwork:
+    """Return the network between the nodes of one site."""
+    network = _whole_network(router)
+    return network.site if isinstance(network, SiteNetwork) else network
+
+
+def _whole_network(router: Router) -> RoutedNetwork:
     router = router.graph if isinstance(router, NvlinkDomainGraph) else router
     routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
     assert isinstance(routed_network, RoutedNetwork), "plans have no other networks"

@@ -6,7 +6,7 @@ oversubscription, ECMP hash collisions and degraded links, and simulates about a
 topology.
 
 Limits: different messages do not contend for links. All pipeline stages get the slowdown of the
-slowest routed stage.
+slowest routed stage. Messages between sites keep their closed-form time.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class _SampledCostModel(CostModel):
             Infeasible: Failed links disconnect its group, or its switches cannot reduce.
         """
         time = self.slowdowns.switch_cost_model.message_time(message)
-        if message.time is not None or not time:
+        if message.time is not None or not time or self.count_sites(message) > 1:
             return time
         try:
             return time * self.slowdowns.get(message)

@@ -6,7 +6,8 @@ their edges at once, because NCCL pipelines their chunks and overlaps a tree's r
 broadcast.
 
 Limits: all groups that one op represents start and end together. Links run at the rate of their
-default protocol. Multi-node trees and chains put only their inter-node messages on links.
+default protocol. Multi-node trees and chains put only their inter-node messages on links. A
+collective that spans sites is one flow, and each of its rounds waits for the slowest route.
 """
 
 from __future__ import annotations
@@ -39,8 +40,10 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, CollectiveEstimate
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
+from rehearsal.simulator.pricing.site_links import count_serial_crossings
 from rehearsal.simulator.primitives.workload import Message, Transfer
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
@@ -189,6 +192,7 @@ class TrafficBuilder:
     host_limits: HostLimits = NO_LIMITS
     bundled: bool = False
     servers: ParameterServers | None = None
+    sites: Sites | None = None
     options: CollectiveOptions = DEFAULT_OPTIONS
     traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
     traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
@@ -302,9 +306,8 @@ class TrafficBuilder:
         is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
         if ideal_estimate and is_pipelined and has_switches(self.router):
             devices, flow = self._steady_flow(layout)
-            traffic = self._route_rounds(
-                [devices], [flow], 0.0, ideal_estimate.latency, is_collective=True
-            )
+            latency = ideal_estimate.latency + self._repeated_site_latency(layout)
+            traffic = self._route_rounds([devices], [flow], 0.0, latency, is_collective=True)
             return replace(traffic, min_time=ideal_estimate.time)
         if is_pipelined and 1 < ranks_per_node < len(groups[0]):
             intra_node_steps: float = ranks_per_node - 1
@@ -340,6 +343,21 @@ class TrafficBuilder:
             cpu_cost=self.endpoint_costs.cpu_cost(layout.groups),
             min_time=ideal_estimate.time if ideal_estimate else 0.0,
         )
+
+    def _repeated_site_latency(self, layout: MessageLayout) -> Seconds:
+        """Return the latency of a tree's or chain's crossings between sites, after the first."""
+        if self.sites is None:
+            return 0.0
+        num_sites = max(len(self._count_ranks_by_site(group)) for group in layout.groups)
+        return max(count_serial_crossings(layout.algorithm, num_sites) - 1, 0) * self.sites.latency
+
+    def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
+        return Counter(map(self.sites.site_of, group)) if self.sites else Counter({0: len(group)})
+
+    def _ranks_per_site(self, groups: Sequence[DeviceGroup]) -> int:
+        """Return the ranks that all groups have at each of several sites; 0 if they differ."""
+        counts = {count for group in groups for count in self._count_ranks_by_site(group).values()}
+        return counts.pop() if len(counts) == 1 and counts != {len(groups[0])} else 0
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
         """Return the devices and inter-node sends of a tree or chain collective as one round.
@@ -391,6 +409,7 @@ class TrafficBuilder:
         is_collective: bool = False,
     ) -> Traffic:
         """Route a collective's rounds of sends over the topology, within the hosts' limits."""
+        spans_sites = any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
         traffic = Traffic.from_rounds(
             self._collective_router if is_collective else self._p2p_router,
             groups,
@@ -399,8 +418,11 @@ class TrafficBuilder:
             base_latency=base_latency,
             cpu_cost=self.endpoint_costs.cpu_cost(groups),
             bundled=self.bundled,
+            has_common_latency=spans_sites,
         )
-        return replace(traffic, num_physical_links=len(self.router.bandwidth))
+        traffic = replace(traffic, num_physical_links=len(self.router.bandwidth))
+        # The hops between sites set the pace, so the faster ones need no events of their own.
+        return traffic.as_one_flow if spans_sites else traffic
 
     def collective_layout(
         self,
@@ -413,14 +435,21 @@ class TrafficBuilder:
         if algorithm == "torus-2d":
             return self._torus_layout(size, groups)
         num_rings = 1
-        if algorithm in _RING_ALGORITHMS:
+        # Across sites, the two levels of a hierarchical all-reduce are sites and not nodes.
+        is_hierarchical = (pattern, algorithm) == ("all-reduce", "hierarchical")
+        ranks_per_site = self._ranks_per_site(groups) if is_hierarchical else 0
+        if algorithm in _RING_ALGORITHMS or ranks_per_site:
             orders = self.ring_planner.order_groups(groups)
+            if self.sites and ranks_per_site:
+                orders = [tuple(sorted(order, key=self.sites.site_of)) for order in orders]
             rings = [self.ring_planner.rings_per_nic(order) for order in orders]
             num_rings = len(rings[0])
             groups = tuple(ring for group_rings in rings for ring in group_rings)
         elif algorithm in _RING_ORDERED_ALGORITHMS:
             groups = tuple(self.ring_planner.order_groups(groups))
         options = self.group_options(groups[0])
+        if ranks_per_site:
+            options = replace(options, per_node=ranks_per_site)
         default_layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options)
         if algorithm == "multi-ring" and self.ring_planner.node_order == "auto":
             shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node

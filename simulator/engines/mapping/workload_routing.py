@@ -28,8 +28,14 @@ from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
-from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_cluster_graph
+from rehearsal.simulator.planning.cluster_graph import (
+    DEFAULT_PLACEMENT,
+    LinkBandwidths,
+    NodePlacement,
+    build_cluster_graph,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -157,21 +163,17 @@ def build_network_placement(
     cluster: Cluster,
     profile: Profile,
     seed: int,
-    *,
-    has_other_senders: bool = False,
+    nodes: NodePlacement = DEFAULT_PLACEMENT,
 ) -> NetworkPlacement:
     """Build a plan's network topology, with calibrated link bandwidths and host limits.
 
     Args:
         seed: Seed of ECMP hashing.
-        has_other_senders: Whether hosts outside the plan's workers also send.
     """
     link_bandwidths = LinkBandwidths(
         nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
     )
-    topology = build_cluster_graph(
-        cluster_config, link_bandwidths, seed=seed, include_unused_hosts=has_other_senders
-    )
+    topology = build_cluster_graph(cluster_config, link_bandwidths, seed=seed, placement=nodes)
     assert topology is not None, "only plans with a graph come here"
     host_limits = compute_host_limits(topology, cluster, profile, cluster.devices_per_node)
     return NetworkPlacement(topology, host_limits=host_limits)
@@ -253,6 +255,8 @@ def make_traffic_builder(
     ideal_clusters = non_blocking_clusters(
         placement.router, plan.cluster, cost_model.cluster, cost_model.profile
     )
+    if cost_model.sites:  # the graph has the links between sites
+        cost_model = replace(cost_model, sites=None)
     ideal_cost_models = [
         cost_model if cluster is cost_model.cluster else replace(cost_model, cluster=cluster)
         for cluster in ideal_clusters or ()
@@ -284,6 +288,7 @@ def make_traffic_builder(
         ideal_estimate=ideal_estimate,
         host_limits=placement.host_limits,
         bundled=bundled,
+        sites=locate_sites(plan),
         traffic_cache=topology_cache.traffic,
     )
 

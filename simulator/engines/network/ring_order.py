@@ -37,6 +37,7 @@ from rehearsal.topologies.graphs.ragged_arrays import (
 )
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.shortest_paths import host_hop_matrix
+from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 MAX_EXHAUSTIVE_HOSTS = 8
 MAX_TWO_OPT_HOSTS = 64
@@ -314,6 +315,8 @@ def _is_healthy_clos(router: Router) -> bool:
         node = router.node.network
         is_star = node.num_switches == 1 and node.num_links == 2 * node.num_hosts
         return is_star and _is_healthy_clos(router.inter_node)
+    if isinstance(router, SiteNetwork):
+        return _is_healthy_clos(router.site)
     return (
         isinstance(router, RoutedNetwork)
         and isinstance(router.network.layout, ClosRouting)
@@ -353,10 +356,24 @@ def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]
         yield from _iter_node_by_node_orders(router, ring)
     if not isinstance(router, RoutedNetwork):
         return
-    if router.network.shape:
+    if isinstance(router, SiteNetwork):
+        yield _site_by_site_order(router, ring)
+    elif router.network.shape:
         yield rotate_to_zero(np.argsort(snake_positions(router.network)[ring], kind="stable"))
     elif not router.network.levels and MAX_TWO_OPT_HOSTS < len(ring) <= _MAX_GREEDY_HOSTS:
         yield nearest_neighbour_tours(_hop_distances(router, ring), np.zeros(1, np.int64))[0]
+
+
+def _site_by_site_order(network: SiteNetwork, ring: IntArray) -> IntArray:
+    """Return a ring order that visits each site once, in the best order for its own network."""
+    sites, hosts = network.site_of_host[ring], network.local_host[ring]
+    order = []
+    for site in dict.fromkeys(sites.tolist()):
+        members = np.flatnonzero(sites == site)
+        member_by_host = dict(zip(hosts[members].tolist(), members.tolist(), strict=True))
+        best_hosts = best_ring_order(network.site, list(member_by_host)).hosts
+        order += [member_by_host[host] for host in best_hosts]
+    return np.array(order)
 
 
 def _hop_distances(routed_network: RoutedNetwork, hosts: IntArray) -> IntArray:

@@ -174,7 +174,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         is_chained: Whether each message has an endpoint that was in the previous round.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - four inputs and two options
         self,
         router: Router,
         groups: Sequence[Sequence[int]],
@@ -182,6 +182,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         latency: Seconds,
         *,
         bundled: bool = False,
+        has_common_latency: bool = False,
     ) -> None:
         """Route the rounds, merging consecutive equal ones.
 
@@ -189,12 +190,14 @@ class RoutedRounds(Sequence[RoutedRound]):
             groups: Endpoints of each group, in participant order.
             latency: Per-message latency, added to that of the route.
             bundled: Whether to use only one link per bundle of equally loaded links.
+            has_common_latency: Whether every message of a round takes the round's highest latency.
 
         Raises:
             GraphError: Groups differ in size, an endpoint is not in the network, or in-network
                 reduction finds no tree of switches.
         """
         self._router, self._latency, self._bundled = router, latency, bundled
+        self._has_common_latency = has_common_latency
         self._endpoints = _validate_endpoints(router, groups)
         self._rounds = _merge_equal_rounds(rounds)
         sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
@@ -211,7 +214,12 @@ class RoutedRounds(Sequence[RoutedRound]):
         """Return the same rounds with all endpoints shifted by `offset`."""
         groups = (self._endpoints + offset).tolist()
         return RoutedRounds(
-            self._router, groups, self._rounds, self._latency, bundled=self._bundled
+            self._router,
+            groups,
+            self._rounds,
+            self._latency,
+            bundled=self._bundled,
+            has_common_latency=self._has_common_latency,
         )
 
     def expand_bundles(self, loads: FloatArray) -> FloatArray:
@@ -260,6 +268,9 @@ class RoutedRounds(Sequence[RoutedRound]):
         ):
             route_indices = (group * len(sender) + np.arange(round_start, round_end)).ravel()
             sizes = np.tile(size[round_start:round_end], len(endpoints))
+            latency = routes.latency[route_indices] + self._latency
+            if self._has_common_latency:
+                latency[:] = latency.max()
             routed_rounds.append(
                 RoutedRound(
                     sender=(group_offset + sender[round_start:round_end]).ravel(),
@@ -267,7 +278,7 @@ class RoutedRounds(Sequence[RoutedRound]):
                     size=sizes,
                     count=round_.count,
                     flows=_routes_to_flows(routes, route_indices, sizes),
-                    latency=routes.latency[route_indices] + self._latency,
+                    latency=latency,
                 )
             )
         return routed_rounds

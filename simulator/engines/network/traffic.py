@@ -168,7 +168,7 @@ class Traffic:
     single_flow: FlowPhase | None = None
 
     @classmethod
-    def from_rounds(  # noqa: PLR0913 - three inputs and six options
+    def from_rounds(  # noqa: PLR0913 - three inputs and seven options
         cls,
         router: Router,
         groups: Sequence[Sequence[int]],
@@ -180,6 +180,7 @@ class Traffic:
         delays: Mapping[int, Seconds] | None = None,
         cpu_cost: CpuCost = NO_CPU_COST,
         bundled: bool = False,
+        has_common_latency: bool = False,
     ) -> Traffic:
         """Route the rounds that one or more groups run concurrently.
 
@@ -189,6 +190,7 @@ class Traffic:
             delays: Start delay by endpoint.
             bundled: Whether to simulate one link per bundle of equally loaded links. Times are the
                 same, but the network does not see the bytes on the other links.
+            has_common_latency: See `RoutedRounds`.
 
         Raises:
             GraphError: Groups differ in size or are not in the network, or in-network reduction
@@ -199,7 +201,9 @@ class Traffic:
         if delays:
             endpoints = [endpoint for group in groups for endpoint in (*group, -1)]
             start_delays[:] = [delays.get(endpoint, 0.0) for endpoint in endpoints]
-        routed = RoutedRounds(router, groups, rounds, latency, bundled=bundled)
+        routed = RoutedRounds(
+            router, groups, rounds, latency, bundled=bundled, has_common_latency=has_common_latency
+        )
         return cls(routed, router.bandwidth, base_latency, max_flow_rate, start_delays, cpu_cost)
 
     @property

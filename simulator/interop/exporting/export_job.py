@@ -11,6 +11,7 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 
@@ -124,11 +125,27 @@ class ExportJob:
         if len(self.layers_per_stage) > 1:
             counts = ", ".join(map(str, self.layers_per_stage))
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
-        lines += self.notes
+        lines += [*self._site_comments(), *self.notes]
         if unapplied_keys := self._unapplied_keys():
             lines += ["The prediction also assumes these settings, which this file does not apply:"]
             lines += [f"  {key} = {toml_value(self.get_value(key))}" for key in unapplied_keys]
         return [one_line(line) for line in lines]
+
+    def _site_comments(self) -> list[str]:
+        """Say which node ranks must run at each site."""
+        sites = locate_sites(self.plan)
+        if sites is None:
+            return []
+        block_size = sites.devices_per_block // self.gpus_per_node
+        lines = ["The prediction assumes these node ranks at each site:"]
+        if self.has_slurm:
+            lines.insert(0, "The c10d rendezvous numbers nodes in the order of their host names.")
+        for site in range(sites.num_sites):
+            firsts = range(site * block_size, self.num_nodes, sites.num_sites * block_size)
+            blocks = (f"{n}-{n + block_size - 1}" if block_size > 1 else str(n) for n in firsts)
+            text = f"site {site}: {', '.join(blocks)}"
+            lines += wrap(text, _COMMENT_WIDTH, initial_indent="  ", subsequent_indent="    ")
+        return lines
 
     def _unapplied_keys(self) -> list[str]:
         source = self.plan.source

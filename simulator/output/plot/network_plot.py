@@ -22,6 +22,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sites import one_site
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
@@ -283,7 +284,7 @@ def plot_network(
 
     Links are coloured by `utilization`. Without it, the colour is the load of a ring over all nodes
     in the plan's ring order. For a single node, the plot shows the intra-node topology and a ring
-    over its devices.
+    over its devices. Of several sites, it shows the first.
 
     Args:
         plan: a training or collective plan with a topology graph.
@@ -303,7 +304,7 @@ def plot_network(
         network, failed = machine.node.network, machine.node.failed
         loads, label = _device_ring_loads(machine), _DEVICE_RING_LABEL
     else:
-        routed_network = build_routed_network(plan.cluster, seed=seed)
+        routed_network = build_routed_network(one_site(plan.cluster), seed=seed)
         network, failed = routed_network.network, routed_network.failed
         loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
@@ -334,7 +335,7 @@ def check_network(plan: Plan | CollectivePlan) -> None:
             'topology = "switch" models no individual links to plot; '
             "try --set cluster.network.topology=star"
         )
-    num_links = build_routed_network(plan.cluster, seed=0).network.num_links
+    num_links = build_routed_network(one_site(plan.cluster), seed=0).network.num_links
     cause = f"the plot would draw {num_links:,} links"
     time, memory = (num_links * cost for cost in _COST_PER_LINK)
     check_limits([SimulationCost(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
@@ -359,8 +360,9 @@ def _node_ring_loads(
     plan: Plan | CollectivePlan, routed_network: RoutedNetwork
 ) -> FloatArray | None:
     """Return the link loads of a ring over the nodes; None if they are disconnected."""
-    order, nodes = _get_ring_order(plan), plan.cluster.nodes
-    hosts = np.arange(nodes) if isinstance(order, str) else np.array(order)
+    order, nodes = _get_ring_order(plan), one_site(plan.cluster).nodes
+    is_rank_order = isinstance(order, str) or len(order) > nodes
+    hosts = np.arange(nodes) if is_rank_order else np.array(order)
     if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":
         hosts *= plan.cluster.devices_per_node
     endpoint_pairs = np.stack([hosts, np.roll(hosts, -1)], 1)

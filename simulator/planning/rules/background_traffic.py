@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.units import Seconds, format_quantity
@@ -38,7 +39,7 @@ def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterato
         problem = "a single-node job has no network to share with background traffic"
         yield PlanIssue(_SECTION_KEY, problem, "remove it")
         return
-    if network.topology == "switch":
+    if network.topology == "switch" and count_sites(cluster) == 1:
         problem = 'topology = "switch" has no shared links, so background traffic has no effect'
         hint = 'set topology = "star" in [cluster.network]'
         yield PlanIssue(_SECTION_KEY, problem, hint, related_keys=("cluster.network.topology",))

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.nvlink_domains import has_nvlink
+from rehearsal.simulator.planning.nvlink_domains import has_nvlink, nodes_per_domain
 from rehearsal.simulator.planning.rules.background_traffic import check_background_traffic
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
+from rehearsal.simulator.planning.sites import count_sites, one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
 from rehearsal.simulator.planning.text.suggestions import (
@@ -32,6 +33,7 @@ from rehearsal.topologies.profile_file import (
 )
 from rehearsal.topologies.validation_errors import InvalidFileError
 
+_SITE_COUNT_KEY = "cluster.sites.count"
 _GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
 _CALIBRATE_HINT = "`simulate calibrate --out FILE.toml` creates such a file"
 
@@ -91,10 +93,33 @@ def check_cluster_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield PlanIssue("cluster.cores", problem, f"use at most {num_units}")
     yield from _check_peer_to_peer(cluster)
     yield from _check_nvlink_domain(cluster)
-    graph_issues = [*check_network(cluster), *check_node_topology(cluster)]
+    graph_issues = list(check_sites(cluster)) or list(check_network(cluster))
+    graph_issues += check_node_topology(cluster)
     yield from graph_issues
     if cluster.background and not graph_issues:
         yield from check_background_traffic(cluster, num_network_nodes(cluster))
+
+
+def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    """Check that all sites get the same number of nodes, in whole NVLink domains."""
+    num_sites, num_nodes = count_sites(cluster), cluster.nodes
+    if num_sites == 1:
+        return
+    nodes_per_site = one_site(cluster).nodes
+    if num_nodes % num_sites:
+        problem = f"cluster.nodes = {num_nodes} cannot be split equally over {num_sites} sites"
+        hint = f"nodes counts all sites; try nodes = {-(-num_nodes // num_sites) * num_sites}"
+        yield PlanIssue(_SITE_COUNT_KEY, problem, hint, related_keys=("cluster.nodes",))
+    elif nodes_per_site % (domain_nodes := nodes_per_domain(cluster)):
+        problem = (
+            f"the {nodes_per_site} nodes of a site do not fill NVLink domains of {domain_nodes}"
+        )
+        hint = f"set nvlink_domain to a divisor of {one_site(cluster).num_devices} GPUs"
+        yield PlanIssue("cluster.nvlink_domain", problem, hint, related_keys=(_SITE_COUNT_KEY,))
+    elif nodes_per_site == 1 and cluster.network and cluster.network.topology != "switch":
+        problem = "describes the network of one site, but each site has a single node"
+        related_keys = (_SITE_COUNT_KEY, "cluster.nodes")
+        yield PlanIssue("cluster.network.topology", problem, "remove it", related_keys=related_keys)
 
 
 def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from inspect import Parameter
 from math import ceil
 from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.sites import count_sites, one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.topology_defaults import (
@@ -40,6 +42,12 @@ _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
 
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield the errors of the inter-node topology; devices and links must be valid."""
+    for issue in _check_site_network(one_site(cluster)):
+        note = f" (the network is that of one site, of {count_sites(cluster)})"
+        yield replace(issue, problem=issue.problem + note * (count_sites(cluster) > 1))
+
+
+def _check_site_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     network = cluster.network
     if network is None:
         return
@@ -248,6 +256,8 @@ def num_network_nodes(cluster: ClusterSection) -> int:
         return cluster.nodes
     from rehearsal.simulator.planning.cluster_graph import build_network, datasheet_bandwidths
 
-    num_hosts = build_network(cluster, network, datasheet_bandwidths(cluster)).num_hosts
+    site = one_site(cluster)
+    num_hosts = build_network(site, network, datasheet_bandwidths(site)).num_hosts
+    num_hosts *= count_sites(cluster)
     is_rail_optimized = network.topology == "rail-optimized"
     return num_hosts // (cluster.devices_per_node if is_rail_optimized else 1)

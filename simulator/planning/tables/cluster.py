@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.topology_file import TopologyFile
 
 _MAX_LIST_LENGTH = 65_536
+_MAX_SITES = 256  # every two have a link
 _Ratio = Annotated[float, Field(gt=0, le=1)]
 _Oversubscription = Annotated[float, Field(gt=0, le=MAX_DEVICES)]
 
@@ -168,6 +169,24 @@ class NetworkSection(Section):
         default=(),
         max_length=_MAX_LIST_LENGTH,
         description="Links with reduced bandwidth: { link = [...], factor = 0.5 }.",
+    )
+
+
+class SitesSection(Section):
+    """Several data centres that hold equal shares of the nodes."""
+
+    count: Annotated[int, Field(ge=1, le=_MAX_SITES)] = Field(
+        description="Number of sites. `cluster.nodes` counts the nodes of all of them, and"
+        " `[cluster.network]` describes the network of each.",
+        examples=[2],
+    )
+    bandwidth: Annotated[float, Quantity("B/s")] = Field(
+        description="One-way bandwidth between any two sites, shared by all their traffic.",
+        examples=["400 Gbit/s"],
+    )
+    latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
+        description="One-way latency between any two sites: half of the ping time.",
+        examples=["10 ms"],
     )
 
 
@@ -320,6 +339,9 @@ class ClusterSection(SettledSection):
         default=None,
         description="Inter-node network. Default: a non-blocking switch, with the usual"
         " NICs of nodes with this GPU.",
+    )
+    sites: SitesSection | None = Field(
+        default=None, description="Data centres and the links between them. Default: one site."
     )
     stragglers: Annotated[tuple[StragglerSection, ...], Field(strict=False)] = Field(
         default=(),
@@ -479,6 +501,8 @@ class ClusterSection(SettledSection):
 
     @property
     def has_graph(self) -> bool:
-        """Whether the plan sets an explicit inter-node or intra-node network topology."""
+        """Whether the plan sets an inter-node or intra-node topology, or several sites."""
+        if self.sites is not None and self.sites.count > 1:
+            return True
         has_network_graph = self.network is not None and self.network.topology != "switch"
         return self.node is not None or (has_network_graph and self.nodes > 1)

@@ -34,6 +34,7 @@ NodeTopology = Literal[
 ]
 RingOrder = Literal["auto", "rank"] | tuple[int, ...]
 NicAttachment = Literal["switch", "socket"]
+SiteAxis = Literal["data", "pipeline"]
 Routing = Literal["shortest", "up-down", "dimension-order"]
 Multipath = Literal["split", "hashed", "one"]
 

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.simulator.planning.tables.network_value_types import SiteAxis
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     PositiveCount,
@@ -250,6 +251,12 @@ class ParallelismSection(SettledSection):
         default="tensor-data-pipeline",
         description="Rank order, innermost axis first. tensor-pipeline-data places the pipeline"
         " stages of one replica on adjacent GPUs (Megatron-LM's --use-tp-pp-dp-mapping).",
+    )
+    site_axis: SiteAxis | None = Field(
+        default=None,
+        description="Parallel axis that crosses the sites of `[cluster.sites]`. `data` includes"
+        " HSDP replicas and the workers of local SGD and asynchronous schemes. Default: the"
+        " outermost axis of the rank order, as each site gets consecutive ranks.",
     )
     schedule: Schedule = Field(default="1f1b", description="Pipeline schedule.")
     virtual_stages: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(

@@ -7,6 +7,7 @@ from dataclasses import replace
 from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
 from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
 from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement
+from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -39,7 +40,8 @@ def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
     hardware = (plan.cluster, partitioned.cluster, partitioned.profile)
-    placement = with_nvlink_domains(build_network_placement(*hardware, seed=0), *hardware)
+    placement = build_network_placement(*hardware, 0, NodePlacement.from_plan(plan))
+    placement = with_nvlink_domains(placement, *hardware)
     cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placement)
     on_ideal_network = replace(plan, source=ideal_network_plan)
     timed_step = time_step(replace(partitioned, resolved=on_ideal_network, cost_model=cost_model))

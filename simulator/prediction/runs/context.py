@@ -17,6 +17,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 )
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -126,11 +127,14 @@ class RunContext:
         """The inter-node network topology, or None for an ideal non-blocking network."""
         section = self.plan.cluster
         is_graph = section.network and section.network.topology != "switch"
+        is_graph = is_graph or count_sites(section) > 1
         if section.nodes == 1 or not is_graph or self.sync.bandwidth is not None:
             return None
+        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
         from rehearsal.simulator.prediction.runs.node_links import NodeLinks  # noqa: PLC0415 - NumPy
 
-        return NodeLinks.from_cluster(section, self.cluster, self.profile, self.seed)
+        placement = NodePlacement.from_plan(self.plan)
+        return NodeLinks.from_cluster(section, self.cluster, self.profile, self.seed, placement)
 
     @property
     def nodes_per_worker(self) -> int:

@@ -63,7 +63,8 @@ def compute_link_usage(
     link_rates = np.zeros(len(links.routed_network.bandwidth))
     for worker_index, worker_rate in enumerate(worker_rates):
         step = context.worker_steps[worker_index]
-        if context.workers.nodes_per_worker > 1:
+        # Within a site of the default network, a worker's own messages are not routed.
+        if context.workers.nodes_per_worker > 1 and step.routed is not None:
             first_device = worker_index * context.workers.devices_per_worker
             link_rates += (
                 worker_rate.steps_per_s * _step_link_bytes(step, first_device)[: len(link_rates)]

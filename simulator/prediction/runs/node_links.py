@@ -15,7 +15,12 @@ from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
+from rehearsal.simulator.planning.cluster_graph import (
+    DEFAULT_PLACEMENT,
+    LinkBandwidths,
+    NodePlacement,
+    build_routed_network,
+)
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.link_calibration import connection_bandwidth, nic_bandwidth
 from rehearsal.topologies.graphs.network import PartitionError
@@ -77,13 +82,20 @@ class NodeLinks:
 
     @classmethod
     def from_cluster(
-        cls, cluster_section: ClusterSection, cluster: Cluster, profile: Profile, seed: int
+        cls,
+        cluster_section: ClusterSection,
+        cluster: Cluster,
+        profile: Profile,
+        seed: int,
+        placement: NodePlacement = DEFAULT_PLACEMENT,
     ) -> NodeLinks:
         """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
         link_bandwidths = LinkBandwidths(
             nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
         )
-        routed_network = build_routed_network(cluster_section, link_bandwidths, seed=seed)
+        routed_network = build_routed_network(
+            cluster_section, link_bandwidths, seed=seed, placement=placement
+        )
         is_rail_optimized = (
             cluster_section.network and cluster_section.network.topology == "rail-optimized"
         )

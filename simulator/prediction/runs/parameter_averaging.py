@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import simpy
 
 from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SimProcess
@@ -215,8 +216,19 @@ class WorkerAllReduce:
         return ParallelDims(tensor=workers.devices_per_worker, data=group_size, pipeline=num_groups)
 
     def _shard_message(self, size: Bytes) -> Message:
-        shard_bytes = size * self.context.shard_fraction / self.context.replicas_per_worker
-        return Message("parameters", "all-reduce", "data", shard_bytes)
+        return Message("parameters", "all-reduce", "data", size * self._device_fraction)
+
+    @cached_property
+    def _device_fraction(self) -> Ratio:
+        """The fraction of the parameters that the busiest device of a worker reduces."""
+        context, job = self.context, self.context.median_step.job
+        stages_by_rank = (
+            get_rank_stages(job.stages, rank) for rank in range(job.plan.parallelism.pipeline)
+        )
+        num_params = max(sum(stage.num_params for stage in stages) for stages in stages_by_rank)
+        fraction = min(num_params / context.num_parameters, 1.0) / context.replicas_per_worker
+        # Experts have fewer replicas, and a worker sends every parameter at least once.
+        return max(fraction, 1 / context.workers.devices_per_worker)
 
     def _group_traffic(self, size: Bytes) -> list[Traffic]:
         """Return the link traffic of each group's all-reduce."""

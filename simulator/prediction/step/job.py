@@ -25,6 +25,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.pricing.cache import override_profile
@@ -190,13 +191,14 @@ def lower_and_time(
             build_network_placement,
             route_workload,
         )
+        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
 
         job_placement = placement or build_network_placement(
             plan.cluster,
             plan.built_cluster,
             plan.profile,
             seed,
-            has_other_senders=plan.synchronization.dedicated_servers,
+            NodePlacement.from_plan(plan),
         )
         if placement is None:
             job_placement = with_nvlink_domains(
@@ -287,6 +289,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
         servers=build_parameter_servers(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
+        sites=locate_sites(plan),
     )
     return scale_to_measured_step(plan, cost_model)
 

@@ -3,7 +3,8 @@
 On a non-blocking network, each message is timed as if it had the NICs to itself. But messages on
 different streams overlap, such as HSDP's reduce-scatter and all-reduce, or a stage's sends in both
 directions. A step therefore takes at least as long as the busiest node needs to transfer all its
-bytes. On a routed network, the event engine models this.
+bytes. On a routed network, the event engine models this. The same bound holds for the links between
+sites, so that the analytical engine respects their bandwidth too.
 
 Limits: this bounds the whole step, so it misses contention within a part of the step.
 """
@@ -44,7 +45,9 @@ def nic_wait_time(
         extra_rounds: How many more rounds the full step has than `job`.
     """
     cluster = job.cluster
-    if cluster.num_nodes == 1 or job.routed is not None:
+    if job.routed is not None:
+        return max(_site_link_time(job) - step_time, 0.0)
+    if cluster.num_nodes == 1:
         return 0.0
     growth_per_round = 1 - len(shorter.schedule[0]) / len(job.schedule[0]) if shorter else 0.0
     # A cheap upper bound usually makes counting the bytes unnecessary.
@@ -62,6 +65,15 @@ def nic_wait_time(
         large_message_bandwidth(fit, link) for fit in get_protocol_fits(link, job.profile)
     )
     return max(max_port_bytes / (cluster.adapters_per_node * bandwidth) - step_time, 0.0)
+
+
+def _site_link_time(job: Job) -> Seconds:
+    """Return the time that the busiest link between sites needs for a routed job's bytes."""
+    if job.cost_model.sites is None:
+        return 0.0
+    from rehearsal.simulator.prediction.step.site_bytes import site_link_bytes  # noqa: PLC0415 - NumPy
+
+    return float(site_link_bytes(job).max()) / job.cost_model.sites.bandwidth
 
 
 def _max_serial_message_time(job: Job) -> Seconds:

@@ -1,0 +1,72 @@
+"""The report's lines on the traffic between sites."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.output.reporting.labels import GROUP_LABELS
+from rehearsal.simulator.planning.sites import count_replicas_per_site
+from rehearsal.simulator.prediction.results.message_stats import MessageStats
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic, measure_site_traffic
+from rehearsal.topologies.units import Ratio, format_quantity
+
+_MIN_NAMED_FRACTION: Ratio = 0.01  # of the bytes between sites
+_MIN_EXPOSED_FRACTION: Ratio = 0.1  # of the step, for advice
+
+
+def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
+    """Yield the summary's labelled lines on sites; none if the job has one site."""
+    traffic = measure_site_traffic(result)
+    if traffic is None:
+        return
+    sites = traffic.sites
+    bandwidth = format_quantity(sites.bandwidth, "B/s")
+    latency = format_quantity(sites.latency, "s")
+    nodes = result.plan.cluster.nodes // sites.num_sites
+    link_text = f"{bandwidth} and {latency} between {'them' if sites.num_sites == 2 else 'any two'}"
+    yield "sites", f"{sites.num_sites} x {nodes} node{'s' * (nodes > 1)}, {link_text}"
+    total = format_quantity(traffic.total_bytes, "B")
+    names = ", ".join(_name_crossing_messages(traffic)) or "between workers"
+    yield "", f"{total} cross per step ({names}); busiest link {traffic.utilization:.0%} utilized"
+    if advice := _suggest_reduction_within_sites(result, traffic):
+        yield "", advice
+
+
+def crosses_sites(result: Prediction, stats: MessageStats) -> bool:
+    """Return whether some messages of a kind travel between sites."""
+    traffic = measure_site_traffic(result)
+    if traffic is None:
+        return False
+    if result.run is not None and any(stats is row for row in result.run.messages):
+        # Groups of workers also average among themselves.
+        num_workers = result.run.workers.num_workers
+        workers_per_site = num_workers // traffic.sites.num_sites
+        return stats.kind.op != "all-reduce" or bool(workers_per_site % stats.kind.ranks)
+    return (stats.kind.op, stats.kind.axis) in traffic.bytes_by_kind
+
+
+def _name_crossing_messages(traffic: SiteTraffic) -> Iterator[str]:
+    for (pattern, axis), num_bytes in traffic.bytes_by_kind.items():
+        if num_bytes >= _MIN_NAMED_FRACTION * traffic.total_bytes:
+            yield f"{GROUP_LABELS.get(axis, axis)} {pattern}"
+
+
+def _suggest_reduction_within_sites(result: Prediction, traffic: SiteTraffic) -> str:
+    """Name the setting that keeps flat data-parallel collectives within a site, if they cost."""
+    plan = result.plan
+    replicas = count_replicas_per_site(plan)
+    exposed_time = sum(
+        stats.exposed_s
+        for stats in result.messages[0]
+        if stats.kind.axis in {"data", "shard"}
+        and stats.kind.op not in {"push", "pull"}
+        and (stats.kind.op, stats.kind.axis) in traffic.bytes_by_kind
+    )
+    if not replicas or replicas == 1 or exposed_time < _MIN_EXPOSED_FRACTION * result.step_time_s:
+        return ""
+    if plan.parallelism.zero and plan.parallelism.shard > replicas:
+        return f"to shard within each site, set parallelism.shard = {replicas}"
+    if not plan.parallelism.zero and plan.synchronization.algorithm != "hierarchical":
+        return 'to reduce within each site first, set synchronization.algorithm = "hierarchical"'
+    return ""

@@ -1,0 +1,80 @@
+"""Closed-form time of messages between sites, for choices that must be quick.
+
+Predictions route these messages on a graph. This estimate ranks the candidates of a search, of the
+automatic micro-batch size and of a pipeline schedule.
+
+Limits: different messages do not contend, and pushes to parameter servers are not estimated.
+"""
+
+from __future__ import annotations
+
+from math import ceil, log2
+
+from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
+from rehearsal.simulator.primitives.workload import Axis, Message
+from rehearsal.topologies.units import Count, Seconds
+
+_DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
+
+
+def count_spanned_sites(sites: Sites, dims: ParallelDims, axis: Axis, pair: tuple[int, int]) -> int:
+    """Return the number of sites at which the first process group of an axis has ranks."""
+    last_stage = int(dims.pipeline) - 1
+    stages_by_axis = {
+        "pipeline": pair,
+        "embedding": (0, last_stage),
+        "model": range(last_stage + 1),
+    }
+    ranks = find_group(dims.group_layout(axis), 0)
+    devices = (
+        dims.device_index(stage, rank) for stage in stages_by_axis.get(axis, (0,)) for rank in ranks
+    )
+    return len(set(map(sites.site_of, devices)))
+
+
+def count_serial_crossings(algorithm: str, num_sites: int) -> int:
+    """Return how often a pipelined tree or chain crosses between sites on its longest path.
+
+    A binary tree in rank order has its root at the first site, whose only child is at another.
+
+    >>> count_serial_crossings("double-binary-tree", 2), count_serial_crossings("chain", 4)
+    (4, 3)
+    """
+    if algorithm in _DOUBLE_TREES and num_sites > 1:
+        return 2 * (ceil(log2(num_sites)) + 1)
+    return num_sites - 1
+
+
+def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
+    message: Message,
+    sites: Sites,
+    dims: ParallelDims,
+    *,
+    num_ranks: Count,
+    num_sites: int,
+    algorithm: str,
+) -> Seconds:
+    """Return the time for which a message occupies the links between `num_sites` sites.
+
+    T = crossings in sequence · latency + groups · bytes of one group on a link / bandwidth
+
+    Every step of a ring waits for the hop between sites. A double binary tree has four edges
+    between neighbouring sites, each with half of the buffer.
+    """
+    passes = 2 if message.pattern == "all-reduce" else 1
+    crossings: Count = passes * (num_ranks - 1)
+    buffers = passes * (1 - 1 / num_ranks)
+    if message.pattern in {"send", "neighbour-exchange"}:
+        crossings, buffers = 1, 1.0
+    elif message.pattern == "all-to-all":
+        crossings, buffers = 1, num_ranks / num_sites**2
+    elif algorithm in {*_DOUBLE_TREES, "chain"}:
+        crossings, buffers = count_serial_crossings(algorithm, num_sites), float(passes)
+    elif algorithm != "ring":  # reduces within each site first
+        crossings, buffers = passes * (num_sites - 1), passes * (1 - 1 / num_sites)
+    num_groups = dims.ranks_per_stage
+    if message.axis not in {"pipeline", "embedding"}:
+        # The groups of all stages that span the same sites send at about the same time.
+        num_groups = num_groups * dims.pipeline / num_ranks * num_sites / sites.num_sites
+    return crossings * sites.latency + num_groups * buffers * message.num_bytes / sites.bandwidth
