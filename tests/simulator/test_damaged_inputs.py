@@ -12,6 +12,7 @@ from rehearsal import Plan, PlanError, compare_trace, import_plan, simulate
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.calibration.score_files.parser import read_score_file
 from rehearsal.models.huggingface import hub
+from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
@@ -140,3 +141,12 @@ def test_hub_that_never_answers_is_given_up_and_not_asked_again(monkeypatch):
             make_plan(**{"model.name": "nobody/silent-model"})
     release.set()
     assert len(requests) <= 1
+
+
+def test_text_of_other_files_cannot_control_the_terminal(tmp_path, capsys):
+    (tmp_path / "scores.toml").write_text(
+        'meta = { title = "a\\u001b]0;b\\u0007" }\nrow = [{ measured = { step_time_s = 1 } }]\n'
+        '[plan]\nmodel.name = "gpt2"\nbatch = { global = 1, micro = 1 }\ncluster.gpu = "h100"\n'
+    )
+    run_command(["score", str(tmp_path / "scores.toml")])
+    assert capsys.readouterr().out.startswith("a?]0;b?")
