@@ -27,11 +27,11 @@ _MAX_WINDOW_PERIOD = 16
 _PROBE_TOKENS = 64  # per rank
 _PIPELINE_KEYS = (
     *("pipeline", "schedule", "virtual_stages", "stages", "balance", "memory_limit", "order"),
-    *("overlap_sends", "scatter_sends", "overlap_passes", "recompute_early"),
+    *("overlap_sends", "scatter_sends", "overlap_passes", "recompute_early", "site_axis"),
 )
 _NETWORK_KEYS = (
     *("network", "node", "topology_file", "nvlink_domain", "background", "stragglers"),
-    *("jitter", "pauses", "read_rate", "shared_cores"),
+    *("jitter", "pauses", "read_rate", "shared_cores", "sites"),
 )
 _RESET_KEYS = (
     *("run", "expect", "imported", "device_step", "stage_times"),

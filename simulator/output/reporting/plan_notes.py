@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.moe_implementation import iter_grouped_gemm_se
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -253,6 +254,8 @@ def topology_notes(plan: ResolvedPlan) -> list[str]:
     network = plan.cluster.network
     if network is None:
         return []
+    if count_sites(plan.cluster) > 1:
+        return []  # every plan with sites is routed on a graph
     if network.topology == "switch":
         return _non_blocking_network_notes(plan, network)
     sync_config = plan.synchronization

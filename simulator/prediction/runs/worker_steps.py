@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.node_devices import (
 from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -145,6 +146,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
         "title": None,
         "cluster.nodes": workers.nodes_per_worker,
         "cluster.devices_per_node": plan.cluster.devices_per_node // workers.workers_per_node,
+        "cluster.sites": None,
         "parallelism.data": None,
         "batch.global": plan.batch.global_ // (sync.portions or num_workers),
         "synchronization": sync.model_dump(include=_INTRA_WORKER_SYNC_KEYS, exclude_unset=True),
@@ -153,7 +155,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
     }
     if workers.workers_per_node > 1:
         overrides["cluster.nvlink_domain"] = None
-    elif plan.cluster.has_graph and requested_nodes_per_domain(plan.cluster) > 1:
+    elif one_site(plan.cluster).has_graph and requested_nodes_per_domain(plan.cluster) > 1:
         # The graph that workers are placed on has no domains.
         overrides["cluster.nvlink_domain"] = plan.cluster.devices_per_node
     if plan.training.library:  # its default scheme could add servers to the worker
