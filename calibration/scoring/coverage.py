@@ -64,7 +64,7 @@ def get_source(file: ScoreFile) -> str:
 
 def interval_without_source(interval: Interval, source: str) -> Interval:
     """Recompute a prediction interval without the errors of the organisation `source`."""
-    if interval.kind in {"profile", "calibrated", "rollout"}:
+    if interval.kind in {"profile", "calibrated", "rollout", "post-training"}:
         return interval
     bounds = _bounds_without_source(interval.kind, source)
     widened = Interval(interval.kind, *bounds, interval.is_measured).widen(interval.widening)

@@ -16,16 +16,18 @@ Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
+from collections.abc import Generator as Coroutine
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import simpy
 
 from rehearsal.topologies.units import Seconds
 
 TrainerPhase = Literal["logprob", "update", "weight_sync"]
+_Process = Coroutine[simpy.Event, Any, None]
 
 
 class GeneratedShare(NamedTuple):
@@ -211,13 +213,11 @@ class _TrainingLoop:
         self._pause_time = inf  # known once the trainer has its batch
         self._new_weights, self._drained = self.env.event(), self.env.event()
 
-    def train(self, num_steps: int) -> Iterator[simpy.Event]:
+    def train(self, num_steps: int) -> _Process:
         """Take each batch from the queue in order, train on it and publish the new weights."""
         self._submit(range(self._max_staleness + 1))
         for step in range(num_steps):
-            request = self._queue.get(lambda batch: batch.step == self._version)
-            yield request
-            versions = request.value.versions
+            _, versions = yield self._queue.get(lambda batch: batch.step == self._version)
             self.staleness_by_step.append(Counter({step - v: n for v, n in versions.items()}))
             self._pause_time = self.env.now + self._times.logprob + self._times.update
             yield self._run_phase("logprob", self._times.logprob)
@@ -229,7 +229,7 @@ class _TrainingLoop:
             self._version, self._pause_time = step + 1, inf
             self._submit([self._version + self._max_staleness])
 
-    def generate(self, index: int) -> Iterator[simpy.Event]:
+    def generate(self, index: int) -> _Process:
         """Run one generator, and put each batch that it is the last to finish into the queue."""
         generator, unfinished_steps = self._generators[index], self._unfinished_steps[index]
         while True:

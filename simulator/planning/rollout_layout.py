@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from math import ceil, lcm
 from typing import Any
 
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -16,10 +17,12 @@ _TENSOR_CORE_ROWS = 8
 def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple[int, int] | None:
     """Return the trainer's nodes and GPUs per node, or None if `rollout.gpus` is no valid split.
 
-    Generators take the last nodes or, failing that, the last GPUs of every node.
+    Generators take the last sites, if there are several, or else the last nodes or, failing that,
+    the last GPUs of every node.
     """
     nodes, per_node, gpus = cluster.nodes, cluster.devices_per_node, rollout.gpus
-    if gpus >= cluster.num_devices:
+    num_sites = count_sites(cluster)
+    if gpus >= cluster.num_devices or (num_sites > 1 and gpus * num_sites % cluster.num_devices):
         return None
     if gpus % per_node == 0:
         return nodes - gpus // per_node, per_node
@@ -31,7 +34,9 @@ def trainer_cluster(cluster: ClusterSection, rollout: RolloutSection | None) -> 
     size = find_trainer_size(cluster, rollout) if rollout and rollout.gpus else None
     if size is None:
         return cluster
-    return cluster.with_derived(nodes=size[0], devices_per_node=size[1])
+    num_sites = max(count_sites(cluster) * size[0] // cluster.nodes, 1)
+    sites = cluster.sites and cluster.sites.with_derived(count=num_sites)
+    return cluster.with_derived(nodes=size[0], devices_per_node=size[1], sites=sites)
 
 
 def round_up_tokens(tokens: float, parallelism: ParallelismSection) -> int:

@@ -73,6 +73,8 @@ def _interval_source(result: Prediction) -> str:
         return "errors on published runs, narrowed by the profile's runs and their explanations"
     if result.interval_kind == "rollout":
         return "errors on the few published RL steps of NeMo-RL and verl, widened by judgement"
+    if result.interval_kind == "post-training":
+        return "errors on published supervised runs, because no DPO or distillation run was scored"
     if result.interval_kind == "assumed":
         return "errors on all published steps, because few resemble this job"
     source = f"errors on published {WORDS[result.interval_kind]}"

@@ -149,7 +149,9 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
 
 def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
     """Format the longest parts of the critical path with their formulas and citations."""
-    lines = [f"critical path, longest first ({PASS_LEGEND})"]
+    scope = " of one policy update" if result.rollout else ""
+    result = result.rollout.update if result.rollout else result
+    lines = [f"critical path{scope}, longest first ({PASS_LEGEND})"]
     contributions = compute_contributions(result)
     footnote_marks, footnotes = build_footnotes(contributions[:num_shown])
     for contribution, mark in zip(contributions, footnote_marks, strict=False):

@@ -29,6 +29,7 @@ def can_measure_one_rank(plan: ResolvedPlan) -> bool:
     return (
         (model.is_captured or model.shape is not None)
         and plan.synchronization.scheme == "all-reduce"
+        and plan.training.objective == "supervised"
         and not (plan.is_run or plan.device_step or plan.stage_times)
         and not plan.built_cluster.device.is_cpu
         and not plan.built_cluster.device.has_compiler

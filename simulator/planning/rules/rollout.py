@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.response_lengths_file import read_response_len
 from rehearsal.simulator.planning.rollout_layout import find_trainer_size
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -110,6 +111,9 @@ def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> It
     if rollout.gpus >= cluster.num_devices:
         problem = f"{rollout.gpus} leaves none of the {cluster.num_devices} GPUs for training"
         hint = "use fewer, or remove it to colocate generation and training"
+    elif (num_sites := count_sites(cluster)) > 1:
+        problem = f"{rollout.gpus} GPUs are not whole sites"
+        hint = f"use a multiple of {cluster.num_devices // num_sites}"
     else:
         problem = f"{rollout.gpus} GPUs are neither whole nodes nor equally many on each node"
         hint = f"use a multiple of {cluster.devices_per_node} or of {cluster.nodes}"

@@ -78,7 +78,7 @@ class RolloutSection(Section):
     gpus: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=0,
         description="GPUs of the cluster that only generate; `[parallelism]` describes the others."
-        " Whole nodes, or equally many on each node. With 0, generation and training are colocated"
+        " Whole nodes or sites, or equally many on each node. With 0, generation and training are colocated"
         " and take turns on all GPUs.",
         examples=[64],
     )

@@ -31,6 +31,7 @@ IntervalKind = Literal[
     "profile",
     "calibrated",
     "rollout",
+    "post-training",
 ]
 
 WORDS: Mapping[IntervalKind, str] = {
@@ -45,7 +46,7 @@ WORDS: Mapping[IntervalKind, str] = {
     "profile": "training steps whose profile states its own error range",
     "calibrated": "training steps whose profile was calibrated on measured runs",
 }
-"""Description of each kind but `rollout`, whose interval is not derived with the others."""
+"""Description of each kind whose interval is derived from errors of its own."""
 
 
 _PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})

@@ -184,7 +184,13 @@ def _uncalibrated_interval(
         is_measured = job.model.family in profile_error.families
         return Interval("profile", profile_error.low, profile_error.high, is_measured)
     if has_workload_category(plan, job.profile):
-        return stored.intervals[classify_workload(job)]
+        interval = stored.intervals[classify_workload(job)]
+        if plan.training.objective in {"dpo", "distillation"}:
+            # Their trainers vary as much as those of fine-tuning, whatever the job's category.
+            other = stored.intervals["fine-tuning"]
+            low, high = min(interval.low, other.low), max(interval.high, other.high)
+            return Interval("post-training", low, high, is_measured=False)
+        return interval
     kind = classify_prediction(plan, job.model, job.cluster, job.profile, stored.fitted)
     interval, doubling_fraction = stored.intervals[kind], stored.twice_at.get(kind)
     if not doubling_fraction:

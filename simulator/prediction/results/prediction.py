@@ -22,6 +22,7 @@ from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
 )
+from rehearsal.simulator.prediction.results.site_traffic import measure_site_traffic
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
@@ -189,12 +190,12 @@ class Prediction:
 
     def to_json(self) -> dict[str, Any]:
         """Return the object that `--json` prints, in SI base units."""
-        network = {}
+        network, step = {}, self.rollout.update if self.rollout else self
         messages, slowdown_time = self.messages
         if self.routed is not None:
             from rehearsal.simulator.prediction.results.links import to_json  # noqa: PLC0415 - NumPy
 
-            network = {"network": to_json(self)}
+            network = {"network": to_json(step)}
         return {
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
@@ -229,6 +230,7 @@ class Prediction:
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **network,
+            **({"sites": sites.to_json()} if (sites := measure_site_traffic(step)) else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **self._rollout_json(),
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
@@ -251,7 +253,8 @@ class Prediction:
     def _oom_fix_json(self) -> dict[str, Any]:
         """Return the changes that avoid an OOM in training or, failing that, in generation."""
         if self.status != "out_of_memory":
-            return {}
+            is_risky = self.fits == "close"
+            return remedies_to_json(get_memory_plan(self), is_oom=False) if is_risky else {}
         if self.rollout and self.memory_peak_bytes <= self.memory_device.memory:
             fix = self.rollout.find_generator_fix()
             return {"remedy": fix and {"change": fix[0], "memory_peak_bytes": fix[1]}}

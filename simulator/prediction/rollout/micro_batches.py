@@ -32,7 +32,7 @@ class MicroBatches(NamedTuple):
         attended_length: Mean length of the sample that a token belongs to.
     """
 
-    count: int
+    number: int
     tokens: float
     attended_length: float
 
@@ -48,10 +48,10 @@ def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Mic
     num_updates = max(min(len(sample_lengths), _MAX_SAMPLES) // size, 1)
     form = _pack if get_padding(plan) == "packed" else _batch_by_count
     updates = [form(plan, sample_lengths[i * size : (i + 1) * size]) for i in range(num_updates)]
-    count = _round_up_to_schedule(plan, round(fmean(update.count for update in updates)))
+    count = _round_up_to_schedule(plan, round(fmean(update.number for update in updates)))
     # The first updates stand for all, so they are scaled to the mean length of all.
     scale = fmean(sample_lengths) / fmean(sample_lengths[: num_updates * size])
-    tokens = scale * fmean(update.count * update.tokens for update in updates) / count
+    tokens = scale * fmean(update.number * update.tokens for update in updates) / count
     return MicroBatches(
         count,
         min(tokens, plan.batch.micro * plan.built_model.tokens_per_sample),

@@ -119,7 +119,7 @@ class RolloutRecord:
             "trainer": {
                 "gpus": self.resolved.world_size,
                 "updates": self.num_updates,
-                "micro_batches": self.micro_batches.count,
+                "micro_batches": self.micro_batches.number,
                 "micro_batch_tokens": self.micro_batches.tokens,
                 "offloaded_reference_bytes": self.memory.offloaded_reference,
                 "logprob_s": self.trainer.scoring,

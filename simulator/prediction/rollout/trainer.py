@@ -10,6 +10,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     time_scoring_pass,
@@ -41,7 +42,7 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
         **automatic_values(plan),
         **dict.fromkeys(("rollout", "run", "expect")),
         "model.sequence_length": length,
-        "batch.global": micro_batches.count * num_rows * plan.parallelism.data,
+        "batch.global": micro_batches.number * num_rows * plan.parallelism.data,
         "batch.micro": num_rows,
         # Full packs of equal samples have the micro-batch's tokens and attention scores.
         "batch.padding": "packed",
@@ -52,6 +53,10 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
     for name in ("nodes", "devices_per_node"):
         if getattr(cluster, name) != getattr(plan.cluster, name):
             changes[f"cluster.{name}"] = getattr(cluster, name)
+    if cluster.sites != plan.cluster.sites:
+        changes["cluster.sites.count"] = count_sites(cluster)
+        if count_sites(cluster) == 1:
+            changes["parallelism.site_axis"] = None
     try:
         update = plan.source.replace(changes)
     except PlanError:  # a part of a torus, for one, is no topology of its own

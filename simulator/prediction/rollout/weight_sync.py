@@ -10,7 +10,7 @@ If the trainer's states do not fit beside a colocated generator, they wait in ho
 generation. Both copies count here.
 
 Limits: the parts do not overlap. On a topology graph, a collective between nodes is slowed as one
-over the whole cluster is.
+over all the GPUs that its group spans.
 
 Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/grpo.py` (`refit_policy_generation`) and
 `utils/packed_tensor.py` (buckets of 2 % of GPU memory).
@@ -52,7 +52,7 @@ class WeightCollective(NamedTuple):
     group: str
     ranks: int
     bytes: Bytes
-    count: int
+    calls: int
     time_s: Seconds
 
 
@@ -145,11 +145,12 @@ def _time_collective(
         plan.cluster.node is None and group_model.comm_group(message).num_nodes == 1
     ):
         return time
-    return time * _measure_topology_slowdown(plan, message, seed)
+    span = int(layout.ranks * layout.stride)
+    return time * _measure_topology_slowdown(plan, message, span, seed)
 
 
-def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, seed: int) -> Ratio:
-    """Return a collective's time over all GPUs on the plan's topology, relative to a switch."""
+def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, span: int, seed: int) -> Ratio:
+    """Return a collective's time on the first `span` GPUs of the topology, relative to a switch."""
     # ruff: noqa: PLC0415 - only a topology graph needs these
     from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
     from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
@@ -157,7 +158,9 @@ def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, seed: int) 
     from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
     size = f"{ceil(message.num_bytes)} B"
-    section = CollectiveSection.model_validate({"pattern": message.pattern, "size": size})
+    section = CollectiveSection.model_validate(
+        {"pattern": message.pattern, "size": size, "ranks": span}
+    )
     on_topology, on_switch = (
         predict_collective(CollectivePlan(collective=section, cluster=cluster), seed=seed).time_s
         for cluster in (
