@@ -5,7 +5,7 @@ prediction error or, failing that, the fastest that fits at all. The candidates 
 
 * Every micro-batch size. The largest may be slower, as it enlarges the pipeline bubble.
 * Without `training.library`, replicated or sharded model states: ZeRO-3 within each node
-  (HSDP) or across all replicas, or ZeRO-1 with a pipeline, as in Megatron-LM.
+  (HSDP), within each site or across all replicas, or ZeRO-1 with a pipeline, as in Megatron-LM.
 * With `training.library`, no recomputation or full recomputation.
 
 The candidates do not depend on the GPU, so more memory cannot lead to a slower safe choice. Small
@@ -31,6 +31,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
@@ -145,6 +146,8 @@ def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
         > 1
     ):
         sharding_options.insert(0, (3, devices_per_node))
+    if (site_replicas := count_replicas_per_site(plan) or 1) > 1:
+        sharding_options.insert(-1, (sharding_options[-1][0], site_replicas))
     for zero_stage, shard_size in sharding_options:
         with suppress(PlanError):
             yield _with_choice(plan, plan.source.with_divided_states(zero_stage, shard_size))

@@ -10,6 +10,7 @@ and gives all topologies the same defaults.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from itertools import accumulate
 from math import inf
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.lowering.pipeline_passes import boundary_activation_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
@@ -87,7 +89,10 @@ class VariantRanking:
 
     def _get_partitioned(self, variant: ResolvedPlan) -> ScheduledPlan:
         if (key := _get_key(variant)) not in self._partitioned:
-            self._partitioned[key] = partition_plan(_on_ideal_cluster(variant))
+            job = partition_plan(_on_ideal_cluster(variant))
+            if sites := locate_sites(variant):  # timed in closed form, without a graph
+                job = replace(job, cost_model=replace(job.cost_model, sites=sites))
+            self._partitioned[key] = job
         return self._partitioned[key]
 
     def _simulate(self, variant: ResolvedPlan) -> Seconds:
@@ -111,11 +116,13 @@ def _on_ideal_cluster(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the plan on identical nodes and a non-blocking network."""
     cluster, network = plan.cluster, plan.cluster.network
     is_switch = not cluster.node and (network is None or network.topology == "switch")
-    if is_switch and not (cluster.has_uneven_nodes or cluster.background):
+    if is_switch and not (cluster.has_uneven_nodes or cluster.background or cluster.sites):
         return plan
     non_blocking_network = network and network.model_copy(update={"topology": "switch"})
     no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
-    cluster = cluster.model_copy(update={"network": non_blocking_network, "node": None, **no_noise})
+    cluster = cluster.model_copy(
+        update={"network": non_blocking_network, "node": None, "sites": None, **no_noise}
+    )
     return freeze_plan(plan.source.model_copy(update={"cluster": cluster}), model=plan.built_model)
 
 

@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import has_mea
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.site_traffic import count_cross_site_bytes
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio
 
@@ -96,5 +97,6 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         memory_peak_bytes=result.memory_peak_bytes,
         memory_capacity_bytes=result.memory_device.memory,
         memory_verdict=result.fits,
+        cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )
