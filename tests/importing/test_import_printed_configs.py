@@ -142,6 +142,15 @@ LOGS = {
         trainer_log(fsdp="[<FSDPOption.SHARD_GRAD_OP: 'shard_grad_op'>]"),
         {"training.library": "hf-fsdp", "parallelism.zero": 2},
     ),
+    "LLaMA-Factory": (
+        trainer_log(
+            "compute dtype: torch.float16\nGradient checkpointing enabled.\n"
+            "Upcasting trainable params to float32.",
+            bf16=False,
+            gradient_checkpointing=False,
+        ),
+        {"training.precision": "fp16", "parallelism.recompute": "full"},
+    ),
     "DeepSpeed": (DEEPSPEED_LOG, DEEPSPEED_JOB | {"cluster.devices_per_node": 4}),
     "DeepSpeed, cut": (DEEPSPEED_LOG.partition('"zero_opt')[0], DEEPSPEED_JOB),
     "torchtitan": (titan_log(TITAN_CONFIG), TITAN_JOB),
@@ -229,7 +238,7 @@ def test_counted_tokens_give_the_mean_sample_length(tmp_path):
     ("text", "warning"),
     [
         (trainer_log(), "the job printed no sharding"),
-        (trainer_log(bf16=False), "neither bf16 nor fp16"),
+        (trainer_log(bf16=False, use_bfloat16=False, dtype="float32"), "neither bf16 nor fp16"),
         (trainer_log(max_length=None), "no maximum length"),
         (trainer_log(total_batch=256), "has 32 GPUs, and does not say how many a node has"),
         (trainer_log(total_batch=64) + trainer_log(), "the last one, from line"),

@@ -70,6 +70,18 @@ SCRIPTS = {
         ),
         {"model.name": "gpt2", "batch.micro": 4, "batch.global": 32, "model.sequence_length": 512},
     ),
+    "own config with sections": (
+        (
+            "cat > a.yaml <<END\nmodel: {name: gpt2}\nlora: {enabled: true, r: 4}\n"
+            "training: {batch_size: 1, grad_accum: 2, lr: 0.1}\nEND\n"
+            "python -m src.fit --config a.yaml"
+        ),
+        {"model.name": "gpt2", "model.adapter_rank": 4, "batch.micro": 1, "batch.global": 2},
+    ),
+    "own options as key=value": (
+        "python fit.py model=gpt2 lr=0.1 micro_batch=3 gradient_accumulation_steps=1",
+        {"model.name": "gpt2", "batch.global": 3},
+    ),
     "DeepSpeed file": (
         f"deepspeed --num_gpus 4 {PROGRAM} --ds_file conf/zero2.json",
         {"training.library": "deepspeed", "parallelism.zero": 2},

@@ -217,7 +217,7 @@ def _is_finetuning(launch: LaunchCommand) -> bool:
     options = launch.options
     return (
         options.mentions(*TRAINER_MARKER_OPTIONS)
-        or looks_like_training(options)
+        or looks_like_training([*options.unread_names(), *launch.overrides])
         or is_rlhf_library_command(launch.words)
         or ("swift" in launch.launchers and options.mentions("model", "model-type"))
     )
@@ -369,5 +369,5 @@ def _droppable_keys(issue: PlanIssue, builder: PlanBuilder) -> list[str]:
         key
         for key in (issue.key, *issue.related_keys)
         if key in builder.values.keys() - builder.user_keys - _PARALLEL_SIZE_KEYS
-        and not key.startswith(_REQUIRED_KEY_PREFIXES)
+        and (not key.startswith(_REQUIRED_KEY_PREFIXES) or key == "model.adapter_matrices")
     ]

@@ -17,6 +17,10 @@ from typing import Any, Literal, NamedTuple
 import yaml
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    flatten_sections,
+    looks_like_training,
+)
 from rehearsal.simulator.interop.importing.printed.log_file import parse_log
 from rehearsal.simulator.interop.importing.printed.log_lines import read_log_head
 from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
@@ -346,6 +350,8 @@ def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bo
         raise file_error(path, "is a Hugging Face model config, not a training config", hint)
     if {"job", "training", "model"} <= content.keys() or is_recipe_config(content):
         return "torchtitan"  # written by its `save_config_file`
+    if looks_like_training(flatten_sections(content)):
+        return "fine-tuning"  # of the user's own program
     if any(key.startswith("fsdp_") for key in content):
         return "fsdp"
     if not is_json:

@@ -84,8 +84,7 @@ class LaunchCommand(NamedTuple):
     @property
     def overrides(self) -> dict[str, str]:
         """The `key=value` words that override a YAML config."""
-        matches = (_KEY_VALUE_OVERRIDE.fullmatch(word) for word in self.words)
-        return {match[1]: match[2] for match in matches if match}
+        return _parse_overrides(self.words)
 
 
 def parse_launch_script(
@@ -247,6 +246,10 @@ def _int_after(words: Sequence[str], *names: str) -> int:
     return parse_int(_text_after(words, *names)) or 0
 
 
+def _parse_overrides(words: Sequence[str]) -> dict[str, str]:
+    return {match[1]: match[2] for match in map(_KEY_VALUE_OVERRIDE.fullmatch, words) if match}
+
+
 def _find_launchers(words: Sequence[str]) -> set[str]:
     pairs = pairwise(["", *words])
     # The value of `--launcher` is an argument, not a launcher that the script runs.
@@ -289,7 +292,7 @@ def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
     )
     if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor"):
         rank = 3
-    elif looks_like_training(options) or (
+    elif looks_like_training([*options.unread_names(), *_parse_overrides(words)]) or (
         _find_launchers(words) and (has_configs or len(words) > 2)
     ):
         rank = 2

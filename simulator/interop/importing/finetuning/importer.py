@@ -21,7 +21,10 @@ from rehearsal.simulator.interop.importing.finetuning.model import (
     REASON_MODELLED_AS_SFT,
     read_model,
 )
-from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import translate_rlhf_library
+from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import (
+    is_rlhf_library_command,
+    translate_rlhf_library,
+)
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
     find_deepspeed_config,
     read_data_parallel_backend,
@@ -31,6 +34,7 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     ACCUMULATION_OPTION,
     GLOBAL_BATCH_OPTIONS,
     MICRO_BATCH_OPTIONS,
+    flatten_sections,
     note_spellings,
     translate_spellings,
 )
@@ -129,7 +133,12 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     stated_size = _infer_launch_size(files, launch, builder)
     values = TrackedSettings(merge_settings(files, launch)).values
     tool = detect_tool(values, launch.launchers if launch else ())
-    renamed = translate_spellings(values) if tool is TRAINER else {}
+    renamed: dict[str, str] = {}
+    if tool is TRAINER and not (launch and is_rlhf_library_command(launch.words)):
+        values = TrackedSettings(
+            values if files.printed.settings else flatten_sections(values)
+        ).values
+        renamed = translate_spellings(values)
     settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
     read_model(settings, tool, files, builder)
@@ -291,7 +300,8 @@ def _read_precision(
         precision = "fp16"
     elif tool is AXOLOTL and has_bf16 is None:
         precision = "bf16"
-    precision = precision or deepspeed_dtype or dtype
+    # Weights in fp32 say nothing about autocast.
+    precision = precision or deepspeed_dtype or (dtype if dtype != "fp32" else None)
     if precision is None and (tool is TORCHTUNE or has_bf16 is False):
         precision = launcher_dtype or "fp32"
     fp32_mode = "tf32" if has_tf32 else "fp32"

@@ -36,6 +36,12 @@ _LORA_TARGET_OPTIONS = (
     *("lora_target_modules", "target_modules", "lora_target", "lora_targets"),
     *("lora_modules", "trainable"),
 )
+_GPT2_MODULE_NAMES = {
+    **dict.fromkeys(("query_key_value", "qkv_proj"), "c_attn"),
+    **dict.fromkeys(("dense_h_to_4h", "fc_in", "fc1"), "c_fc"),
+    **dict.fromkeys(("dense", "out_proj", "dense_4h_to_h", "fc_out", "fc2"), "c_proj"),
+}
+"""The plain GPT family's names for the modules of BLOOM, GPT-NeoX, GPT-J and OPT."""
 _REPOSITORY = re.compile(r"\w[\w.-]*/[\w.-]+")
 _LOCAL_FOLDER_PREFIX = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
 REASON_MODELLED_AS_SFT = (
@@ -188,6 +194,8 @@ def _set_lora_targets(
         builder.set("model.adapter_matrices", ["all", *extra_modules] if extra_modules else "all")
     elif targets and all(re.fullmatch(r"[\w.]+", name) for name in targets):
         names = dict.fromkeys(name.rpartition(".")[2] for name in targets)
+        if builder.values.get("model.family") == "gpt":
+            names = dict.fromkeys(_GPT2_MODULE_NAMES.get(name, name) for name in names)
         builder.set("model.adapter_matrices", list(names))
     elif targets:
         remark = f"patterns are not read ({abbreviate(targets)})"

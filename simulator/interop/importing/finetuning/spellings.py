@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
 MODEL_NAME_OPTIONS = (
     *("model_name_or_path", "base_model", "model_id_or_path", "model_path", "model_id"),
@@ -80,7 +81,11 @@ _SPELLINGS = (
         "parallelism.zero",
         r"(ds|deepspeed)_((config|cfg)_)?(file|path|json|cfg)",
     ),
-    _Spelling(("zero_stage", "deepspeed_stage"), "parallelism.zero", r"(ds|ds_zero)_stage|zero"),
+    _Spelling(
+        ("zero_stage", "deepspeed_stage"),
+        "parallelism.zero",
+        r"(ds|(ds|deepspeed)_zero)_stage|zero",
+    ),
     _Spelling(("bf16",), "training.precision", r"(use|enable)_(bf16|bfloat16)"),
     _Spelling(("fp16",), "training.precision", r"(use|enable)_(fp16|float16)"),
     _Spelling(("mixed_precision",), "training.precision", r"precision|amp_dtype"),
@@ -98,28 +103,70 @@ _SPELLINGS = (
 )
 _AMBIGUOUS_BATCH = re.compile(rf"(train(ing)?_)?{_BATCH}|batch_size_training|train_batch")
 _TRAINING_OPTIONS = (
-    *("lr", "learning-rate", "epochs", "epoch", "num-epochs", "num-train-epochs", "max-epochs"),
-    *("max-steps", "warmup-steps", "warmup-ratio", "gradient-accumulation-steps", "do-train"),
+    *("lr", "learning_rate", "epochs", "epoch", "num_epochs", "num_train_epochs", "max_epochs"),
+    *("max_steps", "warmup_steps", "warmup_ratio", ACCUMULATION_OPTION, "do_train"),
 )
+_NEGATED_SWITCHES = {
+    **{f"no_{name}": name for name in ("gradient_checkpointing", "bf16", "fp16", "packing")},
+    **dict.fromkeys(("no_lora", "no_use_lora", "full_finetune", "full_finetuning"), "use_lora"),
+}
+_SECTION = re.compile(
+    r"(model|train|training|trainer|sft|data|dataset|lora|peft|quantization|bnb|optimization)"
+    r"(?:_(?:config|args|arguments|params))?"
+)
+_SWITCH_NAMES = {"enable", "enabled"}
 
 
-def looks_like_training(options: CommandOptions) -> bool:
-    """Return whether a command names a model, and has an option that only training has."""
-    names = [name.replace("-", "_") for name in options.unread_names()]
-    has_model = any(
-        name in MODEL_NAME_OPTIONS or re.fullmatch(_SPELLINGS[0].pattern, name) for name in names
-    )
-    return has_model and options.mentions(*_TRAINING_OPTIONS)
+def looks_like_training(names: Iterable[str]) -> bool:
+    """Return whether settings name a model, and include one that only training has."""
+    keys = {name.replace("-", "_") for name in names}
+    pattern = _SPELLINGS[0].pattern
+    has_model = any(key in MODEL_NAME_OPTIONS or re.fullmatch(pattern, key) for key in keys)
+    return has_model and not keys.isdisjoint(_TRAINING_OPTIONS)
+
+
+def flatten_sections(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Move the keys of sections such as `training` and `lora` to the top level of a config.
+
+    >>> flatten_sections({"model": {"name": "gpt2"}, "lora": {"r": 4}, "train": {"lr": 0.1}})
+    {'model_name': 'gpt2', 'lora_r': 4, 'lr': 0.1}
+    """
+    values: dict[str, Any] = {}
+    for key, value in flatten_config(config):
+        *sections, name = key.split(".")
+        matches = [_SECTION.fullmatch(section) for section in sections]
+        section = matches[-1][1] if matches and matches[-1] else ""
+        if not all(matches):
+            # Other sections keep their top-level key, so that they are reported as one.
+            flat_name = key if matches[0] else sections[0]
+            values.setdefault(flat_name, config.get(flat_name, value))
+        elif section in {"lora", "peft"} and not name.startswith(("lora_", "use_", "target_")):
+            values.setdefault("use_lora" if name in _SWITCH_NAMES else f"lora_{name}", value)
+        elif section == "model" and name in {"name", "path", "id", "name_or_path"}:
+            values.setdefault(f"model_{name}", value)
+        else:
+            values.setdefault(
+                f"use_{section}" if name in _SWITCH_NAMES and section else name, value
+            )
+    return values
 
 
 def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
     """Rename settings to the names that the importer reads; return the old names by plan key."""
     renamed = {}
+    for negation, switch in _NEGATED_SWITCHES.items():
+        if parse_bool(values.get(negation)):
+            del values[negation]
+            values[switch] = False
     for known_names, plan_key, pattern in _SPELLINGS:
-        name = next((name for name in values if re.fullmatch(pattern, name)), None)
         # A bare `--deepspeed` only switches it on.
-        is_stated = any(values.get(known) not in (None, True) for known in known_names)
-        if name and not is_stated and not (values[name] is True and plan_key == "model.name"):
+        stated = [name for name in known_names if name in values]
+        if stated and (stated, values[stated[0]]) != (["deepspeed"], True):
+            continue
+        names = (
+            name for name in values if re.fullmatch(pattern, name) and values[name] is not False
+        )
+        if name := next(names, None):
             values[known_names[0]] = values.pop(name)
             renamed[plan_key] = name
     if name := next(filter(_AMBIGUOUS_BATCH.fullmatch, values), None):

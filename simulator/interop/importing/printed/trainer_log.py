@@ -45,6 +45,8 @@ _SETTINGS_BY_MESSAGE: Mapping[str, Mapping[str, Any]] = {
     },
     r"Quantizing model to 4 bit|Detected 4-bit loading": {"load_in_4bit": True},
     r"Quantizing model to 8 bit|Detected 8-bit loading": {"load_in_8bit": True},
+    r"compute dtype: torch\.bfloat16": {"bf16": True},
+    r"compute dtype: torch\.float16": {"fp16": True},
     r"Fine-tuning method: [LD]oRA": {"use_lora": True},
     r"Fine-tuning method: Full": {"use_lora": False},
     r"Fine-tuning method: Freeze": {"finetuning_type": "freeze"},

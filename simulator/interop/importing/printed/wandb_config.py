@@ -87,7 +87,7 @@ def _read_trainer_job(values: dict[str, Any], metadata: Mapping[str, Any]) -> Pr
     command = read_command(list(map(str, arguments)) if isinstance(arguments, list) else [])
     stated = {name: value for name, value in settings.items() if value is not None}
     settings = resolve_trainer_settings(command | stated, model_config, observed)
-    warnings = ()
+    warnings: tuple[tuple[str, str], ...] = ()
     if (
         model_config
         and "peft_config" not in values

@@ -88,7 +88,7 @@ class _Expression:
     ) -> None:
         if len(text) > _MAX_EXPRESSION_LENGTH:
             raise SyntaxError
-        self.tokens = ["", "", *reversed(_TOKEN.findall(text))]  # the next one is last
+        self.tokens: list[str] = ["", "", *reversed(_TOKEN.findall(text))]  # the next one is last
         self.lookup, self.assign = lookup, assign
         self.is_skipping = False  # in the operand that `?:`, `&&` or `||` does not evaluate
 
