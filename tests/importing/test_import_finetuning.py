@@ -240,14 +240,12 @@ def test_import_reads_file_arguments_after_a_config_as_additional_configs(tmp_pa
     [
         ("", "cluster.devices_per_node = 1 is assumed"),
         ("deepspeed: elsewhere/zero3.json", "parallelism.zero = 3 is assumed"),
-        ("rl: dpo", "rl = dpo: modelled as supervised"),
         ("lora_modules_to_save: [lm_head]", "lora_modules_to_save"),
         ("micro_batch_size: two", "micro_batch_size = two: not an integer"),
         ("sample_packing: false", "batch.mean_length"),
         ("base_model: /models/Qwen2.5-7B-Instruct", '"qwen2.5-7b" is assumed'),
         ("base_model: ~/weights/ours_llama-7b_v2", '"llama2-7b" is assumed'),
         ("base_model: /m/Qwen3-8B-AWQ", 'quantization = "int4" is assumed'),
-        ("num_generations: 8", "modelled as supervised"),
         ("output_dir: {{root}}/a\nlora_r: {{rank}}", "lora_r = <rank>: not an integer"),
         ("data_parallel_mode: x\nlora_ranks: 4", "x, lora_ranks = 4: not recognized"),
         ("adapter:", "LoRA rank 16: ignored"),
@@ -298,11 +296,10 @@ def test_invalid_or_oversized_yaml_is_rejected(tmp_path, text, problem):
     ("config", "precision"),
     [
         (LLAMA_FACTORY_CONFIG, "autocast"),
-        (LLAMA_FACTORY_CONFIG + "use_unsloth: true\n", "base"),
         (AXOLOTL_CONFIG + "peft_autocast_adapter_dtype: false\n", "base"),
         (TORCHTUNE_CONFIG, "base"),
     ],
-    ids=["peft", "unsloth", "no-upcast", "torchtune"],
+    ids=["peft", "no-upcast", "torchtune"],
 )
 def test_imported_adapters_have_the_precision_of_their_tool(tmp_path, config, precision):
     assert import_files(tmp_path, {"job.yaml": config}).plan.model.adapter_precision == precision

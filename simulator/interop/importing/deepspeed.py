@@ -298,6 +298,9 @@ def _read_dtypes(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[st
             builder.set("training.autocast", True)
             builder.set("training.parameter_precision", "fp32")
             builder.set("training.gradient_precision", "fp32")
+    if parse_bool(_get_section(config_json, "bf16").get("bf16_optimizer_states")):
+        builder.set("training.master_weights", False)  # it requires bf16 master weights too
+        used_keys |= {"bf16.bf16_optimizer_states", "bf16.bf16_master_weights_and_grads"}
     gradient_dtype = _get_setting(config_json, "training.gradient_precision")
     if gradient_dtype in (precision, "fp32"):
         builder.set("training.gradient_precision", gradient_dtype)

@@ -226,6 +226,8 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     if optimizer.lower() not in {"adam", "adamw"}:
         reason = "unsupported optimizer, modelled as Adam"
         builder.warn(f"optimizer.name = {abbreviate(optimizer)}", reason)
+    elif settings.get_by_path("optimizer.implementation", "fused") == "fused_opt_states_bf16":
+        builder.set("training.optimizer", "adam-bf16")
     if settings.get_for_plan_key("training.offload", default=False):
         builder.set("training.offload_parameters", True)
 

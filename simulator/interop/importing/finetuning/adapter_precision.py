@@ -8,7 +8,6 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     FinetuningTool,
 )
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
 
 def read_adapter_precision(
@@ -16,6 +15,4 @@ def read_adapter_precision(
 ) -> AdapterPrecision | None:
     """Return `base` if the job's adapters run without casts, or None for the plan's default."""
     keeps_fp32 = settings.get_bool("autocast_adapter_dtype", "peft_autocast_adapter_dtype")
-    # Not marked as read: the warning that Unsloth's other kernels are not modelled must stay.
-    uses_unsloth = parse_bool(settings.values.get("use_unsloth"))
-    return "base" if tool is TORCHTUNE or uses_unsloth or keeps_fp32 is False else None
+    return "base" if tool is TORCHTUNE or keeps_fp32 is False else None

@@ -25,7 +25,7 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
     ),
     "DoRA is modelled as LoRA": "*use_dora",
     "these kernels are not modelled, and need less time or memory": (
-        "use_unsloth unsloth_* lora_*_kernel cut_cross_entropy chunked_cross_entropy"
+        "unsloth_* lora_*_kernel cut_cross_entropy chunked_cross_entropy"
         " tiled_mlp liger_cross_entropy"
     ),
     "not modelled, so gradients need more memory than in the job": "optimizer_in_bwd",
@@ -45,6 +45,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " model.lora_alpha lora_fan_in_fan_out lora_bias early_stopping_* rope_* mask_history"
         " optim.* *.lora_alpha loss_scale"
         " min_lr* pref_* *_loss_only completion_only_* average_tokens_* pissa_*"
+        " ema_decay model_ema_decay"
     ),
     REASON_DATA_LOADING: (
         "data data_[!p]* data_path dataloader* *_tag formatting messages *_data *_data_* *dataset*"

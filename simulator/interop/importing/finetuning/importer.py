@@ -18,7 +18,6 @@ from rehearsal.simulator.interop.importing.deepspeed import (
 )
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.finetuning.model import (
-    REASON_MODELLED_AS_SFT,
     read_model,
 )
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import (
@@ -47,12 +46,14 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     detect_tool,
     translate_torchtune_config,
 )
+from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
 from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
 from rehearsal.simulator.interop.importing.launch_command import (
     LaunchCommand,
     count_visible_gpus,
     infer_launch_size,
 )
+from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob, split_printed_gpus
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
@@ -75,8 +76,6 @@ _OPTIMIZERS = {
     r"adam": "adam",
 }
 """The plan's optimizer by name pattern, or None if unsupported. The first match wins."""
-_RLHF_PATTERN = re.compile(r"(?<![a-z])(dpo|grpo|ppo|kto|orpo|simpo|rloo|reward|rlhf)")
-_RLHF_OPTIONS = ("num_generations", "max_prompt_length", "beta")
 _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
 
 _NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
@@ -143,13 +142,14 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     builder.may_resize = False
     read_model(settings, tool, files, builder)
     _read_grouped_gemm(settings, builder)
-    _read_objective(settings, launch, builder)
+    read_objective(settings, tool, launch, files, builder)
     _read_precision(settings, tool, files, builder)
     _read_optimizer(settings, builder)
     _read_checkpointing(settings, tool, builder)
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
     is_hybrid = read_data_parallel_backend(settings, tool, files, builder)
+    read_variants(settings, launch, builder)
     if launch:
         stated_size = _read_device_map(settings, launch, stated_size, builder)
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
@@ -261,21 +261,6 @@ def _read_grouped_gemm(settings: TrackedSettings, builder: PlanBuilder) -> None:
         builder.set("training.grouped_gemm", grouped_gemm)
     elif name not in {"", "auto"}:
         builder.warn(settings.describe(*options), "the library's default grouped GEMM is assumed")
-
-
-def _read_objective(
-    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
-) -> None:
-    names = ("stage", "rl", "rlhf_type")
-    if settings.get_text(*names) not in {"", "sft", "pt", "false"}:
-        builder.warn(settings.describe(*names), REASON_MODELLED_AS_SFT)
-    elif settings.get_raw(*_RLHF_OPTIONS) is not None:
-        builder.warn(settings.describe(*_RLHF_OPTIONS), REASON_MODELLED_AS_SFT)
-    elif launch:
-        words = (word.rpartition("/")[2] for word in launch.words[:3])
-        for word in (*launch.options.programs, *words):
-            if _RLHF_PATTERN.search(word.lower()):
-                builder.warn(word, REASON_MODELLED_AS_SFT)
 
 
 def _read_precision(

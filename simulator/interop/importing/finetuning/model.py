@@ -44,9 +44,6 @@ _GPT2_MODULE_NAMES = {
 """The plain GPT family's names for the modules of BLOOM, GPT-NeoX, GPT-J and OPT."""
 _REPOSITORY = re.compile(r"\w[\w.-]*/[\w.-]+")
 _LOCAL_FOLDER_PREFIX = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
-REASON_MODELLED_AS_SFT = (
-    "modelled as supervised fine-tuning, without paired samples, generation or a second model"
-)
 _MULTIMODAL = re.compile(r"(?<![a-z])(vl|omni)(?![a-z])")
 _QUANTIZATION_BY_NAME = {
     r"aqlm|gguf|exl2|fp8|(?<![\d.])[2356]-?bit": None,
@@ -261,8 +258,6 @@ def _read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
     loss = settings.get_text("loss._component_")
     if "chunked" in loss or "linearcrossentropy" in loss:
         builder.set("model.loss_chunks", settings.get_int("loss.num_output_chunks") or 8)
-    if re.search(r"dpo|kl|ppo", loss):
-        builder.warn(settings.describe("loss._component_"), REASON_MODELLED_AS_SFT)
     kernel = settings.get_text(
         *("attn_implementation", "attn_impl", "flash_attn", "flash_attention"),
         *("use_flash_attn", "use_flash_attention_2"),

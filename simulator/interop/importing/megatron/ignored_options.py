@@ -98,7 +98,6 @@ _UNMODELLED_REASONS: Mapping[str, str] = {
     "spec": "custom layer specs are not modelled; the default GPT layer is assumed",
     "first-last-layers-bf16": "all layers are modelled in the same precision",
     "cpu-offloading-num-layers": "offloading some layers' activations is not modelled",
-    "use-precision-aware-optimizer": "the optimizer state is modelled in fp32",
     "yaml-cfg": "Megatron-LM's YAML configs are not read",
 }
 _STRUCTURAL_OPTION = re.compile(r"moe|expert|lora|freeze|offload|glu|attention-|fsdp|zero")

@@ -16,6 +16,7 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import (
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.option_names import (
     MEGATRON_FP8_RECIPES,
+    MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
     to_plan_value,
@@ -59,11 +60,7 @@ def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     if not is_legacy:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
-    name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
-    optimizer = to_plan_value(MEGATRON_OPTIMIZERS, name)
-    if optimizer is None:
-        builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
-    builder.set("training.optimizer", optimizer or "adam")
+    _read_optimizer(options, builder)
     if options.has(*MEGATRON_OPTIONS["training.offload"]):
         builder.set("training.offload", True)
     if options.has(*MEGATRON_OPTIONS["training.cuda_graph"]) and (
@@ -91,6 +88,21 @@ def _read_grouped_gemm(options: CommandOptions, builder: PlanBuilder) -> None:
     if not options.has("moe-grouped-gemm") and "model.experts" in builder.values:
         note = "without --moe-grouped-gemm, the experts run one after another"
         builder.set("training.grouped_gemm", "loop", note)
+
+
+def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
+    name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
+    optimizer = to_plan_value(MEGATRON_OPTIMIZERS, name)
+    if optimizer is None:
+        builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
+    if optimizer == "adam" and options.has("use-precision-aware-optimizer"):
+        moment_dtypes = {options.get_text(name) or "fp32" for name in MEGATRON_MOMENT_OPTIONS}
+        if moment_dtypes <= {"bf16", "fp16"}:
+            optimizer = "adam-bf16"
+        elif moment_dtypes != {"fp32"}:
+            line = options.describe("use-precision-aware-optimizer")
+            builder.warn(line, "moments of two dtypes, or in fp8, are modelled as fp32 moments")
+    builder.set("training.optimizer", optimizer or "adam")
 
 
 def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.finetuning.model import (
-    REASON_MODELLED_AS_SFT,
     read_model,
 )
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import SWIFT
@@ -20,6 +19,7 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
 from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
+from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 
@@ -58,8 +58,7 @@ def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBui
     options = CommandOptions(list(_iter_megatron_words(values)))
     read_parallel_sizes(options, builder)
     read_model(settings, SWIFT._replace(has_lora=False), files, builder)
-    if "rlhf" in launch.words[:2]:
-        builder.warn("megatron rlhf", REASON_MODELLED_AS_SFT)
+    read_objective(settings, SWIFT, launch, files, builder)
     builder.may_resize = False
     read_megatron_job(options, stated_size, files, builder)
     settings.report_unused(builder, report_unused_setting)

@@ -1,0 +1,70 @@
+"""Import a fine-tuning job's classification head, weight average, Adam dtypes and Unsloth.
+
+Source: the example programs of transformers 5.27 and diffusers 0.43; the options of TRL, Axolotl,
+LLaMA-Factory and ms-swift.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from rehearsal.models.transformer_shape import Task
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+
+_HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
+    r"seq_cls|sequenceclassification|run_(glue|xnli|classification)": (
+        "sequence-classification",
+        None,
+    ),
+    r"token_cls|tokenclassification|run_ner": ("token-classification", None),
+    r"question_ans|questionanswering|run_qa": ("token-classification", 2),
+}
+"""The task, and any fixed number of labels, by PEFT task type, model class or program name."""
+_GLUE_LABELS = {"mnli": 3, "stsb": 1}
+
+
+def read_variants(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    """Set the keys of these variants; the library must have been chosen."""
+    _read_classifier(settings, launch, builder)
+    _read_unsloth(settings, builder)
+    has_ema = settings.get_bool("use_ema", "model_ema", "ema")
+    if has_ema and not settings.get_bool("offload_ema", "model_ema_force_cpu"):
+        builder.set("training.ema", True)
+    if "anyprecision" in settings.get_text("optim"):
+        moments = re.findall(r"(?:momentum|variance)_dtype=(\w+)", settings.get_text("optim_args"))
+        if moments == ["bfloat16"] * 2:
+            builder.set("training.optimizer", "adam-bf16")
+
+
+def _read_classifier(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    names = [settings.get_text("lora_task_type", "task_type"), settings.values.get("model_type")]
+    names += [*launch.options.programs, *launch.words[:3]] if launch else []
+    text = " ".join(map(str, names)).lower()
+    heads = (head for pattern, head in _HEAD_BY_PATTERN.items() if re.search(pattern, text))
+    task, fixed_labels = next(heads, (None, None))
+    if re.search(r"t5|bart|pegasus", str(builder.values.get("model.name")).lower()):
+        if task:
+            builder.warn(task, "an encoder-decoder is modelled with its language-modelling head")
+        return
+    builder.set("model.task", task)
+    num_labels = fixed_labels or settings.get_int("num_labels")
+    if task and not num_labels:
+        num_labels = _GLUE_LABELS.get(settings.get_text("task_name"))
+    # A printed model config has this key whatever its head.
+    if task or "num_labels" not in settings.printed_names:
+        builder.set("model.num_labels", num_labels)
+
+
+def _read_unsloth(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    uses_unsloth = settings.get_bool("use_unsloth")
+    if uses_unsloth and builder.values.get("training.library") in {"hf-ddp", "hf-ddp-5"}:
+        builder.set("training.library", "unsloth")
+    elif uses_unsloth:
+        builder.set("model.kernels", "unsloth")
