@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice, takewhile
 from typing import ClassVar
 
 from typing_extensions import override
@@ -88,6 +89,17 @@ class PlanError(RehearsalError):
         count_text = f"{len(self.faults)} problem{'s' * (len(self.faults) != 1)}"
         lines = [issue.format(self.source) for issue in self.faults]
         return "\n".join([*lines, f"{count_text} in {self.source or 'the plan'}"])
+
+    def _render_traceback_(self) -> list[str]:
+        """Make IPython show the user's own lines and the errors, without the library's frames."""
+        from traceback import StackSummary, walk_tb  # noqa: PLC0415 - only notebooks need it
+
+        user_frames = takewhile(
+            lambda entry: not entry[0].f_globals.get("__name__", "").startswith("rehearsal."),
+            islice(walk_tb(self.__traceback__), 1, None),  # the first is IPython's
+        )
+        lines = [text.rstrip() for text in StackSummary.extract(user_frames).format()]
+        return [*lines, f"{type(self).__name__}: {self}"]
 
 
 class TooExpensive(PlanError):  # noqa: N818 - public name

@@ -32,6 +32,7 @@ def build_verdict_columns(metrics: PointMetrics | None, *, has_run: bool) -> dic
     }
     run = (metrics and metrics.run) or RunFigures()
     columns |= run._asdict() if has_run else {}
+    columns["cross_site_bytes"] = metrics and metrics.cross_site_bytes
     return columns | {"standard_error_s": metrics and metrics.standard_error_s}
 
 

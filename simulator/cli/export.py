@@ -19,7 +19,7 @@ from rehearsal.simulator.errors import PlanError
     "--to",
     metavar="LIBRARY",
     help="megatron-lm, torchtitan-0.4, transformers (a complete script), torchtitan (0.2.2),"
-    " deepspeed or accelerate. Default: training.library.",
+    " deepspeed, accelerate or trl. Default: training.library.",
 )
 @click.option(
     "--slurm",

@@ -36,6 +36,7 @@ from rehearsal.simulator.process import progress
 with patch.multiple(progress, _INITIAL_DELAY=0, _REFRESH_INTERVAL=0):
     rh.search(plan, over={"gpu": ["h100", "h200"]}, keep=["pp", "cp", "tp"])
 """,
+    "error": "plan.replace(nodse=2)",
     "inline backend": "%matplotlib inline\nrh.simulate(plan).plot()",
 }
 # Each is true after the recipes of the guide.
@@ -63,9 +64,10 @@ assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01
 
 
 def run_cells(sources, folder):
-    """Run cells in a new kernel, and return the outputs of each. An exception fails the test."""
+    """Run cells in a new kernel, and return the outputs of each. Only a PlanError may be raised."""
     notebook = nbformat.v4.new_notebook(cells=[*map(nbformat.v4.new_code_cell, sources)])
-    NotebookClient(notebook, resources={"metadata": {"path": str(folder)}}).execute()
+    resources = {"metadata": {"path": str(folder)}}
+    NotebookClient(notebook, resources=resources, allow_error_names=["PlanError"]).execute()
     return [cell.outputs for cell in notebook.cells]
 
 
@@ -95,6 +97,10 @@ def test_first_cells_give_readable_results(outputs):
     assert "Step time breakdown" in details
     for name in ("short key", "over", "path", "catalog"):
         assert "<table>" in shown(name)["text/html"]
+    (error,) = outputs["error"]
+    own_line, message = error.traceback
+    assert "plan.replace(nodse=2)" in own_line
+    assert "did you mean cluster.nodes?" in message
     bars = "".join(output.text for output in outputs["progress"])
     assert re.search(r"searching clusters: +50%\|.*\| 1/2 .*gpu = h200", bars)
 
@@ -103,6 +109,7 @@ def test_recipes_answer_in_six_lines_each(tmp_path):
     page = (ROOT / "docs" / "python.md").read_text("utf-8")
     setup, *recipes = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert max(len(recipe.splitlines()) for recipe in recipes) <= 6
-    _, *recipe_outputs, _ = run_cells([setup, *recipes, RECIPE_CHECKS], tmp_path)
-    for cell_outputs in recipe_outputs:
+    cells = run_cells([setup, *recipes, RECIPE_CHECKS], tmp_path)
+    for cell_outputs in cells[1:-1]:
         assert any(output.get("name") != "stderr" for output in cell_outputs)
+    assert not any(output.output_type == "error" for cell in cells for output in cell)

@@ -225,6 +225,7 @@ def test_short_keys_work_in_every_override(path):
     for overrides in ({"nodes": 2, "prices.h100": 1.5}, ["num_nodes=2", "prices.h100=1.5"]):
         assert Plan.load(path, overrides) == Plan.from_mapping(TABLES, overrides) == expected
         assert Plan.load(path).replace(overrides) == expected
+    assert expected.replace(network={"link": "roce-400"}) == expected.replace(link="roce-400")
     with pytest.raises(PlanError, match=r"could be model\.layers or parallelism\.layers"):
         expected.replace(layers=2)
 

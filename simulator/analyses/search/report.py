@@ -11,6 +11,7 @@ from rehearsal.simulator.analyses.run_table import (
     format_standard_error,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
+    SITE_AXIS_LABELS,
     format_gpu_count,
     format_schedule,
     format_step_time,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 REPORT_WIDTH = 80
 # Columns that are omitted if they have this value in every row.
 _DEFAULT_CELLS = {"TP": "1", "PP": "1", "CP": "1", "EP": "1", "ETP": "-", "SP": "-"}
-_DEFAULT_CELLS |= {"shard": "-", "order": "-"}
+_DEFAULT_CELLS |= {"shard": "-", "order": "-", "sites": "-"}
 # Columns that are omitted, in this order, while a table is too wide.
 _COLUMN_DROP_ORDER = ("note", "samples/s", "order", "ETP", "SP", "shard", "DP")
 _OBJECTIVE_LABELS = {
@@ -130,6 +131,7 @@ def format_layout_cells(point: SweepPoint) -> dict[str, str]:
         "EP": f"{layout.expert}{' ovl' * bool(layout.overlap_passes)}",
         "ETP": str(layout.expert_tensor or "-"),
         "order": "-" if layout.order == RANK_ORDERS[0] else "PP-DP",
+        "sites": SITE_AXIS_LABELS.get(layout.site_axis or "", "-"),
         "ZeRO": str(layout.zero),
         "shard": str(partial_shard_size(layout) or "-"),
         "MBS": str(layout.micro),

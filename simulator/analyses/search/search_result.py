@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 _APPENDED_KEYS = tuple(LAYOUT_KEYS[name] for name in ("expert_tensor", "shard", "stages"))
 _FINAL_KEYS = tuple(
-    LAYOUT_KEYS[name] for name in ("context_method", "overlap_passes", "recompute_modules")
+    LAYOUT_KEYS[name]
+    for name in ("context_method", "overlap_passes", "recompute_modules", "site_axis")
 )
 
 

@@ -21,6 +21,7 @@ from rehearsal.simulator.interop.exporting.export_job import (
     differs_from_default,
     get_plan_value,
 )
+from rehearsal.simulator.interop.exporting.objective import OBJECTIVE_KEYS, check_objective
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
@@ -113,10 +114,11 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         grouped_gemms={"torch": "", "loop": ""},
     ),
 }
-_FORMAT_ALIASES = {"megatron": "megatron-lm"}
+_FORMAT_ALIASES = {"megatron": "megatron-lm", "trl": "accelerate"}
 _COMMON_KEYS = {
+    *OBJECTIVE_KEYS,
     *(f"parallelism.{name}" for name in LAYOUT_FEATURES),
-    *("parallelism.data", "parallelism.zero", "parallelism.schedule"),
+    *("parallelism.data", "parallelism.zero", "parallelism.schedule", "parallelism.site_axis"),
     *("parallelism.virtual_stages", "parallelism.context_method"),
     *("parallelism.recompute", "parallelism.layers", "training.library"),
     *("training.precision", "training.optimizer", "training.grouped_gemm"),
@@ -141,7 +143,7 @@ def export_plan(
     Args:
         plan, overrides: as for `simulate`.
         to: `megatron-lm`, `torchtitan` (0.2.2), `torchtitan-0.4`, `transformers`, `deepspeed`,
-            `accelerate`, or a value of `training.library` that one of them launches.
+            `accelerate` or `trl`, or a value of `training.library` that one of them launches.
             Default: the plan's library.
         slurm: add an `#SBATCH` header and `srun` to a script.
 
@@ -173,6 +175,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
     _export_grouped_gemm(job, export_format)
+    check_objective(job)
     if resolved.training.library in {"ddp", "fsdp"} and resolved.built_model.shape:
         library = f"hf-{resolved.training.library}"
         job.add_note(
@@ -271,6 +274,8 @@ def _layers_per_stage(plan: ResolvedPlan) -> tuple[int, ...]:
 def _unsupported_keys(plan: ResolvedPlan, export_format: _ExportFormat) -> list[str]:
     """Return the plan keys that affect the prediction but that the export format lacks."""
     handled_keys = {*_COMMON_KEYS, *DESCRIPTIVE_KEYS, *export_format.supported_keys}
+    if plan.training.objective == "dpo":  # TRL's own head
+        handled_keys.add("model.fused_loss")
     keys = [
         key
         for key in _iter_explicit_keys(plan)

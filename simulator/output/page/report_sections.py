@@ -29,6 +29,7 @@ from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
+from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
     collect_assumptions,
     collect_warnings,
@@ -109,7 +110,6 @@ def _format_rounded_cost(cost: float) -> str:
 def _iter_warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
         yield render_paragraph(format_memory_fit(result), "warning")
-    if result.status == "out_of_memory":
         for line in list_oom_advice(get_memory_plan(result)):
             yield render_paragraph(line, "warning")
     for warning in collect_warnings(result):
@@ -140,6 +140,8 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 
 def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, str]]:
     yield "bottleneck", format_bottleneck(result)
+    if site_rows := list(iter_site_rows(result)):
+        yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", layout
     if assumed_defaults := collect_assumptions(get_resolved_plan(result)):
         yield "assumed", "; ".join(assumed_defaults)

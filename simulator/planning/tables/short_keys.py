@@ -37,7 +37,7 @@ _MAIN_TABLES = frozenset(
 
 def _index_keys_by_ending() -> dict[str, list[str]]:
     keys_by_ending: dict[str, list[str]] = {}
-    for key in plan_keys():
+    for key in dict.fromkeys([*plan_keys(), *SECTIONS]):
         for spelling in key_and_aliases(key):
             parts = spelling.split(".")
             for start in range(1, len(parts)):
@@ -51,7 +51,7 @@ _KEYS_BY_ENDING = _index_keys_by_ending()
 def expand_key(name: str, tables: Collection[str] | None = None) -> str:
     """Return the canonical dotted key that a short key or an alias stands for.
 
-    Unknown names are unchanged, and so are the names of tables.
+    Unknown names are unchanged, and so are the names of top-level tables.
 
     Args:
         name: The key as the user wrote it.
