@@ -10,8 +10,9 @@ Prefill is chunked into decode iterations, so it costs the marginal time of its 
 Limits: weights and cache are in the plan's 16- or 32-bit dtype. TP shards every expert, and tokens
 choose experts independently. LoRA adapters are merged. There is no speculative decoding.
 
-Source of the two latencies: vLLM 0.14 on A100, H100 and GB200 in ai-dynamo/aiconfigurator
-@095f58a5, `generation_attention_perf` (9 to 13 us) and `custom_allreduce_perf` (4 to 7 us).
+Source of the two latencies and of Ampere's attention rate: vLLM 0.14 on A100, H100 and GB200 in
+ai-dynamo/aiconfigurator @095f58a5, `generation_attention_perf` (9 to 13 us) and
+`custom_allreduce_perf` (4 to 7 us).
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
 
 _ATTENTION_LATENCY = parse_quantity("11 us", "s")  # with the split over keys and its reduction
+_AMPERE_ATTENTION_EFFICIENCY: Ratio = 0.73  # of memory bandwidth; later GPUs stream the cache
 _ATTENTION_LAUNCHES = 3  # the cache write, the split and the reduction
 _CUSTOM_ALL_REDUCE_LATENCY = parse_quantity("5 us", "s")
 _CUSTOM_ALL_REDUCE_LINKS = frozenset({"nvlink", "xgmi"})
@@ -163,7 +165,9 @@ def estimate_generator_costs(
         return PerToken(sum(costs) - in_window, in_window)
 
     flop_times = [scale * kind.flop / flop_rate for kind in tokens]
-    bandwidth = cost_model.device_rates.bandwidth
+    device, bandwidth = cost_model.cluster.device, cost_model.device_rates.bandwidth
+    if device.architecture == "ampere":
+        bandwidth = min(bandwidth, _AMPERE_ATTENTION_EFFICIENCY * device.memory_bandwidth)
     read_times = [scale * dtype_bytes * kind.read / bandwidth for kind in tokens]
     batch_sizes = [2**power for power in range(max_sequences.bit_length() + 1)]
     host_scale = profile.components.host

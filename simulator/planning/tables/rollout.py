@@ -78,8 +78,8 @@ class RolloutSection(Section):
     gpus: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=0,
         description="GPUs of the cluster that only generate; `[parallelism]` describes the others."
-        " Whole nodes or sites, or equally many on each node. With 0, generation and training are colocated"
-        " and take turns on all GPUs.",
+        " Whole nodes or sites, or equally many on each node. With 0, generation and training are"
+        " colocated and take turns on all GPUs.",
         examples=[64],
     )
     max_staleness: Annotated[int, Field(ge=0, le=MAX_STALENESS)] = Field(
