@@ -23,7 +23,6 @@ from torch.nn import functional
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
-_BETA = 0.1  # TRL's default; the plan has no key for it, as it costs nothing
 _TEACHER_WEIGHT = 0.5  # the labels have the rest
 
 
@@ -86,7 +85,7 @@ class ReferenceHooks:
 
 @dataclass(frozen=True, slots=True)
 class ObjectiveLossFn:
-    """The DPO or distillation loss of a micro-batch.
+    """The loss of a micro-batch under length-normalized DPO or under distillation.
 
     Without a reference, DPO compares the policy's own log-probabilities, and distillation has only
     its labels.
@@ -110,12 +109,14 @@ class ObjectiveLossFn:
         log_ratios = self._log_probabilities(logits.float(), targets)
         if reference is not None:
             log_ratios = log_ratios - self._log_probabilities(reference.detach().float(), targets)
-        log_ratios = log_ratios.sum(-1)
+        # Summed over the tokens, one update would saturate the loss and blind the loss check.
+        log_ratios = log_ratios.mean(-1)
         if self.cp_group is not None:
             # Gradients are averaged over these ranks, but each has only its tokens' part.
-            log_ratios = _all_reduce(log_ratios, self.cp_group, self.cp_group.size())
+            cp_size = self.cp_group.size()
+            log_ratios = _all_reduce(log_ratios / cp_size, self.cp_group, cp_size)
         chosen, rejected = log_ratios.view(-1, 2).unbind(-1)
-        return -functional.logsigmoid(_BETA * (chosen - rejected)).mean()
+        return -functional.logsigmoid(chosen - rejected).mean()
 
     def _distillation_loss(self, logits: Tensor, teacher: Tensor | None, targets: Tensor) -> Tensor:
         """Return a weighted sum of KL(teacher ‖ student) and the cross-entropy with the labels."""

@@ -66,8 +66,9 @@ def _at_reference_key(issue: PlanIssue, training: TrainingSection) -> PlanIssue:
     """Move an error in the reference's `[model]` table to the key that names the model."""
     hint = issue.hint
     is_family = training.reference_model in model_catalogue.FAMILIES
-    if is_family or (issue.key == "model.name" and hint and "did you mean" not in hint):
-        hint = 'allowed: true, false, "precomputed", "copy", a model of `simulate list models`,'
+    if is_family or "allowed:" in hint:
+        hint = "" if is_family else hint.partition("allowed:")[0]  # keeps a suggestion
+        hint += 'allowed: true, false, "precomputed", "copy", a model of `simulate list models`,'
         hint += " a Hugging Face repository id, or the path of a config.json"
     return PlanIssue(_REFERENCE_KEY, issue.problem, hint)
 
