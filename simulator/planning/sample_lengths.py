@@ -20,6 +20,7 @@ from math import exp, log, sqrt
 from statistics import NormalDist
 from typing import NamedTuple
 
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Ratio
 
@@ -76,12 +77,13 @@ def computed_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
     if batch.padding == "packed":
         return non_padding_work_fractions(plan)
     is_padded = batch.padding != "none"
-    mean, mean_square = _max_length_moments(plan, batch.micro if is_padded else 1)
-    num_draws = 1 if is_padded else batch.micro
+    num_sequences = batch.micro * sequences_per_sample(plan.training)
+    mean, mean_square = _max_length_moments(plan, num_sequences if is_padded else 1)
+    num_draws = 1 if is_padded else num_sequences
     num_draws *= 1 if parallelism.zero > 1 else plan.num_microbatches
     # With one draw per rank, the slowest rank has the longest sample of all ranks.
     if num_draws == 1:
-        mean, mean_square = _max_length_moments(plan, batch.micro * parallelism.data)
+        mean, mean_square = _max_length_moments(plan, num_sequences * parallelism.data)
         return SequenceWorkFractions(mean, mean_square / mean)
     deviation = sqrt(max(mean_square - mean**2, 0.0) / num_draws)
     max_z_score = NormalDist().inv_cdf((parallelism.data - 0.375) / (parallelism.data + 0.25))

@@ -22,6 +22,11 @@ from rehearsal.models.non_transformer_catalogue import IMAGE_KEYS, NON_TRANSFORM
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.objectives import (
+    other_reference_name,
+    runs_reference_in_step,
+    sequences_per_sample,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -49,7 +54,7 @@ _PARALLEL_LAYOUT_KEYS = ("tensor", "pipeline", "context", "expert", "data", "zer
 _ESSENTIAL_KEYS = {
     *(f"parallelism.{name}" for name in (*_PARALLEL_LAYOUT_KEYS, "layers", "sequence", "shard")),
     *("synchronization.scheme", "synchronization.workers", "synchronization.threads"),
-    *("model.name", "model.family", "model.file"),
+    *("model.name", "model.family", "model.file", "training.objective"),
 }
 """Keys that define the model, layout or scheme; they are never removed to make a plan run."""
 
@@ -384,6 +389,8 @@ def _iter_candidates(plan: ResolvedPlan, layout: KeyOverrides) -> Iterator[KeyOv
         if not is_default and name not in parallelism.model_fields_set:
             overrides[f"parallelism.{name}"] = getattr(parallelism, name)
     overrides["training.gradient_precision"] = plan.training.gradient_precision
+    if other_reference_name(plan.training):  # only the plan's own model has dimensions to reduce
+        overrides["training.reference_model"] = "copy"
     if sync.has_threads:
         overrides["cluster.cores"] = 1
     num_microbatches = min(
@@ -422,7 +429,9 @@ def _rules_for_first_block(plan: ResolvedPlan) -> list[KeyOverrides]:
 def _relative_cost(plan: Plan, hardware: Hardware) -> float:
     """Return a plan's step FLOPs or parameters over the hardware's budget, whichever is more."""
     model = plan.build_model()
-    flop = (model.forward_flop() + model.backward_flop()) * plan.batch.global_
+    forward_flop = (1 + runs_reference_in_step(plan.training)) * model.forward_flop()
+    flop = (forward_flop + model.backward_flop()) * plan.batch.global_
+    flop *= sequences_per_sample(plan.training)
     num_units = min(hardware.num_units, plan.world_size)
     if hardware.device == "cuda":
         relative_size = model.parameters * _BYTES_PER_PARAMETER / hardware.free_bytes
