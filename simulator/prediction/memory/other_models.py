@@ -46,9 +46,13 @@ def reference_weight_bytes(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], rank: int
 ) -> Bytes:
     """Return the bytes of the reference's own weights on one GPU of a pipeline rank."""
+    return 0.0 if plan.training.offload_parameters else reference_shard_bytes(plan, stages, rank)
+
+
+def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], rank: int) -> Bytes:
+    """Return one GPU's shard of the reference's own weights, even if it is offloaded."""
     training = plan.training
-    is_shared = reference_shares_weights(plan.model, training)
-    if not has_reference(training) or is_shared or training.offload_parameters:
+    if not has_reference(training) or reference_shares_weights(plan.model, training):
         return 0.0
     _, reference_stages = get_role_stages(plan, stages, "reference")
     rank_stages = tuple(lowered for lowered in reference_stages if rank in lowered.ranks)
