@@ -7,7 +7,7 @@ mapping of plan overrides.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, cast
 
 from rehearsal.simulator.planning.libraries import LIBRARIES
 from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.model_builder import materializes_attention_sc
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.value_types import Library
 
 Change = Mapping[str, Any]
 Ladder = list[Change]
@@ -110,7 +111,7 @@ class MemorySavers:
         axes += ["expert"] * has_experts(self._resolved.built_model)
         return self._supported(
             [
-                {f"parallelism.{axis}": getattr(parallelism, axis) * factor} | self._required(axis)
+                self._scale_axis(axis, factor)
                 for factor in _FACTORS
                 if parallelism.data % factor == 0
                 and (axis != "tensor" or parallelism.tensor * factor <= max_tp_size)
@@ -118,15 +119,18 @@ class MemorySavers:
             for axis in axes
         )
 
-    def _required(self, axis: str) -> dict[str, Any]:
-        """Return what else the library needs to parallelize along `axis`."""
-        if axis != "context" or self._library is None:
-            return {}
-        methods = next(
-            r.support for n, r in LIBRARIES.items() if n == self._library
-        ).context_methods
-        is_supported = self._plan.parallelism.context_method in methods
-        return {} if is_supported else {"parallelism.context_method": methods[0]}
+    def _scale_axis(self, axis: str, factor: int) -> Change:
+        """Return the change that multiplies a parallel size, with what else that needs."""
+        parallelism = self._plan.parallelism
+        change: dict[str, Any] = {f"parallelism.{axis}": getattr(parallelism, axis) * factor}
+        num_blocks = self._resolved.built_model.num_blocks
+        if axis == "pipeline" and num_blocks % (parallelism.num_stages * factor):
+            change["parallelism.balance"] = "time"
+        if axis == "context" and self._library:
+            methods = LIBRARIES[cast("Library", self._library)].support.context_methods
+            if parallelism.context_method not in methods:
+                change["parallelism.context_method"] = methods[0]
+        return change
 
     def list_offloads(self) -> Ladder:
         """Return the offloads to host memory, each with the ZeRO stage that it needs."""
@@ -160,8 +164,8 @@ class MemorySavers:
             yield [{"training.optimizer": name} for name in ("adam-bf16", "adam-8bit")]
         if shape is None:
             return
-        lora: dict[str, Any] = {} if plan.model.adapter_rank else {"model.adapter_rank": _LORA_RANK}
-        qlora = [{**lora, "model.quantization": "nf4"}]
+        lora: Change = {} if plan.model.adapter_rank else {"model.adapter_rank": _LORA_RANK}
+        qlora: Ladder = [{**lora, "model.quantization": "nf4"}]
         yield [lora] * bool(lora) + qlora * (plan.model.quantization in {None, "none", "int8"})
         lengths = (shape.sequence_length // factor for factor in _FACTORS)
         yield [{"model.sequence_length": n} for n in lengths if n >= _MIN_SEQUENCE_LENGTH]

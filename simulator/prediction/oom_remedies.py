@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.memory.device_peaks import (
     find_worst_device,
     iter_plans_by_device,
 )
+from rehearsal.simulator.prediction.memory.host_memory import estimate_host_memory
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak, min_required_bytes
 from rehearsal.simulator.prediction.memory_savers import (
@@ -39,7 +40,7 @@ from rehearsal.simulator.prediction.memory_savers import (
 )
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 _SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
@@ -54,6 +55,7 @@ class Remedy(NamedTuple):
     Fields:
         change: Overrides of the plan's keys.
         options: The same in the option names of the training library, if it is known.
+        host_memory_bytes: The RAM that offloading takes on one node.
         fits: `close` if the new peak is within the prediction error of the capacity.
         step_time_ratio: The new step time over the one that the plan would have if it fit, both on
             a non-blocking network; None for asynchronous training.
@@ -62,6 +64,7 @@ class Remedy(NamedTuple):
     change: dict[str, Any]
     options: tuple[str, ...]
     memory_peak_bytes: Bytes
+    host_memory_bytes: Bytes
     fits: FitVerdict
     step_time_ratio: Ratio | None
 
@@ -124,7 +127,10 @@ class _RemedySearch:
         adjustments = savers.list_adjustments()
         adjusted = [*self._iter_completed([{}], adjustments)]
         zero_stages, sizes = savers.list_zero_stages(), savers.list_parallel_sizes()
-        changes = [*adjusted, *self._iter_climbed([zero_stages, *sizes], adjustments)]
+        # A new layout that also needs adjustments can only be faster than recomputation.
+        is_cheap = any("parallelism.recompute" not in change for change in adjusted)
+        layouts = self._iter_climbed([zero_stages, *sizes], [] if is_cheap else adjustments)
+        changes = [*adjusted, *layouts]
         if adjusted:
             yield [*changes, *self._iter_climbed(adjustments, [])]
             return
@@ -141,7 +147,7 @@ class _RemedySearch:
         """Yield the changes that fit under another library, without offloading if possible."""
         savers = MemorySavers(self._plan, self._resolved, library)
         for ladder in (savers.list_zero_stages(), savers.list_offloads()):
-            rungs = [{"training.library": library, **rung} for rung in ladder]
+            rungs: Ladder = [{"training.library": library, **rung} for rung in ladder]
             if changes := [*self._iter_climbed([rungs], savers.list_adjustments())]:
                 yield from changes
                 return
@@ -227,9 +233,16 @@ class _RemedySearch:
             dict(change),
             _format_options(change, plan.source),
             peak.breakdown.total,
+            _estimate_host_bytes(plan),
             fit_verdict(peak.breakdown, device.memory),
             ratio if 0 < ratio < inf else None,
         )
+
+
+def _estimate_host_bytes(plan: ResolvedPlan) -> Bytes:
+    if not plan.training.offloads:
+        return 0.0
+    return estimate_host_memory(add_schedule(partition_plan(plan))).total
 
 
 def _time_ideal_step(plan: ResolvedPlan) -> Seconds:

@@ -133,6 +133,7 @@ def test_recipe_trains_in_the_trainer_of_torchtitan(changes, tmp_path):
         {"training": {"precision": "fp8", "fused_accumulation": False}},
         {"training": {"optimizer": "muon"}},
         {"training": {"offload": True}},
+        {"training": {"optimizer": "adam-bf16"}},
         {"training": {"cuda_graph": True}},
         {"parallelism": {"pipeline": 4, "stages": [0, 16, 16, 0]}},
         {"model": {"name": "mixtral-8x7b", "top_k": 1, "capacity_factor": 1.25}},

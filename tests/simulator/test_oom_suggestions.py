@@ -116,6 +116,7 @@ def test_one_gpu_is_told_to_offload_before_it_is_told_to_use_lora():
 
     assert offload.change == {"training.offload": True}
     assert offload.memory_peak_bytes == pytest.approx(67 * GIB, rel=0.01)
+    assert offload.host_memory_bytes == 16 * plan.build_model().parameters
     assert [remedy.change for remedy in others] == [{"model.adapter_rank": 16}]
 
 
@@ -177,3 +178,12 @@ def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
 
 def test_a_plan_that_fits_safely_gets_no_advice():
     assert list_oom_advice(resolve_plan(job("hf-fsdp"))) == []
+
+
+def test_a_deeper_pipeline_gets_uneven_stages_if_the_layers_do_not_divide():
+    layout = {"parallelism__tensor": 8, "parallelism__pipeline": 2, "cluster__nodes": 128}
+    plan = job("nemo", "llama3-405b", batch__global=1024, **layout)
+
+    change = remedies_of(plan)[0].change
+
+    assert change == {"parallelism.pipeline": 8, "parallelism.balance": "time"}

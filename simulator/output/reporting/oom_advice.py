@@ -38,6 +38,8 @@ def _format_remedy(remedy: Remedy) -> str:
     details = [f"peak {format_memory(remedy.memory_peak_bytes)}"]
     if remedy.fits != "yes":
         details.append("OOM risk")
+    if remedy.host_memory_bytes:
+        details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
     if remedy.step_time_ratio is not None:
         details.append(f"step time x {remedy.step_time_ratio:.2f}")
     if remedy.other_library:

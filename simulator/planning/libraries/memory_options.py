@@ -127,6 +127,7 @@ MEGATRON = MemoryOptions(
             3: "--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params",
         },
         "parallelism.shard": "--num-distributed-optimizer-instances 1",
+        "parallelism.balance": "--pipeline-model-parallel-layout from `simulate export`",
         "parallelism.sequence": "--sequence-parallel",
         "parallelism.tensor": "--tensor-model-parallel-size {value}",
         "parallelism.pipeline": "--pipeline-model-parallel-size {value}",
