@@ -67,6 +67,9 @@ def api_reference() -> str:
 
 def _iter_class_blocks(cls: type) -> Iterator[str]:
     yield from _iter_docstring_blocks(cls)
+    if cls is rehearsal.Plan:
+        yield "### Plan()"
+        yield from _iter_docstring_blocks(cls.__init__)
     if issubclass(cls, Prediction):  # which declares the fields of `Result`
         yield from list(_iter_docstring_blocks(Prediction))[1:]
     members: dict[str, Any] = {}

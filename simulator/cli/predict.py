@@ -200,8 +200,8 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
 )
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed.")
 @click.option(
-    "--trials",
     "--replicas",
+    "--trials",
     "trials",
     cls=AliasedOption,
     type=click.IntRange(min=1),

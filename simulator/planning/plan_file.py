@@ -60,7 +60,7 @@ class PlanFile(SettledSection):
     title: str = Field(default="", description="Title shown in reports.")
     description: str = Field(default="", description="Free-form description of the plan.")
 
-    def __init__(self, /, **arguments: Any) -> None:
+    def __init__(self, /, **data: Any) -> None:
         """Build a plan from tables, or from keys as `replace` takes them.
 
         Raises:
@@ -70,8 +70,8 @@ class PlanFile(SettledSection):
         """
         # A subclass may declare further fields, which pydantic validates.
         own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}
-        own_values = {name: arguments.pop(name) for name in own_names & arguments.keys()}
-        tables, overrides = split_arguments(arguments)
+        own_values = {name: data.pop(name) for name in own_names & data.keys()}
+        tables, overrides = split_arguments(data)
         with ignore_pinned_files(), _describe_errors(tables, overrides):
             super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
             self._files = snapshot_files(vars(self))

@@ -129,6 +129,7 @@ def render_page(result: Prediction) -> str:
     body = (
         report_sections.render_headline(result),
         report_sections.render_run_cost(result),
+        report_sections.render_phases(result),
         report_sections.render_breakdown(result),
         report_sections.render_sensitivity(sensitivities, caveat),
         _render_what_if(slider_grid),

@@ -28,6 +28,12 @@ from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measur
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.rollout import (
+    PHASE_LABELS,
+    describe_defaults,
+    iter_rollout_rows,
+    list_phase_memory,
+)
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
@@ -110,7 +116,8 @@ def _format_rounded_cost(cost: float) -> str:
 def _iter_warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
         yield render_paragraph(format_memory_fit(result), "warning")
-        for line in list_oom_advice(get_memory_plan(result)):
+        is_generator_oom = result.rollout and not result.rollout.generators.fits
+        for line in () if is_generator_oom else list_oom_advice(get_memory_plan(result)):
             yield render_paragraph(line, "warning")
     for warning in collect_warnings(result):
         yield render_paragraph(f"Warning: {warning}", "warning")
@@ -143,7 +150,8 @@ def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, s
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", layout
-    if assumed_defaults := collect_assumptions(get_resolved_plan(result)):
+    rollout_defaults = describe_defaults(result.rollout) if result.rollout else ()
+    if assumed_defaults := [*rollout_defaults, *collect_assumptions(get_resolved_plan(result))]:
         yield "assumed", "; ".join(assumed_defaults)
     yield "accuracy", format_accuracy(result)
     if advice := suggest_measurement(get_resolved_plan(result)):
@@ -159,6 +167,22 @@ def render_run_cost(result: Prediction) -> str:
     time_row = "time", format_duration(cost.time_s), f"{steps_text} steps"
     detail_rows = format_cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
     return render_section("Full run", render_definition_list([time_row, *detail_rows], "rows"))
+
+
+def render_phases(result: Prediction) -> str:
+    """Render the phases of an RL step as bars; generation starts with training if they overlap."""
+    if (record := result.rollout) is None:
+        return ""
+    bar_rows, start, phases = [], 0.0, record.phases._asdict()
+    for (phase, seconds), memory in zip(phases.items(), list_phase_memory(record), strict=True):
+        fraction = seconds / result.step_time_s
+        start = 1 - fraction if phase == "weight_sync_s" else start
+        cells = format_quantity(seconds, "s"), f"{fraction:.1%}", memory
+        bar_rows.append(BarRow(PHASE_LABELS[phase], cells, start, min(start + fraction, 1.0)))
+        start += 0.0 if phase == "generation_s" and record.section.max_staleness else fraction
+    table_html = render_bar_table(["phase", "time", "share", "peak memory"], bar_rows)
+    details_html = render_definition_list(iter_rollout_rows(record), "rows")
+    return render_section("Phases of an RL step", table_html, details_html)
 
 
 def render_breakdown(result: Prediction) -> str:
@@ -193,6 +217,8 @@ def render_timeline(result: Prediction) -> str:
         f"Timeline of {subject}, one row per pipeline stage. Numbers are micro-batches. "
         "Blocking collectives are drawn as part of their pass."
     )
+    if result.rollout:
+        caption = "Timeline of the trainer and the generators. Numbers are RL steps."
     aria_attributes = f'role="group" aria-label="{caption}" tabindex="0"'
     figure_html = f"<figure {aria_attributes}>{figure_to_svg(figure)}</figure>"
     return render_section("Timeline", render_paragraph(caption), figure_html)
