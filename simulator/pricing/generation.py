@@ -46,7 +46,7 @@ _CUSTOM_ALL_REDUCE_LINKS = frozenset({"nvlink", "xgmi"})
 # Per logit in fp32: cast (6), log-softmax (8), temperature (8), softmax (8), exponential noise (4),
 # division (12) and argmax (4).
 _SAMPLING_BYTES, _SAMPLING_LAUNCHES = 50.0, 7
-_PREFILL_CHUNK_TOKENS = 8192
+PREFILL_CHUNK_TOKENS = 8192
 
 
 class PerToken(NamedTuple):
@@ -207,11 +207,11 @@ class _IterationTimer:
     def time_prefill_token(self) -> Seconds:
         """Return the blocks' time per token of a full chunk. Only the last token needs logits."""
         chunk_time = sum(
-            count * self._time_layer(layer, _PREFILL_CHUNK_TOKENS).device
+            count * self._time_layer(layer, PREFILL_CHUNK_TOKENS).device
             for layer, count in self.model.layer_counts.items()
             if layer.role == "block"
         )
-        return chunk_time / _PREFILL_CHUNK_TOKENS
+        return chunk_time / PREFILL_CHUNK_TOKENS
 
     def time_launches(self) -> Seconds:
         """Return the host time to launch an iteration's kernels and collectives one by one."""

@@ -12,6 +12,7 @@ from rehearsal.simulator.output.reporting.calibration_notes import calibration_w
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
 from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
 from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
+from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.link_calibration import (
@@ -104,6 +105,11 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
 def plausibility_warnings(result: Prediction) -> list[str]:
     """Return warnings about an implausible or approximate prediction, with causes."""
     warnings = [*guess_warnings(result), *sample_length_warnings(result)]
+    if is_reinforcement_learning(result.plan.training) and result.rollout is None:
+        warnings.append(
+            "without [rollout], this is only one policy update: generation and log-probabilities"
+            " usually take most of an RL step"
+        )
     if result.mfu > 1:
         warnings.append(f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}")
     if result.step_time_s > MAX_PLAUSIBLE_TIME:

@@ -19,7 +19,7 @@ def sample_length_warnings(result: Prediction) -> list[str]:
     """Give the step or run time for other sample lengths, if these are unstated and matter."""
     plan, model = result.plan, result.job.model
     batch = plan.batch
-    if model.shape is None or not _has_varying_samples(plan):
+    if model.shape is None or result.rollout or not _has_varying_samples(plan):
         return []
     if batch.mean_length is None:
         length = max(1, round(_SHORT_SAMPLE * model.tokens_per_sample))

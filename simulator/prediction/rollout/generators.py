@@ -25,6 +25,7 @@ from rehearsal.simulator.prediction.rollout.lengths import (
 )
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.generation import (
+    PREFILL_CHUNK_TOKENS,
     GeneratorCosts,
     build_generator_model,
     count_generator_params,
@@ -36,7 +37,6 @@ from rehearsal.topologies.units import Bytes, Ratio
 _COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
 _MAX_MEMORY_FRACTION: Ratio = 0.9  # vLLM's own default
 _MAX_WEIGHT_FRACTION: Ratio = 0.5  # of a generator's memory, at the default TP size
-_PREFILL_CHUNK_TOKENS = 8192
 _LOGIT_BYTES = 12.0  # the sampler holds three fp32 tensors
 _MAX_SIMULATED_RESPONSES = 40_000  # beyond them, some generators stand for all
 _MIN_SIMULATED_GENERATORS = 4
@@ -117,8 +117,8 @@ def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
     )
     chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / tp_size
     activation_bytes = max(
-        dtype_bytes * _PREFILL_CHUNK_TOKENS * chunk_features,
-        _LOGIT_BYTES * min(rollout.max_sequences, _PREFILL_CHUNK_TOKENS) * shape.vocabulary,
+        dtype_bytes * PREFILL_CHUNK_TOKENS * chunk_features,
+        _LOGIT_BYTES * min(rollout.max_sequences, PREFILL_CHUNK_TOKENS) * shape.vocabulary,
     )
     return GeneratorLayout(
         count=count,
