@@ -219,6 +219,11 @@ def test_model_outside_the_catalogue_gets_its_printed_dimensions(tmp_path):
     )
 
 
+def test_other_architecture_with_the_sizes_of_a_catalogue_model_is_not_taken_for_it(tmp_path):
+    config = LLAMA_2_7B | {"model_type": "qwen3", "head_dim": 128, "num_key_value_heads": 32}
+    assert import_log(tmp_path, trainer_log(config=config)).plan.model.name is None
+
+
 def test_lora_is_inferred_from_the_trainable_parameters(tmp_path):
     messages = (
         "Quantizing model to 4 bit.\ntrainable params: 39,976,960 || all params: 6,778,392,576"

@@ -131,6 +131,22 @@ SCRIPTS = {
         ),
         OPENRLHF,
     ),
+    "fork of OpenRLHF": (
+        (
+            "deepspeed --num_gpus $[2 * 2] --module ours.train_sft"
+            " --pretrain meta-llama/Meta-Llama-3-8B"
+            " --bf16 --adam_offload --micro_train_batch_size 2 --train_batch_size 64"
+            " --gradient_checkpointing"
+        ),
+        OPENRLHF,
+    ),
+    "checkpoint and family": (
+        (
+            "python fit.py --model gpt --pretrain openai-community/gpt2 --lr 0.1 --peft_method lora"
+            " --use_peft false"
+        ),
+        {"model.name": "openai-community/gpt2", "model.adapter_rank": None},
+    ),
     "verl": (
         (
             "torchrun --standalone --nproc_per_node=8 -m verl.trainer.fsdp_sft_trainer"
@@ -167,6 +183,7 @@ def test_script_gives_the_job_that_it_starts(tmp_path, script, expected):
         (SCRIPTS["ms-swift with device_map"][0], "they take turns"),
         (f"CUDA_VISIBLE_DEVICES=0,1\ndeepspeed {PROGRAM}", "does not export it"),
         (f"sed -i s/2/3/ ds.json\ndeepspeed {PROGRAM} --deepspeed ds.json", "edits this file"),
+        (f"if grep -q a b; then N=2; fi\npython {PROGRAM}", "grep -q a b: not known"),
         (f"python {PROGRAM} --peft_config_file peft.txt", "this file is not read"),
         (
             f"#SBATCH --gres=gpu:z9000:2\npython {PROGRAM}",

@@ -152,7 +152,7 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
     quantization = _read_quantization(settings, tool, builder, is_qlora=method == "qlora")
     if method not in {"", "lora", "qlora", "full"}:
         builder.warn(settings.describe(*_METHOD_OPTIONS), "modelled as full fine-tuning")
-    has_lora = method in {"lora", "qlora"} if method else lora_flag
+    has_lora = method in {"lora", "qlora"} if method and lora_flag is not False else lora_flag
     if has_lora is None:
         has_lora = tool.has_lora or (tool is TRAINER and bool(rank or quantization))
         if has_lora and not tool.has_lora:

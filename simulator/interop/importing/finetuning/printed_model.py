@@ -68,10 +68,13 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
 def _set_catalogue_model(shape: TransformerShape, name: str, builder: PlanBuilder) -> bool:
     """Set the catalogue model that has a shape's dimensions; return whether there is one."""
     shapes = catalogue_shapes()
-    preferred_names = filter(None, (catalogue_name(name), guess_catalogue_name(name)))
+    preferred_names = list(filter(None, (catalogue_name(name), guess_catalogue_name(name))))
     for candidate in (*preferred_names, *shapes):
         known = shapes.get(candidate)
-        if known and _get_dimensions(known) == _get_dimensions(shape):
+        if not known or _get_dimensions(known) != _get_dimensions(shape):
+            continue
+        # Other architectures have the same sizes, as GPT-Neo has those of GPT-2.
+        if candidate in preferred_names or _get_traits(known) == _get_traits(shape):
             builder.set("model.name", candidate, _NOTE)
             if known.vocabulary != shape.vocabulary:
                 builder.set("model.vocabulary", shape.vocabulary)
@@ -85,6 +88,10 @@ def _get_dimensions(shape: TransformerShape) -> tuple[object, ...]:
     experts = shape.experts
     feed_forward = (experts.experts, experts.expert_feed_forward) if experts else shape.feed_forward
     return shape.family, shape.layers, shape.hidden, shape.heads, shape.kv_heads, feed_forward
+
+
+def _get_traits(shape: TransformerShape) -> tuple[object, ...]:
+    return shape.window, shape.head_dim, shape.traits.qkv_bias, shape.traits.has_head_norms
 
 
 def guess_lora_from_count(

@@ -12,7 +12,8 @@ from typing import Any
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 
-_OPENRLHF_PROGRAM = re.compile(r"openrlhf[./]cli[./]train_(sft|dpo|kto|rm|prm|kd)\b")
+_OPENRLHF_PROGRAM = re.compile(r"(openrlhf[./]cli[./])?train_(sft|dpo|kto|rm|prm|kd)\b")
+_OPENRLHF_OPTIONS = {"--pretrain", "--micro_train_batch_size", "--train_batch_size"}
 _VERL_PROGRAM = re.compile(r"verl[./]trainer[./](fsdp_)?sft_trainer")
 _OPENRLHF_NAMES = {
     "pretrain": "model_name_or_path",
@@ -69,17 +70,23 @@ _VERL_DEFAULTS = {
 
 def is_rlhf_library_command(words: Sequence[str]) -> bool:
     """Return whether a command starts an offline trainer of OpenRLHF or verl."""
-    return any(_OPENRLHF_PROGRAM.search(word) or _VERL_PROGRAM.search(word) for word in words)
+    return bool(_find_openrlhf_stage(words) or _VERL_PROGRAM.search(" ".join(words)))
 
 
 def translate_rlhf_library(values: Mapping[str, Any], words: Sequence[str]) -> dict[str, Any]:
     """Return a command's settings by Trainer's names; those of other programs are unchanged."""
-    command = " ".join(words)
-    if program := _OPENRLHF_PROGRAM.search(command):
-        return _translate_openrlhf(values, program[1])
-    if program := _VERL_PROGRAM.search(command):
+    if stage := _find_openrlhf_stage(words):
+        return _translate_openrlhf(values, stage)
+    if program := _VERL_PROGRAM.search(" ".join(words)):
         return _translate_verl(values, is_engine=not program[1])
     return dict(values)
+
+
+def _find_openrlhf_stage(words: Sequence[str]) -> str:
+    """Return the trainer, such as `sft`, if a command is OpenRLHF's or that of a fork."""
+    program = _OPENRLHF_PROGRAM.search(" ".join(words))
+    is_fork = {word.partition("=")[0] for word in words} >= _OPENRLHF_OPTIONS
+    return program[2] if program and (program[1] or is_fork) else ""
 
 
 def _translate_openrlhf(values: Mapping[str, Any], stage: str) -> dict[str, Any]:

@@ -114,6 +114,7 @@ _SECTION = re.compile(
     r"(model|train|training|trainer|sft|data|dataset|lora|peft|quantization|bnb|optimization)"
     r"(?:_(?:config|args|arguments|params))?"
 )
+_ZERO_STRATEGY = re.compile(r"(?:zero|deepspeed_stage)_?([123])")
 _SWITCH_NAMES = {"enable", "enabled"}
 
 
@@ -154,10 +155,7 @@ def flatten_sections(config: Mapping[str, Any]) -> dict[str, Any]:
 def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
     """Rename settings to the names that the importer reads; return the old names by plan key."""
     renamed = {}
-    for negation, switch in _NEGATED_SWITCHES.items():
-        if parse_bool(values.get(negation)):
-            del values[negation]
-            values[switch] = False
+    _translate_indirect_settings(values)
     for known_names, plan_key, pattern in _SPELLINGS:
         # A bare `--deepspeed` only switches it on.
         stated = [name for name in known_names if name in values]
@@ -177,6 +175,20 @@ def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
             values[GLOBAL_BATCH_OPTIONS[0]] = values.pop(name)
             renamed["batch.global"] = name
     return renamed
+
+
+def _translate_indirect_settings(values: dict[str, Any]) -> None:
+    """Replace the options that state a setting in another form than by its name."""
+    for negation, switch in _NEGATED_SWITCHES.items():
+        if parse_bool(values.get(negation)):
+            del values[negation]
+            values[switch] = False
+    if strategy := _ZERO_STRATEGY.search(str(values.get("strategy"))):
+        values.setdefault("zero_stage", strategy[1])  # the option itself still gets a warning
+    # Next to a checkpoint's path, `--model` only names its family.
+    checkpoints = (values[name] for name in values if re.fullmatch(_SPELLINGS[0].pattern, name))
+    if "/" not in str(values.get("model")) and any("/" in str(path) for path in checkpoints):
+        values.pop("model", None)
 
 
 def note_spellings(renamed: Mapping[str, str], builder: PlanBuilder) -> None:

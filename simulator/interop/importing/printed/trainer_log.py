@@ -61,6 +61,7 @@ _SETTINGS_BY_MESSAGE: Mapping[str, Mapping[str, Any]] = {
     r"'rewards/chosen'": {"stage": "dpo"},
 }
 """What a program does beyond its `TrainingArguments`, by the message that shows it."""
+_STAGE_IN_PROGRAM = re.compile(r"(?<![a-z])(dpo|orpo|simpo|kto|ppo|grpo|rm)(?![a-z])")
 _TOKEN_COUNT = re.compile(r"'(?:num_tokens|num_input_tokens_seen)': '?([\d.e+]{1,20})")
 
 
@@ -101,8 +102,10 @@ def parse_trainer_log(lines: Sequence[LogLine]) -> PrintedJob:
 
 
 def read_command(words: Sequence[str]) -> dict[str, Any]:
-    """Return the options of the command that a job printed."""
-    return CommandOptions(words).consume_unread()
+    """Return the options of a printed command, and the stage that its program is named after."""
+    options = CommandOptions(words)
+    stage = _STAGE_IN_PROGRAM.search("".join(options.programs[-1:]))
+    return ({"stage": stage[1]} if stage else {}) | options.consume_unread()
 
 
 def resolve_trainer_settings(

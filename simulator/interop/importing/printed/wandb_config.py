@@ -23,7 +23,10 @@ from rehearsal.simulator.interop.importing.printed.trainer_log import (
 )
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
-_MODEL_CONFIG_KEYS = {"seq_length", "max_seq_len", "block_size", "dtype", "torch_dtype", "bits"}
+_MODEL_CONFIG_KEYS = {
+    *("seq_length", "max_seq_len", "max_sequence_length", "context_length", "block_size"),
+    *("dtype", "torch_dtype", "bits"),
+}
 """Keys of a model's config that have the name of a training option."""
 _GENERATION_MAX_LENGTH = 20  # the default in the model configs of transformers 4
 
@@ -84,7 +87,8 @@ def _read_trainer_job(values: dict[str, Any], metadata: Mapping[str, Any]) -> Pr
     adapter = next(iter(adapters.values()), None) if isinstance(adapters, dict) else None
     observed = translate_lora_config(adapter) if isinstance(adapter, dict) else {}
     arguments = metadata.get("args")
-    command = read_command(list(map(str, arguments)) if isinstance(arguments, list) else [])
+    words = [metadata.get("program"), *(arguments if isinstance(arguments, list) else [])]
+    command = read_command(list(map(str, words)))
     stated = {name: value for name, value in settings.items() if value is not None}
     settings = resolve_trainer_settings(command | stated, model_config, observed)
     warnings: tuple[tuple[str, str], ...] = ()

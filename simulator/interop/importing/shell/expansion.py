@@ -194,8 +194,8 @@ def _name_end(text: str, position: int) -> int:
 
 def _expand_substitution(source: str, variables: ShellVariables, depth: int) -> list[str]:
     """Expand `$NAME`, `${NAME…}`, `$(…)`, `$((…))` or a command in backquotes."""
-    if source.startswith("$(("):
-        result = expand_arithmetic(source[3:-2], variables, depth)
+    if source.startswith(("$((", "$[")):
+        result = expand_arithmetic(source[2:-1], variables, depth)
         return [unknown_marker(source) if result is None else str(result)]
     if source.startswith(("$(", "`")):
         command = source[2:-1] if source[0] == "$" else source[1:-1]
@@ -224,15 +224,22 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
             output = expand_text(word, variables, depth + 1).rstrip("/").rpartition("/")[2]
         case ["echo", word, "|", "bc"]:
             output = evaluate_arithmetic(expand_text(word, variables, depth + 1), lambda _: "?")
-        case ["echo", word, "|", *rest] if _COUNT_ITEMS.fullmatch(
-            re.sub(r"""['"\\ ]""", "", "".join(rest))
-        ):
-            text = expand_text(word, variables, depth + 1)
-            output = None if is_unknown(text) else len(text.replace(",", " ").split())
+        case ["echo", word, "|", *rest] if _counts_items(rest):
+            output = _count_items(expand_text(word, variables, depth + 1))
+        case [*rest, "<<<", word] if _counts_items(rest):
+            output = _count_items(expand_text(word, variables, depth + 1))
         case ["expr", *operands]:
             text = " ".join(expand_text(word, variables, depth + 1) for word in operands)
             output = evaluate_arithmetic(text, lambda _: "?")
     return unknown_marker(source) if output is None else str(output)
+
+
+def _counts_items(pipeline: Sequence[str]) -> bool:
+    return bool(_COUNT_ITEMS.fullmatch(re.sub(r"""['"\\ ]""", "", "".join(pipeline))))
+
+
+def _count_items(text: str) -> int | None:
+    return None if is_unknown(text) else len(text.replace(",", " ").split())
 
 
 def _expand_parameter(

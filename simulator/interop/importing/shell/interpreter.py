@@ -39,8 +39,9 @@ _COMMAND_WRAPPERS = {"env", "nohup", "time", "exec", "setsid"}
 _IN_PLACE_EDITORS = {"sed", "yq", "perl"}
 _SCRIPT_SUFFIXES = (".sh", ".sbatch", ".slurm", ".bash")
 _PASSED_VARIABLE = re.compile(r"(?:^|^--export=|^--env=|,)([A-Z][A-Z0-9_]*)=([^=\s]*?)(?=,[A-Z]|$)")
-_SETS_NUMBER_OR_OPTION = re.compile(r"\w+\+?=(?:[\"']?\d+[\"']?$|.*--\w)", re.DOTALL)
+_SETS_NUMBER_OR_OPTION = re.compile(r"\w+\+?=(?:[\"']?\d+[\"']?$|.*--(?!resume|load)\w)", re.DOTALL)
 _COMPARISONS = {"=", "==", "!=", "-eq", "-ne", "-lt", "-le", "-gt", "-ge"}
+_FILE_TESTS = {"-e", "-f", "-d", "-s"}
 _SHELLS = {"sbatch", "bash", "sh", "srun", "salloc"}
 _ENVIRONMENT_SETUP_FILES = re.compile(r"activate|conda|rc$|profile|set_env|lmod|modules")
 """Sourced files that set up software, not the job."""
@@ -155,7 +156,7 @@ class _ShellInterpreter:
             (self._parse_if if word == "if" else self._parse_case)(execute=execute)
             body = self.script[start : self.position] if self.unknown_operand else ()
             if any(_SETS_NUMBER_OR_OPTION.match(body_token.text) for body_token in body):
-                reason = "not known, so a branch that sets values was chosen as if empty"
+                reason = "not known, so a branch that sets values may be the wrong one"
                 self.trace.warnings.append((self.unknown_operand, reason))
             self.unknown_operand = outer_operand
         elif word in {"while", "until"}:
@@ -176,17 +177,23 @@ class _ShellInterpreter:
 
     def _parse_if(self, *, execute: bool) -> None:
         """Parse `if` up to `fi`, executing the first branch whose condition holds."""
-        is_pending = execute
-        _, succeeded = self.parse_block({"then"}, execute=is_pending)
-        while True:
+        is_pending, end = execute, "if"
+        while end in {"if", "elif", "else"}:
+            succeeded = True
+            if end != "else":
+                start, num_commands = self.position, len(self.trace.commands)
+                _, succeeded = self.parse_block({"then"}, execute=is_pending)
+                if is_pending:
+                    self._note_unknown_condition(start, num_commands)
             end, _ = self.parse_block({"elif", "else", "fi"}, execute=is_pending and succeeded)
             is_pending = is_pending and not succeeded
-            if end == "elif":
-                _, succeeded = self.parse_block({"then"}, execute=is_pending)
-            elif end == "else":
-                succeeded = True
-            else:
-                return
+
+    def _note_unknown_condition(self, start: int, first_command: int) -> None:
+        """Remember the condition that was just parsed, if a program or a file decides it."""
+        words = [token.text for token in self.script[start : self.position - 1]]
+        programs = {"".join(command[:1]) for command in self.trace.commands[first_command:]}
+        if programs - {"true", "false"} or _FILE_TESTS & set(words):
+            self.unknown_operand = " ".join(words).strip("; \n")[:60]
 
     def _parse_while(self, *, execute: bool, expected: bool) -> None:
         """Interpret a `while` or `until` loop once, or for as long as its body runs `shift`."""

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 _OPERATORS = re.compile(r"&&|\|\||;;&|;;|;&|<<<|&>>|&>|\d?(?:>>|>&|<&|>\||[<>])|[;&|()\n]")
 _HERE_DOCUMENT = re.compile(r"<<(-?)[ \t]*(\\?)(['\"]?)([\w.-]+)\3")
-_CLOSING_BRACKET = {"(": ")", "{": "}"}
+_CLOSING_BRACKET = {"(": ")", "{": "}", "[": "]"}
 
 
 class ShellToken(NamedTuple):
