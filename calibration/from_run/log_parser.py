@@ -25,6 +25,7 @@ from rehearsal.calibration.from_run.measurement import (
     find_contradictions,
 )
 from rehearsal.calibration.from_run.progress_bars import ProgressBars, measure_bar
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_quantity, parse_quantity
 
@@ -250,6 +251,7 @@ def parse_log(lines: Iterable[str], plan: ResolvedPlan) -> RunMeasurement:
             match the plan and differ in speed.
     """
     tokens_per_step = plan.batch.global_ * plan.built_model.tokens_per_sample
+    tokens_per_step *= sequences_per_sample(plan.training)
     parser = _LogParser(tokens_per_step / plan.world_size)
     for line_number, line in enumerate(lines, start=1):
         # Truncating bounds the time that the regular expressions can take.
