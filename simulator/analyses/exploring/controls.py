@@ -15,8 +15,8 @@ from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Pre
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies import catalogue
 
-RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
-
+_RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
+_ASSUMED_TOKENS, _ASSUMED_SAMPLES, _ASSUMED_RL_STEPS = 100e9, 100e6, 1000
 _GROUP_SIZES = (1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
 _NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})
 
@@ -48,7 +48,7 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
         name for name in catalogue.link_names() if catalogue.get_link(name).kind in _NETWORK_KINDS
     ]
     models = [row["name"] for row in get_catalogue_rows("models")]
-    length_name = _find_run_length_name(plan)
+    length_name, _ = find_run_length(plan)
     groups = {
         "Job": [
             Control("model.name", "model", models, "the plan's own"),
@@ -81,6 +81,17 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
             _build_scheme_control("period"),
         ],
     }
+    if _has_rollout(plan):
+        groups["Generation"] = [
+            Control("rollout.gpus", "own GPUs", (), "colocated"),
+            Control("rollout.tensor", "generator TP", _GROUP_SIZES, "auto"),
+            Control("rollout.max_staleness", "max staleness"),
+            Control("rollout.prompts", "prompts"),
+            Control("rollout.response_length", "mean response", (), "from the file"),
+        ]
+    if plan.cluster.sites:
+        names = ("count", "bandwidth", "latency")
+        groups["Sites"] = [Control(f"cluster.sites.{name}", name) for name in names]
     offered = {control.key for controls in groups.values() for control in controls}
     keys = {expand_value_key(key): key for key in extra_keys}
     if unknown := [key for canonical, key in keys.items() if not is_plan_key(canonical)]:
@@ -107,10 +118,14 @@ def dump_written_keys(plan: Plan) -> dict[str, Any]:
     return plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
 
 
-def _find_run_length_name(plan: Plan) -> str:
-    """Return the key of `[run]` that gives the plan's length, or the one that suits its model."""
-    names = (name for name in RUN_LENGTH_NAMES if getattr(plan.run, name, None))
-    return next(names, "tokens" if _has_tokens(plan) else "samples")
+def find_run_length(plan: Plan) -> tuple[str, float]:
+    """Return the key of `[run]` that gives the plan's length, and its value; assumed if unset."""
+    for name in _RUN_LENGTH_NAMES:
+        if length := getattr(plan.run, name, None):
+            return name, length
+    if _has_rollout(plan):
+        return "steps", _ASSUMED_RL_STEPS
+    return ("tokens", _ASSUMED_TOKENS) if _has_tokens(plan) else ("samples", _ASSUMED_SAMPLES)
 
 
 def _build_scheme_control(name: str, unset_label: str = "") -> Control:
@@ -130,3 +145,7 @@ def _has_experts(plan: Plan) -> bool:
 
 def _has_pipeline(plan: Plan) -> bool:
     return plan.parallelism.pipeline > 1
+
+
+def _has_rollout(plan: Plan) -> bool:
+    return "rollout" in dump_written_keys(plan)

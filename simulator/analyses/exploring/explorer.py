@@ -54,7 +54,7 @@ def explore(
     """Show a panel in a notebook that predicts a plan again on each change of a control.
 
     The panel compares memory, step time, duration and cost with a pinned baseline, at first
-    `plan`. Without `[run]`, it assumes 100 billion tokens or 100 million samples.
+    `plan`. Without `[run]`, it assumes 100e9 tokens, 100e6 samples or 1,000 RL steps.
 
     Args:
         plan, overrides: as for `simulate`.

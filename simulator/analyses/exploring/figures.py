@@ -6,9 +6,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import NamedTuple
 
-from rehearsal.simulator.analyses.exploring.controls import RUN_LENGTH_NAMES
+from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, device_noun, pluralize
+from rehearsal.simulator.output.reporting.rollout import (
+    PHASE_LABELS,
+    format_generator_oom,
+    format_micro_batches,
+    list_heading_lines,
+)
 from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
     format_interval_label,
@@ -28,8 +34,6 @@ from rehearsal.topologies.units import (
     format_memory,
     format_quantity,
 )
-
-_ASSUMED_TOKENS, _ASSUMED_SAMPLES = 100e9, 100e6  # the run length of a plan without `[run]`
 
 
 class Headline(NamedTuple):
@@ -52,7 +56,7 @@ class Figures(NamedTuple):
 
     Fields:
         facts: Descriptions of the job, including the values that were chosen automatically.
-        breakdown: The components of the step time.
+        breakdown: The components of the step time, or the phases of an RL step.
     """
 
     plan: Plan
@@ -64,7 +68,8 @@ class Figures(NamedTuple):
 
 def predict_figures(plan: Plan) -> Figures:
     """Predict a plan as `simulate` does, with an assumed run length if it has none."""
-    result = predict(plan if plan.run else _with_assumed_run(plan))
+    length_name, length = find_run_length(plan)
+    result = predict(plan if plan.run else plan.replace({f"run.{length_name}": length}))
     headlines = {
         "memory": _describe_memory(result),
         "step time": _describe_estimate(
@@ -75,13 +80,14 @@ def predict_figures(plan: Plan) -> Figures:
     facts = _describe_job(result)
     facts["run length"] += "" if plan.run else " (assumed)"
     breakdown = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}
-    return Figures(plan, headlines, facts, breakdown, tuple(collect_warnings(result)))
-
-
-def _with_assumed_run(plan: Plan) -> Plan:
-    if plan.build_model().tokens_per_sample > 1:
-        return plan.replace({"run.tokens": _ASSUMED_TOKENS})
-    return plan.replace({"run.samples": _ASSUMED_SAMPLES})
+    warnings = collect_warnings(result)
+    if record := result.rollout:
+        facts["batch"] = f"{plan.batch.global_:,} ({format_micro_batches(record)})"
+        facts["rollout"], facts["generation"] = list_heading_lines(record)
+        breakdown = {PHASE_LABELS[name]: time for name, time in record.phases._asdict().items()}
+        if not record.generators.fits:
+            warnings.insert(0, format_generator_oom(record))
+    return Figures(plan, headlines, facts, breakdown, tuple(warnings))
 
 
 def _describe_memory(result: Prediction) -> Headline:
@@ -132,8 +138,7 @@ def _describe_job(result: Prediction) -> dict[str, str]:
     rate, unit = result.samples_per_s, "samples"
     if model.tokens_per_sample > 1:
         rate, unit = result.tokens_per_s, "tokens"
-    length_name = next(name for name in RUN_LENGTH_NAMES if getattr(plan.run, name))
-    length = getattr(plan.run, length_name)
+    length_name, length = find_run_length(plan)
     return {
         "model": model.name,
         "cluster": devices,
