@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.libraries.memory_options import get_memory_opt
 from rehearsal.simulator.planning.low_precision import supports_precision
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import Library
@@ -68,6 +69,8 @@ class MemorySavers:
                 yield [{"model.kernels": "liger"}]
             elif shape.loss_kernels not in {"engine", "compiled", "xla"}:
                 yield [{"model.fused_loss": True}]
+        if plan.training.objective == "dpo" and has_reference(plan.training):
+            yield [{"training.reference_model": "precomputed"}]
         if shape and shape.attention == "materialized":
             yield [{"model.attention": "flash"}]
         if parallelism.tensor > 1 and not parallelism.sequence and self._library:

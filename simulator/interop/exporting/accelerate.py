@@ -9,6 +9,7 @@ from typing import Any
 from rehearsal.simulator.interop.exporting import trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob, one_line
 from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.objective import describe_script
 from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.supported_layouts import HF_DDP, HF_FSDP
 from rehearsal.topologies.units import parse_quantity
@@ -39,7 +40,7 @@ def render(job: ExportJob) -> str:
     node_options = multi_node_options if job.num_nodes > 1 else ""
     command = f"accelerate launch --config_file THIS_FILE{node_options} train.py"
     lines = [f"# {comment}" for comment in job.comments()]
-    lines += [*(f"# {line}" for line in trainer_arguments.SCRIPT_NOTE), "#"]
+    lines += [*(f"# {line}" for line in describe_script(job, trainer_arguments.SCRIPT_NOTE)), "#"]
     lines += [" \\\n#     ".join([f"#   {command}", *arguments])]
     return "\n".join([*lines, *_yaml_lines(config), ""])
 

@@ -9,6 +9,7 @@ from typing import Any
 from rehearsal.simulator.interop.exporting import trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.objective import describe_script
 from rehearsal.simulator.interop.option_names import (
     DEEPSPEED_COMMENT_KEY,
     DEEPSPEED_OPTIMIZERS,
@@ -36,7 +37,8 @@ def render(job: ExportJob) -> str:
             *trainer_arguments.model_arguments(job),
         )
         job.add_note(
-            "Or with the Trainer, where " + " ".join(trainer_arguments.SCRIPT_NOTE),
+            "Or with the Trainer, where "
+            + " ".join(describe_script(job, trainer_arguments.SCRIPT_NOTE)),
             " ".join([launcher, "--deepspeed THIS_FILE", *arguments]),
         )
     elif job.plan.training.attention_kernel:

@@ -15,6 +15,7 @@ from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize
 from rehearsal.models.transformer import build_transformer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
 from rehearsal.simulator.planning.moe_implementation import has_experts
 
@@ -115,6 +116,7 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     )
     yield format_option("dtype", weight_dtype(job))
     yield format_option("max_length", job.model.shape.sequence_length)
+    yield from objective_arguments(job)
     if plan.source.is_written("model.attention") or plan.training.attention_kernel:
         job.applied_keys.add("model.attention")
         yield format_option("attn_implementation", attention_implementation(job))

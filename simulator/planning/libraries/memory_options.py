@@ -59,6 +59,7 @@ _TRAINER: Mapping[str, _Spelling] = {
     "training.offload_activations": "--activation_offloading true",
     "training.optimizer": {"adam-8bit": "--optim adamw_bnb_8bit"},
     "training.precision": _format_trainer_precision,
+    "training.reference_model": {"precomputed": "--precompute_ref_log_probs true"},
 }
 HF_DDP = MemoryOptions(_TRAINER, ("hf-fsdp", "deepspeed"))
 HF_FSDP = MemoryOptions(

@@ -191,6 +191,12 @@ VALUE_SYNONYMS: dict[str, dict[str, str]] = {
         **dict.fromkeys(("fp8_block", "blockwise", "fp8_blockwise"), "fp8-block"),
         **dict.fromkeys(("fp4", "e2m1"), "nvfp4"),
     },
+    "objective": {
+        **dict.fromkeys(("sft", "pretraining"), "supervised"),
+        **dict.fromkeys(("ipo", "orpo", "simpo", "cpo"), "dpo"),
+        **dict.fromkeys(("kd", "gkd"), "distillation"),
+        **dict.fromkeys(("rloo", "dapo", "gspo"), "grpo"),
+    },
     "optimizer": {
         **dict.fromkeys(("adamw", "fusedadam", "fused_adam"), "adam"),
         **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adam"),

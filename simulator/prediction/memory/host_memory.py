@@ -28,6 +28,7 @@ from rehearsal.simulator.lowering.layers.offload import (
 )
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
+from rehearsal.simulator.prediction.memory.other_models import reference_shard_bytes
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 
@@ -69,6 +70,7 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
     weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in layer_runs)
     weight_bytes += ema_bytes(plan) * num_updated
+    weight_bytes += reference_shard_bytes(plan, job.stages, rank)
     # Without master weights, offloaded parameters are the optimizer's own copy.
     is_shared = training.offload_parameters and precision != "fp32"
     return HostMemory(
