@@ -105,7 +105,7 @@ def without_adapters(model: Model) -> Model:
 
 def find_tiled_logits(layer: Layer) -> Linear | None:
     """Return the GEMM that a tiled head repeats in its backward pass; None for other layers."""
-    loss = layer.operators[-1]
+    loss = layer.operators[-1] if layer.operators else None
     return find_logits(layer) if isinstance(loss, ObjectiveLoss) and loss.is_tiled else None
 
 
