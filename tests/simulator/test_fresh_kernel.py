@@ -58,6 +58,10 @@ longest = max(row["model.sequence_length"] for row in contexts.rows)
 assert f"Largest sequence_length that fits: {longest:,}; {2 * longest:,} does" in contexts.answer
 assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
 
+one, two = sites.rows
+assert one["cost_usd"] < two["cost_usd"] < 2 * one["cost_usd"]
+assert one["cross_site_bytes"] == 0 < two["cross_site_bytes"]
+
 saving = simulate(changes.second).cost_usd - simulate(plan).cost_usd
 assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01
 """
