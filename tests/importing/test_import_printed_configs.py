@@ -219,6 +219,13 @@ def test_model_outside_the_catalogue_gets_its_printed_dimensions(tmp_path):
     )
 
 
+def test_printed_experts_are_kept(tmp_path):
+    experts = {"model_type": "mixtral", "num_local_experts": 4, "num_experts_per_tok": 2}
+    experts["num_key_value_heads"] = 32
+    model = import_log(tmp_path, trainer_log(config=LLAMA_2_7B | experts)).plan.model
+    assert (model.experts, model.top_k, model.expert_feed_forward) == (4, 2, 11008)
+
+
 def test_other_architecture_with_the_sizes_of_a_catalogue_model_is_not_taken_for_it(tmp_path):
     config = LLAMA_2_7B | {"model_type": "qwen3", "head_dim": 128, "num_key_value_heads": 32}
     assert import_log(tmp_path, trainer_log(config=config)).plan.model.name is None

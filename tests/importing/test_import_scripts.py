@@ -48,6 +48,13 @@ SCRIPTS = {
         ),
         {"model.adapter_rank": 64, "model.sequence_length": 4096, "batch.global": 8},
     ),
+    "config written by a group": (
+        (
+            '{\necho "model_name_or_path: gpt2"\nif true; then echo "micro_batch_size: 3"; fi\n'
+            "} > a.yaml\npython fit.py a.yaml"
+        ),
+        {"model.name": "gpt2", "batch.micro": 3},
+    ),
     "written DeepSpeed config": (
         (
             'STAGE=3\ncat <<END | tee ./ds.json\n{"zero_optimization": {"stage": $STAGE}}\nEND\n'
@@ -193,6 +200,13 @@ def test_script_gives_the_job_that_it_starts(tmp_path, script, expected):
 )
 def test_doubtful_reading_is_a_warning(tmp_path, script, text):
     assert has_warning(import_script(tmp_path, script), text)
+
+
+def test_program_with_a_built_in_model_needs_only_its_name(tmp_path):
+    script = "python fit.py --max_input_length 512 --batch_size 2 --lr 0.1"
+    assert "names no model" in import_script(tmp_path, script).faults[0].problem
+    plan = import_script(tmp_path, script, "model.name=gpt2").plan
+    assert (plan.model.sequence_length, plan.batch.micro) == (512, 2)
 
 
 def test_plan_names_the_option_that_it_took_for_another(tmp_path):

@@ -30,6 +30,7 @@ from rehearsal.simulator.interop.importing.printed.wandb_config import (
 )
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
 from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.interop.option_names import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.planning.text.file_reader import read_text
 from rehearsal.topologies.long_numbers import find_long_number
@@ -275,7 +276,7 @@ def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
     head = "" if path.suffix in {*_SOURCE_SUFFIXES, *CONFIG_SUFFIXES} else read_log_head(path)
     if not head.startswith("#!") and (printed := parse_log(head)):
         return InputFile("log", path, head, {}, printed)
-    if path.suffix in _LOG_SUFFIXES and head.strip():
+    if path.suffix in _LOG_SUFFIXES and path.is_file():
         raise file_error(path, "is a log without a printed configuration", _PRINT_HINT)
     try:
         return parse_input_file(read_text(path), path, kind)
@@ -290,7 +291,7 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         raise PlanError([issue], str(path))
     lines = (line.strip() for line in text.splitlines())
     first_line = next((line for line in lines if line and line[0] != "#"), "")
-    is_json = text.lstrip()[:1] == "{" and path.suffix not in {".yaml", ".yml"}
+    is_json = text.lstrip()[:1] == "{" and path.suffix not in {".yaml", ".yml", *_SOURCE_SUFFIXES}
     if is_json or path.suffix in {".yaml", ".yml"} or _YAML_PATTERN.match(first_line):
         content = _parse_json(text, path) if is_json else read_yaml(text, str(path))
         if not isinstance(content, dict):
@@ -318,6 +319,10 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
 
 
 def _load_wandb_config(content: Mapping[str, Any], text: str, path: Path) -> InputFile:
+    for name in content.keys() - {"wandb_version"}:
+        if not isinstance(content[name], dict):
+            problem = f"is a W&B config, but {abbreviate(name)} has no `value:` below it"
+            raise file_error(path, problem, "check the spaces on that line")
     job = parse_wandb_config(content, path)
     if not (
         job.megatron or job.torchtitan or any(re.search("model|batch", n) for n in job.settings)

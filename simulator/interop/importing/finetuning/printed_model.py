@@ -22,6 +22,8 @@ _MIN_FULL_TRAINING_SHARE: Ratio = 0.9  # of the parameters; tied tables are coun
 _PROBE_LENGTH = 8
 _NOTE = "from the config that the job printed"
 _DIMENSION_KEYS = ("family", "layers", "hidden", "heads", "kv_heads", "feed_forward", "vocabulary")
+_EXPERT_KEYS = ("experts", "top_k", "expert_feed_forward", "dense_layers")
+_OPTIONAL_KEYS = ("shared_experts", "head_width", "tied_embeddings")
 _ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
 _COMMON_LORA_TARGETS = (
     (*_ATTENTION, "gate_proj", "up_proj", "down_proj"),
@@ -41,25 +43,28 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
         model = build_from_config(
             json.dumps(config, default=str), {"sequence_length": _PROBE_LENGTH}
         )
-    except (ValueError, TypeError):
+    except (ValueError, TypeError) as error:
+        if config:
+            builder.warn("the printed model config is not used", str(error).rpartition("file: ")[2])
         return False
     shape = model.shape
     if shape is None:
         return False
     if _set_catalogue_model(shape, name, builder):
         return True
-    if shape.kinds or shape.latent or shape.experts or shape.recurrence or shape.has_encoder:
+    if shape.kinds or shape.latent or shape.recurrence or shape.has_encoder:
         return False
     dimensions: dict[str, Any] = {key: getattr(shape, key) for key in _DIMENSION_KEYS}
     dimensions["tied_embeddings"] = shape.tied
     if shape.heads * shape.head_dim != shape.hidden:
         dimensions["head_width"] = shape.head_dim
+    if experts := shape.experts:
+        dimensions |= {key: getattr(experts, key) for key in _EXPERT_KEYS}
+        dimensions["shared_experts"] = experts.shared_ffn_hidden // experts.expert_feed_forward
     for key, value in dimensions.items():
         builder.set(f"model.{key}", value, _NOTE if key == "family" else "")
-    rebuilt = catalogue.create_model(
-        "", dimensions | {"sequence_length": shape.positions or _PROBE_LENGTH}
-    )
-    if abs(rebuilt.parameters / model.parameters - 1) > _PARAMETER_TOLERANCE or shape.window:
+    _, num_parameters = _describe_model(builder, shape.positions) or (None, 0)
+    if abs(num_parameters / model.parameters - 1) > _PARAMETER_TOLERANCE or shape.window:
         reason = f"modelled as a plain {shape.family} model; use --set model.file=config.json"
         builder.warn(f"model_type = {abbreviate(config.get('model_type'))}", reason)
     return True
@@ -129,17 +134,18 @@ def guess_lora_from_count(
         builder.warn(line, reason, key="model.adapter_rank")
 
 
-def _describe_model(builder: PlanBuilder) -> tuple[TransformerShape, int] | None:
+def _describe_model(builder: PlanBuilder, length: int = 0) -> tuple[TransformerShape, int] | None:
     """Return the shape and parameter count of the plan's model so far, if it is a transformer."""
     section = builder.to_mapping().get("model", {})
-    keys = ("name", "file", *_DIMENSION_KEYS, "head_width", "tied_embeddings")
+    keys = ("name", "file", *_DIMENSION_KEYS, *_EXPERT_KEYS, *_OPTIONAL_KEYS)
     dimensions = {key: section[key] for key in keys if key in section}
     if not dimensions.keys() & {"name", "file", "family"}:
         return None
     try:
         source = resolve_model_source(ModelSection(**dimensions))
         overrides = {k: v for k, v in dimensions.items() if k not in {"name", "file"}}
-        overrides["sequence_length"] = _PROBE_LENGTH
+        # GPT and BERT have a row of parameters for each position.
+        overrides["sequence_length"] = length or _PROBE_LENGTH
         if source.config is None:
             model = catalogue.create_model(source.name, overrides)
         else:

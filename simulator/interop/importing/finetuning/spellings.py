@@ -119,10 +119,14 @@ _SWITCH_NAMES = {"enable", "enabled"}
 
 
 def looks_like_training(names: Iterable[str]) -> bool:
-    """Return whether settings name a model, and include one that only training has."""
+    """Return whether settings are those of a program that trains a language model."""
     keys = {name.replace("-", "_") for name in names}
-    pattern = _SPELLINGS[0].pattern
-    has_model = any(key in MODEL_NAME_OPTIONS or re.fullmatch(pattern, key) for key in keys)
+    stated = {
+        plan_key
+        for known_names, plan_key, pattern in _SPELLINGS
+        if any(key in known_names or re.fullmatch(pattern, key) for key in keys)
+    }
+    has_model = bool(stated & {"model.name", "model.sequence_length"})
     return has_model and not keys.isdisjoint(_TRAINING_OPTIONS)
 
 

@@ -32,9 +32,9 @@ _GENERATION_MAX_LENGTH = 20  # the default in the model configs of transformers 
 
 
 def is_wandb_config(content: Mapping[str, Any]) -> bool:
-    """Return whether a parsed YAML file is a W&B run's config, which wraps every value."""
-    entries = [entry for name, entry in content.items() if name != "wandb_version"]
-    return bool(entries) and all(isinstance(entry, dict) and "value" in entry for entry in entries)
+    """Return whether a parsed YAML file is a W&B run's config, which wraps its values."""
+    num_wrapped = sum(isinstance(entry, dict) and "value" in entry for entry in content.values())
+    return 2 * num_wrapped > len(content)
 
 
 def parse_wandb_config(content: Mapping[str, Any], path: Path) -> PrintedJob:
@@ -42,7 +42,7 @@ def parse_wandb_config(content: Mapping[str, Any], path: Path) -> PrintedJob:
     # Older versions store lists, dictionaries and None as text.
     values = {
         name: parse_value(value) if isinstance(value, str) and value[:1] in "[{N" else value
-        for name, value in ((k, v["value"]) for k, v in content.items() if isinstance(v, dict))
+        for name, value in ((k, v.get("value")) for k, v in content.items() if isinstance(v, dict))
     }
     metadata = _read_metadata(values.pop("_wandb", None), path)
     if {"micro_batch_size", "tensor_model_parallel_size"} <= values.keys():

@@ -97,18 +97,23 @@ def interpret_script(
     """
     trace = ScriptTrace([], [], dict(variables or {}), [])
     scope = ShellScope(trace.variables, set(trace.variables))
-    _ShellInterpreter(tokenize(text), _Shell(trace, scope, read_script_text, {}, {}), 0).run()
+    _ShellInterpreter(tokenize(text), _Shell(trace, scope, read_script_text, {}, {}, []), 0).run()
     return trace
 
 
 class _Shell(NamedTuple):
-    """The state that a script shares with the functions and scripts that it calls."""
+    """The state that a script shares with the functions and scripts that it calls.
+
+    Fields:
+        stdout: What each command printed without a redirection; None if that is not known.
+    """
 
     trace: ScriptTrace
     scope: ShellScope
     read_script_text: Callable[[str], str | None]
     functions: dict[str, Sequence[ShellToken]]
     written_files: dict[str, str | None]
+    stdout: list[str | None]
 
 
 class _ShellInterpreter:
@@ -164,7 +169,7 @@ class _ShellInterpreter:
         elif word == "for":
             self._parse_for(execute=execute)
         elif word == "{":
-            self.parse_block({"}"}, execute=execute)
+            self._parse_group(execute=execute)
         elif token == ("operator", "("):
             with self.scope.enter_subshell():
                 return self.parse_block({")"}, execute=execute)[1]
@@ -174,6 +179,18 @@ class _ShellInterpreter:
             self.position -= 1
             return self._parse_command(execute=execute)
         return True
+
+    def _parse_group(self, *, execute: bool) -> None:
+        """Parse the commands up to `}`, whose output may be redirected as a whole."""
+        start = len(self.shell.stdout)
+        self.parse_block({"}"}, execute=execute)
+        if execute and (mode := self._peek()) in _STDOUT_REDIRECTIONS:
+            self.position += 1
+            lines = self.shell.stdout[start:]
+            del self.shell.stdout[start:]
+            text = None if None in lines else "\n".join(map(str, lines))
+            self._write_file(text, mode, self._expand_text(self._peek()))
+            self.position += 1
 
     def _parse_if(self, *, execute: bool) -> None:
         """Parse `if` up to `fi`, executing the first branch whose condition holds."""
@@ -315,7 +332,7 @@ class _ShellInterpreter:
         """Record the text that a command writes to a file or a pipe."""
         program, *arguments = words or [""]
         operands = [word for word in arguments if not re.fullmatch(r"-[a-zA-Z]{1,2}", word)]
-        files, text = self.shell.written_files, None
+        text = None
         if program == "echo":
             text = " ".join(operands).replace("\\n", "\n" if "-e" in arguments else "\\n")
         elif program == "printf" and len(operands) == 1 and "%" not in operands[0]:
@@ -329,8 +346,14 @@ class _ShellInterpreter:
         elif operands and program in _IN_PLACE_EDITORS and {"-i", "-pi"} & set(arguments):
             mode, target = ">", operands[-1]
         if target:
-            earlier = files.get(normpath(target)) if mode.endswith(">>") else ""
-            files[normpath(target)] = None if None in (text, earlier) else f"{earlier}{text}\n"
+            self._write_file(text, mode, target)
+        elif self._peek() != "|":
+            self.shell.stdout.append(text)
+
+    def _write_file(self, text: str | None, mode: str, name: str) -> None:
+        files = self.shell.written_files
+        earlier = files.get(normpath(name)) if mode.endswith(">>") else ""
+        files[normpath(name)] = None if None in (text, earlier) else f"{earlier}{text}\n"
 
     def _execute(self, raw_words: list[str], stdin: str | None) -> bool:
         is_negated = raw_words[0] == "!"
