@@ -115,7 +115,7 @@ class _RemedySearch:
 
     def __init__(self, plan: ResolvedPlan, max_utilization: Ratio) -> None:
         self._resolved, self._max_utilization = plan, max_utilization
-        self._plan = plan.source.replace()  # without the automatic choices
+        self._plan = _without_written_defaults(plan.source.replace())  # nor automatic choices
         self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
         self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
         self._step_time: Seconds | None = None
@@ -237,6 +237,32 @@ class _RemedySearch:
             fit_verdict(peak.breakdown, device.memory),
             ratio if 0 < ratio < inf else None,
         )
+
+
+def _without_written_defaults(plan: Plan) -> Plan:
+    """Return the same plan without keys that only repeat a default, as a dumped plan has them.
+
+    They would hide the defaults that another library or ZeRO stage brings.
+    """
+    sections = {n: getattr(plan, n) for n in ("parallelism", "training", "synchronization")}
+    written = [
+        (name, key)
+        for name, section in sections.items()
+        for key, field in type(section).model_fields.items()
+        if key in section.model_fields_set and getattr(section, key) == field.default
+        if key != "zero"  # DeepSpeed's other defaults depend on it
+    ]
+    try:
+        bare = plan.replace({f"{name}.{key}": None for name, key in written})
+        idle_keys = {
+            f"{name}.{key}"
+            for name, key in written
+            if getattr(getattr(bare, name), key) == getattr(getattr(plan, name), key)
+        }
+        stripped = plan.replace(dict.fromkeys(idle_keys - bare.automatic_keys))
+    except RehearsalError:
+        return plan
+    return stripped if stripped == plan else plan
 
 
 def _estimate_host_bytes(plan: ResolvedPlan) -> Bytes:
