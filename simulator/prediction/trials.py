@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import sample_run_duration
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
@@ -58,4 +59,4 @@ def summarize_monte_carlo(
 
 
 def _is_random(plan: Plan) -> bool:
-    return plan.is_run or plan.cluster.has_graph
+    return plan.is_run or plan.cluster.has_graph or is_reinforcement_learning(plan.training)
