@@ -215,7 +215,7 @@ def _format_value(value: Any) -> str:
     text = to_short_toml({"value": value}).removeprefix("value = ").rstrip()
     short_value = parse_value(text)
     needs_no_quotes = isinstance(short_value, str) and parse_value(short_value) == short_value
-    return short_value if needs_no_quotes else text
+    return short_value if needs_no_quotes else text.removesuffix(".0")
 
 
 @contextmanager

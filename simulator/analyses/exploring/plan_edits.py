@@ -44,8 +44,6 @@ _YIELDING_TABLES = {
     "model.name": "model",
     "synchronization.scheme": "synchronization",
     "cluster.nodes": "cluster.network",
-    "rollout.gpus": "rollout",
-    "rollout.max_staleness": "rollout",
 }
 # A conflict with one of these is the user's to resolve.
 _FIXED_KEYS = frozenset(
