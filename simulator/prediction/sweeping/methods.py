@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
@@ -33,7 +34,8 @@ class FastEstimate(NamedTuple):
 
     def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
         """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""
-        if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_FOR_FULL_SIMULATION:
+        is_large = plan.cluster.has_graph and plan.world_size > _MAX_GPUS_FOR_FULL_SIMULATION
+        if not is_large or is_reinforcement_learning(plan.training):
             return None
         from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step  # noqa: PLC0415 - NumPy
 
@@ -91,7 +93,9 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         interval_s=result.interval_s,
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,
-        sample_flop=model_flop(result.job) / result.job.plan.batch.global_,
+        sample_flop=result.rollout.sample_flop
+        if result.rollout
+        else model_flop(result.job) / result.job.plan.batch.global_,
         mfu=result.mfu,
         breakdown=result.breakdown,
         memory_peak_bytes=result.memory_peak_bytes,
