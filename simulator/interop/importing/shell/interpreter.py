@@ -41,6 +41,7 @@ _SCRIPT_SUFFIXES = (".sh", ".sbatch", ".slurm", ".bash")
 _PASSED_VARIABLE = re.compile(r"(?:^|^--export=|^--env=|,)([A-Z][A-Z0-9_]*)=([^=\s]*?)(?=,[A-Z]|$)")
 _SETS_NUMBER_OR_OPTION = re.compile(r"\w+\+?=(?:[\"']?\d+[\"']?$|.*--(?!resume|load)\w)", re.DOTALL)
 _COMPARISONS = {"=", "==", "!=", "-eq", "-ne", "-lt", "-le", "-gt", "-ge"}
+_CONSTANT_COMMANDS = {"true", "false", ":"}
 _FILE_TESTS = {"-e", "-f", "-d", "-s"}
 _SHELLS = {"sbatch", "bash", "sh", "srun", "salloc"}
 _ENVIRONMENT_SETUP_FILES = re.compile(r"activate|conda|rc$|profile|set_env|lmod|modules")
@@ -209,7 +210,7 @@ class _ShellInterpreter:
         """Remember the condition that was just parsed, if a program or a file decides it."""
         words = [token.text for token in self.script[start : self.position - 1]]
         programs = {"".join(command[:1]) for command in self.trace.commands[first_command:]}
-        if programs - {"true", "false"} or _FILE_TESTS & set(words):
+        if programs - _CONSTANT_COMMANDS or _FILE_TESTS & set(words):
             self.unknown_operand = " ".join(words).strip("; \n")[:60]
 
     def _parse_while(self, *, execute: bool, expected: bool) -> None:
@@ -347,7 +348,7 @@ class _ShellInterpreter:
             mode, target = ">", operands[-1]
         if target:
             self._write_file(text, mode, target)
-        elif self._peek() != "|":
+        elif self._peek() != "|" and program not in _CONSTANT_COMMANDS:
             self.shell.stdout.append(text)
 
     def _write_file(self, text: str | None, mode: str, name: str) -> None:
