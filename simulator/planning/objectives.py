@@ -65,7 +65,8 @@ def build_reference_section(model: ModelSection, training: TrainingSection) -> M
     name = other_reference_name(training)
     if name is not None:
         values = {key: getattr(model, key) for key in _SHARED_KEYS}
-        return ModelSection(**{"file" if is_model_path(name) else "name": name}, **values)
+        values["file" if is_model_path(name) else "name"] = name
+        return ModelSection(**values)
     if model.adapter_rank is None or reference_shares_weights(model, training):
         return model
     return model.with_derived(**dict.fromkeys(_ADAPTER_KEYS))

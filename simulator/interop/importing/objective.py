@@ -57,7 +57,6 @@ _CONVERGENCE_OPTIONS = (
         "loss.label_smoothing",
     ),
 )
-_TRL_MAX_LENGTH = 1024
 
 
 class TrainingMethod(NamedTuple):
@@ -206,7 +205,7 @@ def _read_logits(settings: TrackedSettings, tool: FinetuningTool, builder: PlanB
     if tool is TRAINER and builder.is_guess("model.sequence_length"):
         del builder.values["model.sequence_length"]
         remark = "the job sets no maximum length, and this is TRL's default"
-        builder.guess("model.sequence_length", _TRL_MAX_LENGTH, remark)
+        builder.guess("model.sequence_length", 1024, remark)
 
 
 def _has_teacher(settings: TrackedSettings, builder: PlanBuilder) -> bool:
