@@ -70,7 +70,10 @@ def _yaml_lines(config: Mapping[str, Any], indent: str = "") -> Iterator[str]:
 
 def is_sharded(job: ExportJob) -> bool:
     """Return whether the job runs under FSDP."""
-    return job.plan.parallelism.zero > 0 and job.plan.parallelism.num_replicas > 1
+    # On one GPU, FSDP still offloads parameters and casts them to the compute dtype.
+    is_single_rank = job.plan.world_size == 1 and job.target == "accelerate"
+    parallelism = job.plan.parallelism
+    return parallelism.zero > 0 and (parallelism.num_replicas > 1 or is_single_rank)
 
 
 def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:

@@ -19,8 +19,11 @@ from rehearsal.simulator.interop.option_names import (
 SUPPORTED_KEYS = (
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket", "training.attention_kernel"),
+    "training.offload_activations",
 )
 """Keys that this format expresses, in addition to the layout."""
+_TRAINER_OPTIMIZERS = {"adam-8bit": "adamw_bnb_8bit", "adafactor": "adafactor"}
+"""Optimizers that DeepSpeed lacks, and that the Trainer passes to it."""
 _Settings = Iterator[tuple[str, Any]]
 
 
@@ -29,11 +32,13 @@ def render(job: ExportJob) -> str:
     parallelism = job.plan.parallelism
     launcher = f"deepspeed --num_nodes {job.num_nodes} --num_gpus {job.gpus_per_node} train.py"
     job.add_note(f"Launch with: {launcher} --deepspeed_config THIS_FILE. Set the learning rate.")
-    if job.model.shape and parallelism.data == job.plan.world_size and parallelism.expert == 1:
+    if _uses_trainer(job):
+        optimizer = _TRAINER_OPTIMIZERS.get(job.plan.training.optimizer)
         is_checkpointed = json.dumps(parallelism.recompute == "full")
         arguments = (
             *trainer_arguments.common_arguments(job),
             format_option("gradient_checkpointing", is_checkpointed),
+            *([format_option("optim", optimizer)] if optimizer else []),
             *trainer_arguments.model_arguments(job),
         )
         job.add_note(
@@ -43,8 +48,17 @@ def render(job: ExportJob) -> str:
         )
     elif job.plan.training.attention_kernel:
         job.add_note(f"Use the {job.plan.training.attention_kernel} attention kernel in your code.")
+    if job.plan.training.offload_activations and not _uses_trainer(job):
+        job.reject("training.offload_activations", "it needs the Trainer, with only DP")
     config = build_config(job)  # adds notes, so it comes before the comments
     return json.dumps({DEEPSPEED_COMMENT_KEY: job.comments(), **config}, indent=2) + "\n"
+
+
+def _uses_trainer(job: ExportJob) -> bool:
+    """Return whether the config comes with arguments for Hugging Face's Trainer."""
+    parallelism = job.plan.parallelism
+    is_data_parallel = parallelism.data == job.plan.world_size and parallelism.expert == 1
+    return job.target == "deepspeed" and job.model.shape is not None and is_data_parallel
 
 
 def build_config(job: ExportJob) -> dict[str, Any]:
@@ -86,6 +100,12 @@ def _precision_settings(job: ExportJob) -> _Settings:
 
 def _optimizer_settings(job: ExportJob) -> _Settings:
     key, optimizer = "training.optimizer", job.plan.training.optimizer
+    if optimizer in _TRAINER_OPTIMIZERS and _uses_trainer(job):
+        job.add_note(f"This file sets no optimizer: pass {optimizer} to deepspeed.initialize.")
+        yield "zero_allow_untested_optimizer", True
+        if job.plan.training.has_cpu_optimizer:
+            yield "zero_force_ds_cpu_optimizer", False
+        return
     optimizer_names = {**DEEPSPEED_OPTIMIZERS, "sgd": DEEPSPEED_OPTIMIZERS["momentum"]}
     yield DEEPSPEED_OPTIONS[key], job.library_value(key, optimizer_names)
     yield "optimizer.params.lr", 0.0001
