@@ -14,7 +14,7 @@ from functools import cached_property
 from random import Random
 
 from rehearsal import Plan, PlanError, simulate
-from tests.oracles import bounds
+from tests.oracles import bounds, site_bounds
 from tests.oracles.simulator_access import collective_json, is_collective, load
 
 RTOL = 1e-9
@@ -134,6 +134,22 @@ def bytes_over_line_rate(case):
         bound = bounds.network_seconds(case.plan, case.settings)
     if _is_below(case.time, bound):
         yield f"it takes {case.time:.6g} s, its bytes need {bound:.6g} s"
+
+
+@law(TRAINING_LAWS, COLLECTIVE_LAWS)
+def bytes_over_site_bandwidth(case):
+    """Check that the time is at least the bytes between sites over their bandwidth."""
+    if case.plan.get("cluster.sites.count", 1) == 1:
+        return
+    if is_collective(case.plan):
+        times, bound = [case.time], site_bounds.collective_seconds(case.plan)
+    else:
+        times = [case.time, simulate(case.loaded, engine="analytical").step_time_s]
+        bound = site_bounds.step_seconds(case.plan, case.settings)
+        if (utilization := case.json["sites"]["utilization"]) > 1 + SAMPLING_RTOL:
+            yield f"a link between sites carries {utilization:.6g} times its bandwidth"
+    if _is_below(min(times), bound):
+        yield f"it takes {min(times):.6g} s, its bytes between sites need {bound:.6g} s"
 
 
 @law(TRAINING_LAWS)
@@ -285,6 +301,7 @@ def _has_unequal_routes(case):
     has_servers = case.settings.synchronization.scheme == "parameter-server"
     is_irregular = topology in {"wheel", "random"} or "cluster.node.topology" in case.plan
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
+    is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
     return is_irregular or (has_servers and topology is not None)
 
 
@@ -294,7 +311,8 @@ def _straddles_nodes(case):
     inner_size = (
         parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
     )
-    return "cluster.network.topology" in case.plan and any(
+    is_routed = "cluster.network.topology" in case.plan or "cluster.sites.count" in case.plan
+    return is_routed and any(
         block_size % gpus_per_node and gpus_per_node % block_size
         for block_size in (parallelism.tensor, parallelism.tensor * inner_size)
     )

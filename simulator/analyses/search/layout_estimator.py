@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from operator import add
 from typing import NamedTuple
 
 from rehearsal.simulator.analyses.search.data_parallel_estimate import ShardingEstimate
@@ -153,14 +154,16 @@ class LayoutEstimator:
             self._straggler_factors[num_microbatches] = plan_straggler_factor(
                 plan, self._get_cost_model(plan.source).profile, num_microbatches
             )
-        send_time = 0.0
+        send_time = site_time = 0.0
         if layout.pipeline > 1:
             # The space keeps its templates alive, so their IDs are stable.
             if id(template_plan) not in self._sends_shards:
                 plan = self._freeze_layout(layout)
                 self._sends_shards[id(template_plan)] = sends_activation_shards(plan)
             num_shards = layout.tensor if self._sends_shards[id(template_plan)] else 1
-            send_time = self._send_time(layout, round(boundary_bytes.mean() / num_shards))
+            send_bytes = round(boundary_bytes.mean() / num_shards)
+            send_time = self._send_time(layout, send_bytes)
+            site_time = num_microbatches * self._site_link_time(layout, send_bytes)
         parallelism = template_plan.parallelism
         slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
         conditions = PipelineConditions(
@@ -171,7 +174,22 @@ class LayoutEstimator:
             not parallelism.overlaps_sends,
             parallelism.overlaps_passes,
         )
-        return estimate_pipeline(layout, layer_costs, stage_costs, conditions)
+        estimate = estimate_pipeline(layout, layer_costs, stage_costs, conditions)
+        if not site_time:
+            return estimate
+        combine = add if conditions.has_blocking_sends else max
+        return estimate._replace(time=combine(estimate.time, site_time))
+
+    def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
+        """Return the time of one micro-batch's sends from one site to the next [s]."""
+        sites = self._get_mesh_cost_model(layout).sites if layout.site_axis == "pipeline" else None
+        if sites is None:
+            return 0.0
+        num_chunks = layout.num_stages // layout.pipeline
+        # Between two sites, gradients that wrap around take the same link as activations.
+        num_sends = 2 * num_chunks - 1 if sites.num_sites == 2 else num_chunks
+        stage_bytes = num_bytes * self._space.num_gpus / layout.pipeline
+        return num_sends * (sites.latency + stage_bytes / sites.bandwidth)
 
     def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return peak memory per GPU, with allocator and context overhead [B]."""
@@ -191,6 +209,8 @@ class LayoutEstimator:
         cache_key = (*_mesh_key(dense_layout), num_bytes)
         if cache_key not in self._send_times:
             cost_model = self._get_mesh_cost_model(dense_layout)
+            if cost_model.sites:  # few sends cross them; see `_site_link_time`
+                cost_model = replace(cost_model, sites=None)
             nearest_time, farthest_time = (
                 cost_model.message_time(Message("send", "send", "pipeline", num_bytes, (0, rank)))
                 for rank in (1, layout.pipeline - 1)

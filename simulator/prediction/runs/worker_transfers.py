@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.results.message_stats import (
     MessageKind,
     MessageStats,
@@ -73,17 +74,19 @@ def mean_server_transfer_time(
 ) -> Seconds:
     """Return the uncontended time of a push or pull, averaged over all messages.
 
-    A worker on a server's node finishes sooner and may send far more often, so each worker is
-    weighted by its entry in `rates`.
+    A worker on a server's node or site finishes sooner and may send far more often, so each worker
+    is weighted by its entry in `rates`.
     """
     sync, num_nodes = context.sync, context.inter_worker_cluster.num_nodes
     num_colocated = 0 if sync.dedicated_servers else sync.servers or num_nodes
     server_hosts = set(place_servers(num_colocated, num_nodes))
-    workers_by_local_servers: dict[int, list[int]] = defaultdict(list)
+    num_sites = count_sites(context.plan.cluster)
+    workers_by_local_servers: dict[tuple[int, int], list[int]] = defaultdict(list)
     for worker_index in range(len(rates)):
         first_node = worker_index * context.nodes_per_worker // context.workers_per_port
         nodes = range(first_node, first_node + context.nodes_per_worker)
-        workers_by_local_servers[len(server_hosts.intersection(nodes))].append(worker_index)
+        site = worker_index * num_sites // len(rates)
+        workers_by_local_servers[site, len(server_hosts.intersection(nodes))].append(worker_index)
     groups = workers_by_local_servers.values()
     transfer_times = [uncontended_time(context, send, group[-1]) for group in groups]
     weights = [sum(rates[worker_index] for worker_index in group) for group in groups]
