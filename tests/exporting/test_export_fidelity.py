@@ -116,12 +116,18 @@ FINE_TUNING_KEYS = (
         ("hf-ddp-5", "--dtype bfloat16 --attn_implementation flash_attention_2"),
         ("hf-ddp-5", "--use_peft --lora_r 8 --lora_target_modules q_proj v_proj --load_in_4bit"),
         ("hf-fsdp", "--fsdp full_shard --use_liger_kernel --activation_offloading"),
+        ("hf-fsdp", "--fsdp 'full_shard offload'"),
         ("deepspeed", "--deepspeed zero3.json --use_peft --lora_r 4 --gradient_checkpointing"),
+        ("deepspeed", "--deepspeed zero3.json --optim adamw_8bit --activation_offloading"),
+        ("deepspeed", "--deepspeed zero2_offload.json --optim adafactor"),
+        ("deepspeed", "--deepspeed zero2.json --optim sgd"),
     ],
 )
-def test_imported_fine_tuning_job_exports_as_the_same_job(library, options, tmp_path):
+@pytest.mark.parametrize("gpus", [1, 4])
+def test_imported_fine_tuning_job_exports_as_the_same_job(library, options, gpus, tmp_path):
     (tmp_path / "job.sh").write_text(
-        "torchrun --nproc_per_node 4 sft.py --model_name Qwen/Qwen3-1.7B --bf16 --max_length 512"
+        f"torchrun --nproc_per_node {gpus} sft.py --model_name Qwen/Qwen3-1.7B --bf16"
+        " --max_length 512"
         f" --per_device_train_batch_size 2 --gradient_accumulation_steps 3 {options}"
     )
     plan = import_plan(tmp_path / "job.sh").plan

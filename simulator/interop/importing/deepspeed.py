@@ -316,6 +316,9 @@ def _read_optimizer(config_json: Mapping[str, Any], builder: PlanBuilder) -> set
     optimizer = to_plan_value(DEEPSPEED_OPTIMIZERS, normalized)
     if optimizer is None and normalized not in _ONE_BIT_OPTIMIZERS:
         builder.warn(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
+    parameters = _get_section(_get_section(config_json, "optimizer"), "params")
+    if normalized == "sgd" and not parameters.get("momentum"):  # torch.optim.SGD's default
+        optimizer = "sgd"
     builder.set("training.optimizer", optimizer or "adam")
     if normalized in _ONE_BIT_OPTIMIZERS:
         note = "1-bit optimizer, modelled after its warm-up phase"
