@@ -1,0 +1,169 @@
+"""The quickstart notebook and `explore`, in JupyterLab in headless Chromium.
+
+`make test-slow` installs the browser. With `REHEARSAL_SCREENSHOTS=FOLDER`, the test saves
+pictures there; `explore.png` is the one in the README.
+"""
+
+import json
+import os
+import re
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from PIL import Image
+from playwright.sync_api import expect, sync_playwright
+
+from rehearsal import Plan, simulate
+from rehearsal.topologies.units import format_dollars, format_quantity
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[1]
+BROWSERS = ("chromium", "chromium-browser", "google-chrome")  # else Playwright's own
+TIMEOUT_S = 120  # for each wait, on a busy machine
+# Without these, JupyterLab renders only the visible cells and asks about news.
+LAB_SETTINGS = {
+    "notebook-extension/tracker": {"windowingMode": "none"},
+    "apputils-extension/notification": {"fetchNews": "false", "checkForUpdates": False},
+}
+FOLDER_VARIABLES = (
+    *("JUPYTER_CONFIG_DIR", "JUPYTER_DATA_DIR", "JUPYTER_RUNTIME_DIR", "IPYTHONDIR"),
+    *("JUPYTERLAB_SETTINGS_DIR", "JUPYTERLAB_WORKSPACES_DIR"),
+)
+
+
+@pytest.fixture
+def quickstart_url(tmp_path):
+    """Serve a copy of the quickstart notebook, without its stored outputs, on loopback."""
+    served = tmp_path / "served"
+    shutil.copytree(ROOT / "plans", served / "plans")
+    notebook = json.loads((ROOT / "notebooks" / "quickstart.ipynb").read_text(encoding="utf-8"))
+    for cell in notebook["cells"]:
+        if cell["cell_type"] == "code":
+            cell.update(outputs=[], execution_count=None)
+    (served / "notebooks").mkdir()
+    (served / "notebooks" / "quickstart.ipynb").write_text(json.dumps(notebook))
+    for name, settings in LAB_SETTINGS.items():
+        path = tmp_path / "JUPYTERLAB_SETTINGS_DIR" / f"@jupyterlab/{name}.jupyterlab-settings"
+        path.parent.mkdir(parents=True)
+        path.write_text(json.dumps(settings))
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    token = secrets.token_hex()
+    command = [
+        *(sys.executable, "-m", "jupyterlab", "--no-browser", "--allow-root", "--ip=127.0.0.1"),
+        *(f"--port={port}", "--port-retries=0", f"--ServerApp.root_dir={served}"),
+        *("--LabApp.extension_manager=readonly", "--LabApp.expose_app_in_browser=True"),
+    ]
+    environment = {name: str(tmp_path / name) for name in FOLDER_VARIABLES}
+    with subprocess.Popen(
+        command, env={**os.environ, **environment, "JUPYTER_TOKEN": token}
+    ) as server:
+        try:
+            wait_for_port(server, port)
+            yield f"http://127.0.0.1:{port}/lab/tree/notebooks/quickstart.ipynb?token={token}"
+        finally:
+            server.terminate()  # it stops its kernels
+
+
+def wait_for_port(server, port):
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        with socket.socket() as client:
+            if not client.connect_ex(("127.0.0.1", port)):
+                return
+        assert server.poll() is None, "JupyterLab has exited"
+        assert time.monotonic() < deadline, "JupyterLab timed out"
+        time.sleep(0.1)
+
+
+@pytest.fixture
+def page():
+    expect.set_options(timeout=1000 * TIMEOUT_S)
+    with sync_playwright() as playwright:
+        executable = next(filter(None, map(shutil.which, BROWSERS)), None)
+        browser = playwright.chromium.launch(executable_path=executable, args=["--disable-quic"])
+        page = browser.new_page(viewport={"width": 1200, "height": 1000})
+        page.set_default_timeout(1000 * TIMEOUT_S)
+        yield page
+        browser.close()
+
+
+def save_screenshot(element, name):
+    if folder := os.environ.get("REHEARSAL_SCREENSHOTS"):
+        path = Path(folder) / f"{name}.png"
+        element.screenshot(path=path)
+        with Image.open(path) as image:
+            small = image.convert("RGB").quantize(128, Image.Quantize.FASTOCTREE)
+        small.save(path, optimize=True)
+
+
+def run_all_cells(page):
+    page.wait_for_function(
+        "() => window.jupyterapp?.shell.currentWidget?.sessionContext?.session?.kernel?.status"
+        " === 'idle'"
+    )
+    assert page.evaluate("() => jupyterapp.commands.execute('notebook:run-all-cells')")
+    page.evaluate("() => jupyterapp.shell.collapseLeft()")
+
+
+def type_into(panel, label, text):
+    field = panel.get_by_label(label, exact=True)
+    field.fill(text)
+    field.press("Enter")
+
+
+def test_quickstart_runs_and_a_changed_control_changes_the_figures(quickstart_url, page):
+    page.goto(quickstart_url)
+    run_all_cells(page)
+
+    outputs = page.locator(".jp-Notebook .jp-OutputArea-output")
+    expect(page.locator(".jp-CodeCell .jp-InputPrompt").last).to_have_text(re.compile(r"\[\d+\]"))
+    expect(outputs.filter(has_text="Traceback")).to_have_count(0)
+    expect(outputs.locator("img")).to_have_count(3)
+    assert all(outputs.locator("img").evaluate_all("all => all.map(img => img.naturalWidth)"))
+
+    plan = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml").replace(tokens=100e9)
+    panel = page.locator(".rehearsal-explorer")
+    figures = panel.locator(".headlines b")
+
+    def expect_figures_of(expected_plan):
+        result = simulate(expected_plan)
+        expect(figures.nth(1)).to_have_text(format_quantity(result.step_time_s, "s"))
+        expect(figures.nth(3)).to_have_text(format_dollars(result.cost.money))
+
+    expect_figures_of(plan)
+    first_figures = figures.all_inner_texts()
+    panel.get_by_label("GPU", exact=True).select_option("b200-sxm-180gb")
+    type_into(panel, "nodes", "4")
+    changed = plan.replace(gpu="b200-sxm-180gb", nodes=4)
+    expect_figures_of(changed)
+    assert figures.all_inner_texts() != first_figures
+    expect(panel).to_contain_text(f"baseline: {first_figures[3]}")
+    page.evaluate("() => document.activeElement.blur()")
+    save_screenshot(panel, "explore")
+
+    markup = "<i id=injected>$x$</i>"
+    type_into(panel, "nodes", markup)
+    expect(panel.get_by_role("alert")).to_contain_text(f"expected an integer, got '{markup}'")
+    expect(page.locator("#injected")).to_have_count(0)
+    expect_figures_of(changed)
+
+    type_into(panel, "nodes", "2")
+    expect(panel.get_by_role("alert")).to_contain_text("is not divisible by TP 4 x PP 4 x CP 2")
+    save_screenshot(panel, "invalid")
+    panel.get_by_role("button", name="Find best layout").click()
+    expect(panel).to_contain_text("fastest layout found")
+    expect(panel).to_contain_text("16 x b200-sxm-180gb")
+    expect(figures.first).to_have_text("fits")
+    save_screenshot(panel, "best")
+
+    panel.get_by_role("button", name="Back to baseline").click()
+    expect_figures_of(plan)
+    expect(panel.get_by_label("nodes", exact=True)).to_have_value("8")
