@@ -57,6 +57,7 @@ CHANGES = (
 def time_command(cache_dir: str, *arguments: str) -> BenchmarkSample:
     """Time `simulate` in one process, since the CPU time of workers would go uncounted."""
     environment = {"XDG_CACHE_HOME": cache_dir, "LOKY_MAX_CPU_COUNT": "1"}
+    environment["PYTHONDONTWRITEBYTECODE"] = ""  # as in an installed package
     return time_process([sys.executable, "-m", "rehearsal", *arguments], environment=environment)
 
 

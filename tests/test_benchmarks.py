@@ -11,6 +11,7 @@ SMALL_RUNS = {
     "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),
     "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
     "max_min_fairness": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
+    "notebook_questions": ("--repeats 1 explore-median", "ratio"),
     "new_layouts": ("--repeats 1", "interleaved"),
     "heterogeneous_links": ("--repeats 1 --ranks 16", "random of 16"),
     "variant_estimates": ("--plans 1", "error: median"),
