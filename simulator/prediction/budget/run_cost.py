@@ -14,6 +14,7 @@ from typing import Any
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import (
     non_padding_work_fractions,
@@ -191,6 +192,7 @@ def count_run_steps(plan: ResolvedPlan) -> int:
     if run_section.tokens is not None:
         full_sequences = run_section.tokens / plan.built_model.tokens_per_sample
         sequences = full_sequences / non_padding_work_fractions(plan).token_fraction
+        sequences /= sequences_per_sample(plan.training)  # `batch.global` counts DPO's pairs
     else:
         samples = run_section.samples or (run_section.epochs or 0) * (run_section.dataset or 0)
         sequences = samples / samples_per_sequence(plan)
