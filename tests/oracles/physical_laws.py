@@ -95,7 +95,9 @@ def _applicable_laws(case):
     # A multi-step simulation is slow, so it is compared with one other plan only.
     comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
     # Without the path of a model file, so that every checkout checks the same laws.
-    portable_keys = {key: value for key, value in case.plan.items() if key != "model.file"}
+    # `[run]` does not affect a step, and so does not affect the choice either.
+    ignored = ("model.file", "run.")
+    portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
     comparisons.remove(Random(str(portable_keys)).choice(comparisons))
     return [candidate for candidate in TRAINING_LAWS if candidate not in comparisons]
 

@@ -61,6 +61,9 @@ assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "y
 one, two = sites.rows
 assert one["cost_usd"] < two["cost_usd"] < 2 * one["cost_usd"]
 assert one["cross_site_bytes"] == 0 < two["cross_site_bytes"]
+dp, pp, diloco = axes.rows
+assert diloco["step_time_s"] < min(dp["step_time_s"], pp["step_time_s"])
+assert 100 * diloco["cross_site_bytes"] < dp["cross_site_bytes"]
 
 saving = simulate(changes.second).cost_usd - simulate(plan).cost_usd
 assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01

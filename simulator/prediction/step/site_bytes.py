@@ -17,8 +17,8 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 def site_bytes_by_kind(job: Job) -> dict[tuple[Pattern, Axis], FloatArray]:
     """Return the bytes on each link between sites, for each kind of message that crosses one."""
     routed = job.routed
-    network = routed and find_site_network(routed.builder.router)
     assert routed is not None, "a job at several sites is routed"
+    network = find_site_network(routed.builder.router)
     assert network is not None, "only jobs at several sites come here"
     calls: dict[tuple[Pattern, Axis], Counter[Traffic]] = {}
     for index, count in Counter(job.workload.op_table.sequence_indices).items():
