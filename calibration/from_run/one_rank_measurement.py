@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from statistics import median, quantiles
+from statistics import quantiles
 
 from rehearsal.calibration.from_run.measurement import RunMeasurement, UnusableMeasurementError
 from rehearsal.calibration.from_run.one_rank_traffic import (
@@ -19,6 +19,7 @@ from rehearsal.calibration.one_rank.result_file import (
     OneRankResult,
     parse_result,
 )
+from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.analyses.traces.findings import is_other_product
 from rehearsal.simulator.analyses.traces.traced_step import TracedDevice
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -119,8 +120,8 @@ def _extrapolate(
 
 
 def _step_time(run: MeasuredDepth) -> Seconds:
-    """Return the median step. On a GPU, the fake collectives' copies have a stream of their own."""
-    return median(run.step_times_s) - (0.0 if run.kernels_s else run.collective_copies_s)
+    """Return the mean step. On a GPU, the fake collectives' copies have a stream of their own."""
+    return trimmed_mean(run.step_times_s) - (0.0 if run.kernels_s else run.collective_copies_s)
 
 
 def _cached_bytes(run: MeasuredDepth) -> float:

@@ -20,6 +20,7 @@ from pathlib import Path
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
 from rehearsal.calibration.machine.benchmark_grids import GRIDS
+from rehearsal.calibration.machine.core_speed import CoreSpeed
 from rehearsal.calibration.machine.host_overheads import ProfileConstants, measure_overheads
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
 from rehearsal.calibration.machine.link_benchmark import (
@@ -168,6 +169,7 @@ class _MachineCalibration:
         self._partial_file = AutosavedFile(out)
         self._sweeps: dict[str, KernelSweep] = {}
         self._link_tables: TomlTable = {}
+        self._core_speed = CoreSpeed() if machine.device == "cpu" else None
 
     def run(
         self,
@@ -183,7 +185,7 @@ class _MachineCalibration:
             with background_load(num_processes - 1, grid):
                 for dtype in dtypes:
                     self._sweeps[dtype] = sweep = KernelSweep(
-                        timer=BenchmarkTimer(device),
+                        timer=BenchmarkTimer(device, core_speed=self._core_speed),
                         dtype_name=dtype,
                         deadline=deadline,
                         log=self._log_and_save,
@@ -228,6 +230,7 @@ class _MachineCalibration:
                 device,
                 "fp32" if device == "cpu" else dtypes[0],
                 2 if has_two_ranks else 1,
+                self._core_speed,
             )
         except RehearsalError as error:  # the kernels and links are still worth writing
             self._log(f"warning: host times are not measured: {error}")
@@ -241,7 +244,8 @@ class _MachineCalibration:
     def _format_profile(
         self, *, is_complete: bool = False, overheads: ProfileConstants | None = None
     ) -> str:
-        machine = self._machine._replace(sweeps=self._nonempty_sweeps(), links=self._link_tables)
+        sweeps = {name: sweep.at_mean_speed() for name, sweep in self._nonempty_sweeps().items()}
+        machine = self._machine._replace(sweeps=sweeps, links=self._link_tables)
         if overheads is not None:
             machine = machine._replace(overhead_constants=overheads)
         return format_machine_profile(machine._replace(is_complete=is_complete))

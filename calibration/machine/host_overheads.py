@@ -5,7 +5,8 @@ hide none of them. Ranks also contend for shared caches, and Gloo's threads take
 
 Contention is timed directly. Each host time is the gap between the measured and predicted step of a
 small probe plan, per kernel or collective. The probes are deep and narrow, so that host time
-dominates. On a GPU they are launch-bound, and their kernels hardly count.
+dominates. They take their steps in turn, so that a drift of the machine affects all alike. On a
+GPU they are launch-bound, and their kernels hardly count.
 
 Limits: at most two ranks, on an otherwise idle machine.
 """
@@ -16,7 +17,6 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,23 +25,29 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.machine.core_speed import CoreSpeed, ReferenceKernel
 from rehearsal.calibration.machine.step_benchmark import build_step_fn, measure_step
+from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
+from rehearsal.calibration.torch_engine.runner import apply_backend_overrides
+from rehearsal.calibration.torch_engine.trainer import build_trainer, select_device
+from rehearsal.calibration.torch_engine.training_task import DROPOUT, build_task
+from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
 ProfileConstants = Mapping[str, float]  # by name, in SI units
 
-_RUN_OPTIONS = RunOptions(steps=9, is_profiled=False)
-_NUM_PROBE_RUNS = 3  # of each probe, in turn: processes differ in speed, and the machine drifts
-_NUM_TRIALS, _NUM_ROUNDS = 5, 31
+_NUM_TRIALS, _NUM_ROUNDS = 5, 41
+_WARMUP_ROUNDS = 3
 _ALL_REDUCE_BYTES = int(parse_quantity("4 MiB", "B"))  # a typical gradient bucket or layer on CPUs
 _COMM_TO_STEP_RATIO: Ratio = 0.8  # as long as can still hide behind the step
 # Near 100 %, the slowdown f / (1 - f) magnifies noise, but changes no step time by much.
@@ -90,7 +96,11 @@ def build_probe_plan(profile: Path, overrides: Mapping[str, Any]) -> Plan:
 
 
 def measure_overheads(
-    format_profile: Callable[[ProfileConstants], str], device: str, dtype_name: str, num_ranks: int
+    format_profile: Callable[[ProfileConstants], str],
+    device: str,
+    dtype_name: str,
+    num_ranks: int,
+    core_speed: CoreSpeed | None = None,
 ) -> dict[str, float]:
     """Measure the host time per kernel and collective, and on a CPU the slowdown from contention.
 
@@ -99,6 +109,7 @@ def measure_overheads(
         dtype_name: A dtype whose kernels the profile has.
         num_ranks: How many ranks may be started. With 1, only kernel launches are timed, in this
             process.
+        core_speed: If given, it gets more samples, and step times are converted to its mean.
 
     Raises:
         RankError: A rank failed.
@@ -107,25 +118,55 @@ def measure_overheads(
         probe._replace(overrides={**probe.overrides, "training.precision": dtype_name})
         for probe in (PROBES if num_ranks > 1 else PROBES[:1])
     ]
-    contention = {}
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")
         path.write_text(format_profile({}), encoding="utf-8")
-        if device == "cpu" and num_ranks > 1:
-            plan = resolve_plan(build_probe_plan(path, {"batch.global": 12, "batch.micro": 12}))
-            with LocalWorld(local_slots(2)) as world:
-                contention = world.run(partial(_measure_contention, plan))[0]
-        plans = [build_probe_plan(path, probe.overrides) for probe in probes]
-        if num_ranks > 1:
-            options = replace(_RUN_OPTIONS, device="cpu" if device == "cpu" else "cuda")
-            rounds = [[run(plan, options) for plan in plans] for _ in range(_NUM_PROBE_RUNS)]
-            times = [
-                statistics.median(time for measured in runs for time in measured.step_times)
-                for runs in zip(*rounds, strict=True)
-            ]
-        else:
-            times = [measure_step(resolve_plan(plan), device).wall_time for plan in plans]
+        plans = [resolve_plan(build_probe_plan(path, probe.overrides)) for probe in probes]
+        if num_ranks == 1:
+            times = [measure_step(plan, device).wall_time for plan in plans]
+            return fit_host_times(times, {}, format_profile, probes)
+        is_cpu = device == "cpu"
+        backend = "gloo" if is_cpu else select_gpu_backend(assign_gpus(range(2), None))
+        large = resolve_plan(build_probe_plan(path, {"batch.global": 12, "batch.micro": 12}))
+        with LocalWorld(local_slots(2)) as world:
+            contention = world.run(partial(_measure_contention, large))[0] if is_cpu else {}
+            ranks = world.run(partial(_time_probes, plans, device), backend=backend)
+    times = [max(by_rank) for by_rank in zip(*(rank.step_times for rank in ranks), strict=True)]
+    if core_speed:
+        reference_times = (time for rank in ranks for time in rank.reference_times)
+        slowdowns = [time / core_speed.initial_time for time in reference_times]
+        core_speed.slowdowns += slowdowns
+        times = [time * core_speed.mean_slowdown / statistics.fmean(slowdowns) for time in times]
     return fit_host_times(times, contention, format_profile, probes)
+
+
+class _ProbeTimes(NamedTuple):
+    """One rank's average step time of each probe, and its samples of the reference kernel [s]."""
+
+    step_times: list[Seconds]
+    reference_times: list[Seconds]
+
+
+def _time_probes(plans: Sequence[ResolvedPlan], device: str, context: RankContext) -> _ProbeTimes:
+    """Run a step of each plan in turn. Rank 0 runs the first, single-rank plan alone."""
+    hardware, reference = get_device(device), ReferenceKernel()
+    lone_plan, *parallel_plans = plans
+    tasks = [build_task(build_job(plan), device=device, dropout=DROPOUT) for plan in parallel_plans]
+    select_device(tasks[0], context, 2)
+    steps = [build_step_fn(lone_plan, device) if context.rank == 0 else list]
+    steps += [build_trainer(task, context).prepare_step(0) for task in tasks]
+    rounds, reference_times = [], []
+    for index in range(_WARMUP_ROUNDS + _NUM_ROUNDS):
+        context.report_progress(f"round {index} of the probes")
+        times = []
+        for step in steps:
+            reference_times.append(reference.measure())
+            hardware.synchronize()  # the barrier is Gloo's, and does not wait for a GPU
+            dist.barrier()
+            times.append(hardware.measure_time(step))
+        rounds.append(times)
+    by_plan = zip(*rounds[_WARMUP_ROUNDS:], strict=True)
+    return _ProbeTimes([trimmed_mean(times) for times in by_plan], reference_times)
 
 
 def fit_host_times(
@@ -187,7 +228,7 @@ def _measure_contention(plan: ResolvedPlan, context: RankContext) -> dict[str, f
     buffer = torch.zeros(_ALL_REDUCE_BYTES // torch.float32.itemsize)
 
     trials = [
-        _time_between_barriers(step) / _time_between_barriers(partial(dist.all_reduce, buffer))
+        _time_on_both_ranks(step) / _time_on_both_ranks(partial(dist.all_reduce, buffer))
         for _ in range(_NUM_TRIALS)
     ]
     count = torch.tensor(math.ceil(_COMM_TO_STEP_RATIO * statistics.median(trials)))
@@ -206,7 +247,7 @@ def _measure_contention(plan: ResolvedPlan, context: RankContext) -> dict[str, f
         partial(communicate, step),
         partial(communicate, list),
     ]
-    rounds = [[_time_between_barriers(call) for call in calls] for _ in range(_NUM_ROUNDS)]
+    rounds = [[_time_on_both_ranks(call) for call in calls] for _ in range(_NUM_ROUNDS)]
     return estimate_contention(rounds)
 
 
@@ -219,8 +260,8 @@ def estimate_contention(rounds: Sequence[Sequence[Seconds]]) -> dict[str, float]
         rounds: The times of a step alone, on both ranks, on both with communication, and of that
             communication alone.
     """
-    crowding = statistics.median(concurrent / solo for solo, concurrent, _, _ in rounds)
-    exposed_fraction = statistics.median(
+    crowding = trimmed_mean(concurrent / solo for solo, concurrent, _, _ in rounds)
+    exposed_fraction = trimmed_mean(
         (overlapped - max(concurrent, comm_time)) / min(concurrent, comm_time)
         for _, concurrent, overlapped, comm_time in rounds
     )
@@ -231,9 +272,11 @@ def estimate_contention(rounds: Sequence[Sequence[Seconds]]) -> dict[str, float]
     }
 
 
-def _time_between_barriers(call: Callable[[], object]) -> Seconds:
+def _time_on_both_ranks(call: Callable[[], object]) -> Seconds:
+    """Return the time of the slower rank, without the barriers, which can take milliseconds."""
     dist.barrier()
     start = time.perf_counter()
     call()
-    dist.barrier()
-    return time.perf_counter() - start
+    elapsed = torch.tensor(time.perf_counter() - start)
+    dist.all_reduce(elapsed, dist.ReduceOp.MAX)
+    return float(elapsed)

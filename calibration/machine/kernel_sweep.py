@@ -8,7 +8,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -224,6 +224,19 @@ class KernelSweep:
             bandwidth=copy.point.bytes_accessed / copy.point.time,
             points={name: merge_duplicate_points(curve) for name, curve in points.items()},
         )
+
+    def at_mean_speed(self) -> KernelSweep:
+        """Return the measurements as they would be at the core's mean speed so far."""
+        if not self.timer.core_speed:
+            return self
+        factor = self.timer.core_speed.mean_slowdown
+
+        def rescale(timed: TimedKernel) -> TimedKernel:
+            point = replace(timed.point, time=factor * timed.point.time)
+            return timed._replace(point=point, host_time=factor * timed.host_time)
+
+        measurements = [rescale(timed) for timed in self.measurements]
+        return replace(self, measurements=measurements, copy=rescale(self.time_copy()))
 
     def median_spread(self) -> Ratio:
         """Return the median over kernels of the relative spread between repeated timings."""

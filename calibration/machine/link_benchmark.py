@@ -6,24 +6,26 @@ launched ranks are used: first those of one node, then all.
 
 from __future__ import annotations
 
-import statistics
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import product
 from typing import NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.machine.core_speed import ReferenceKernel
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MIN_MESSAGE_BYTES = int(parse_quantity("1 KiB", "B"))
@@ -33,8 +35,10 @@ PATTERNS = ("send", "all-reduce", "all-gather", "reduce-scatter")
 TIMEOUT: Seconds = 120.0
 _WARMUP_ROUNDS = 2
 _MIN_ROUNDS, _MAX_ROUNDS = 9, 101
-_GLOO_TIME_BUDGET: Seconds = 8.0  # for rounds beyond the minimum
+_GLOO_TIME_BUDGET: Seconds = 15.0  # for rounds beyond the minimum
 _CALLS_PER_SAMPLE = 10  # on a GPU, as in nccl-tests
+_GLOO_CALLS_PER_SAMPLE = 4
+_KERNEL_TIME_RANGE = (1e-3, 5e-3)  # between two collectives on a CPU [s]
 _MAX_LAUNCH_TIME: Seconds = 500e-6  # of one collective
 _DTYPE_BYTES = torch.float32.itemsize
 
@@ -44,7 +48,7 @@ class CollectiveTiming(NamedTuple):
 
     Fields:
         size: Message size in NCCL's convention [B].
-        time: Median time of the slowest rank [s].
+        time: Average time of the slowest rank [s].
         ranks, nodes: The numbers of participating ranks and nodes.
     """
 
@@ -105,7 +109,7 @@ def benchmark_links(
     """Time each collective and message size; empty with one rank, or on ranks other than 0.
 
     Args:
-        is_quick: Whether CPUs take as few samples as GPUs, which is too few for Gloo.
+        is_quick: Whether CPUs time a few bare calls, as GPUs do. That understates Gloo's cost.
 
     Raises:
         UnrunnableError: Launched ranks share a GPU.
@@ -157,8 +161,8 @@ def benchmark_on_rank(
             calls = [_make_collective_fn(name, shard, full, group) for name, (shard, full) in cases]
             times = _time_in_rounds(calls, device, group, context, budget)
             timings += [
-                CollectiveTiming(hardware.backend, name, full.nbytes, median, group_size, num_nodes)
-                for (name, (_, full)), median in zip(cases, times, strict=True)
+                CollectiveTiming(hardware.backend, name, full.nbytes, mean, group_size, num_nodes)
+                for (name, (_, full)), mean in zip(cases, times, strict=True)
             ]
         dist.barrier()
     return LinkBenchmarkResults(timings, hardware.memory_overhead())
@@ -171,13 +175,18 @@ def _time_in_rounds(
     context: RankContext,
     budget: Seconds,
 ) -> list[Seconds]:
-    """Return the median time of each call, taking one sample of each per round [s].
+    """Return the average time of each call, taking one sample of each per round [s].
 
     Gloo's speed depends on the cores on which its threads wake up, and a placement can last for
     many calls. Rounds therefore continue for `budget` seconds.
     """
     deadline = time.monotonic() + budget
     rounds: list[list[Seconds]] = []
+    time_call = partial(_time_collective, device=device)
+    if budget:
+        time_call = partial(
+            _time_between_kernels, kernel=ReferenceKernel(), rng=np.random.default_rng(0)
+        )
     for index in range(-_WARMUP_ROUNDS, _MAX_ROUNDS):
         # All ranks must stop in the same round.
         is_late = torch.tensor(float(time.monotonic() > deadline))
@@ -185,11 +194,34 @@ def _time_in_rounds(
         if index >= _MIN_ROUNDS and is_late:
             break
         context.report_progress(f"round {len(rounds)} of the link benchmark")
-        rounds.append([_time_collective(call, device, group) for call in calls])
-    return [statistics.median(times) for times in zip(*rounds[_WARMUP_ROUNDS:], strict=True)]
+        rounds.append([time_call(call, group) for call in calls])
+    return [trimmed_mean(times) for times in zip(*rounds[_WARMUP_ROUNDS:], strict=True)]
 
 
-def _time_collective(call: Callable[[], object], device: str, group: dist.ProcessGroup) -> Seconds:
+def _time_between_kernels(
+    call: Callable[[], object],
+    group: dist.ProcessGroup,
+    kernel: ReferenceKernel,
+    rng: np.random.Generator,
+) -> Seconds:
+    """Return the time that a Gloo call adds to a series of kernels [s].
+
+    Gloo's threads compete with the kernels for cores, and often wait a scheduler tick for one. A
+    small collective then takes several times as long as after a barrier on idle cores.
+    """
+    dist.barrier(group)
+    start, kernel_time = time.perf_counter(), 0.0
+    for _ in range(_GLOO_CALLS_PER_SAMPLE):
+        # Equal on all ranks, but varied, so that the calls do not keep step with the ticks.
+        duration, kernel_start = rng.uniform(*_KERNEL_TIME_RANGE), time.thread_time()
+        while (elapsed := time.thread_time() - kernel_start) < duration:
+            kernel()
+        kernel_time += elapsed
+        call()
+    return (time.perf_counter() - start - kernel_time) / _GLOO_CALLS_PER_SAMPLE
+
+
+def _time_collective(call: Callable[[], object], group: dist.ProcessGroup, device: str) -> Seconds:
     """Return the time of a call that all ranks start together [s].
 
     Hosts leave a barrier at different times, and Python takes longer to launch a small collective

@@ -21,14 +21,17 @@ from typing import NamedTuple
 import torch
 
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.core_speed import CoreSpeed
 from rehearsal.topologies.units import Ratio, Seconds
 
 BenchmarkFn = Callable[[], object]
+_TimeOnce = Callable[[BenchmarkFn, list[object]], tuple[Seconds, Seconds]]
 _MAX_QUEUED_CALLS = 50  # the driver queues about a thousand launches
 _TARGET_BATCH_TIME: Seconds = 5e-3  # for back-to-back calls
 _MAX_LAUNCH_TIME: Seconds = 200e-6  # per call; the GPU sleeps until all are queued
 _MIN_TIME: Seconds = 1e-8  # for a call that launches no kernel
 _MIN_REPETITIONS = 3
+_SPEED_SAMPLE_INTERVAL: Seconds = 20e-3
 
 
 class CallTiming(NamedTuple):
@@ -51,22 +54,26 @@ class BenchmarkTimer(NamedTuple):
     Fields:
         repetitions: The number of samples per function, if time allows.
         time_limit: Per function. At least three repetitions run regardless [s].
+        core_speed: If given, CPU times are converted to its initial speed.
     """
 
     device: str = "cpu"
     repetitions: int = 11
     time_limit: Seconds = 0.03
+    core_speed: CoreSpeed | None = None
 
     def measure(self, fns: Sequence[BenchmarkFn]) -> list[CallTiming]:
         """Warm up the functions, then return the timing of each."""
         for fn in fns:
             fn()
         is_gpu = get_device(self.device).is_asynchronous
-        time_once = (
+        time_once: _TimeOnce = (
             partial(_time_on_gpu, self.device)
             if is_gpu
             else partial(_time_on_cpu, _clock_overhead())
         )
+        if self.core_speed:
+            time_once = _correct_for_drift(time_once, self.core_speed)
         rounds: list[list[tuple[Seconds, Seconds]]] = []
         start, total_limit = time.monotonic(), self.time_limit * len(fns)
         while len(rounds) < self.repetitions:
@@ -76,6 +83,20 @@ class BenchmarkTimer(NamedTuple):
             outputs: list[object] = []
             rounds.append([time_once(fn, outputs) for fn in fns])
         return [_summarize_samples(samples) for samples in zip(*rounds, strict=True)]
+
+
+def _correct_for_drift(time_once: _TimeOnce, core_speed: CoreSpeed) -> _TimeOnce:
+    """Return a timing function that divides by the core's slowdown of the moment."""
+    slowdown, next_sample = 1.0, 0.0
+
+    def time_corrected(fn: BenchmarkFn, outputs: list[object]) -> tuple[Seconds, Seconds]:
+        nonlocal slowdown, next_sample
+        if time.monotonic() >= next_sample:
+            slowdown, next_sample = core_speed.sample(), time.monotonic() + _SPEED_SAMPLE_INTERVAL
+        device_time, host_time = time_once(fn, outputs)
+        return device_time / slowdown, host_time / slowdown
+
+    return time_corrected
 
 
 def _summarize_samples(samples: Sequence[tuple[Seconds, Seconds]]) -> CallTiming:
