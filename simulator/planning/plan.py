@@ -296,6 +296,9 @@ class Plan(PlanFile):
             tables["parallelism"].pop("recompute", None)
         network = self.cluster.network
         has_default_nics = network and "adapters_per_node" not in network.model_fields_set
-        if self.training.library and has_default_nics:
+        has_default_link = network and "link" not in network.model_fields_set
+        if has_default_link:
+            tables["cluster"].get("network", {}).pop("link", None)
+        if (self.training.library or has_default_link) and has_default_nics:
             tables["cluster"].get("network", {}).pop("adapters_per_node", None)
         return self.written(tables)
