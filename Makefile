@@ -16,7 +16,7 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
-.PHONY: demo study notebooks test test-slow test-export check lint types clean
+.PHONY: demo study notebooks test test-slow test-export browser check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -37,9 +37,19 @@ notebooks: $(VENV)/dev.stamp
 test: $(VENV)/dev.stamp
 	$(PYTEST) -m 'not slow' tests $(PYTEST_ARGS)
 
-# Real torch.distributed runs, emulated networks, installs and the notebooks.
-test-slow: $(VENV)/dev.stamp
+# Real torch.distributed runs, emulated networks, installs, the notebooks and JupyterLab.
+test-slow: $(VENV)/dev.stamp browser
 	$(PYTEST) -m slow --nbmake --nbmake-timeout=180 tests notebooks $(PYTEST_ARGS)
+
+# Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
+browser: $(VENV)/dev.stamp
+	@command -v chromium || command -v chromium-browser || command -v google-chrome || \
+	if [ "$$(id -u)" = 0 ] && grep -qsx ID=debian /etc/os-release; then \
+	  apt-get update -qq && DEBIAN_FRONTEND=noninteractive \
+	    apt-get install -qq --no-install-recommends chromium fonts-liberation >/dev/null; \
+	else \
+	  $(BIN)/playwright install --only-shell chromium; \
+	fi
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
 # MEGATRON_LM=DIRECTORY adds the argument parser of a Megatron-LM checkout.

@@ -27,6 +27,7 @@ HEAVY_DEPENDENCIES = {
     "networkx": "topologies",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py",
     "pandas": "",
+    "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",
     "click": "simulator/cli calibration",
     "pydantic": "topologies simulator/planning simulator/cli/plan_json_schema.py"
@@ -259,6 +260,7 @@ def test_import_scanner_distinguishes_load_time_imports(source, expected, expect
 # `freeze_plan` skips the automatic defaults, so each caller must already have made those choices.
 FREEZE_PLAN_CALLERS = {
     "simulator.prediction.resolve",
+    "simulator.prediction.variant_ranking",
     "simulator.prediction.memory.device_peaks",
     "simulator.analyses.scaling.scaling_summary",
     *(
