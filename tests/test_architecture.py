@@ -262,6 +262,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.resolve",
     "simulator.prediction.variant_ranking",
     "simulator.prediction.memory.device_peaks",
+    "simulator.prediction.oom_remedies",
     "simulator.analyses.scaling.scaling_summary",
     *(
         f"simulator.analyses.search.{name}"

@@ -151,6 +151,8 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         ExecutedKey(),
     ),
     "model.mtp_layers": ExecutedKey((0,)),
+    "model.task": ExecutedKey(("language-modeling",)),
+    "model.num_labels": RejectedKey("a classification head"),
     "model.decoder_length": RejectedKey("an encoder-decoder model"),
     "model.capacity_factor": ExecutedKey((1,)),
     **_assign_handling("model", "adapter_rank adapter_matrices", ExecutedKey()),

@@ -603,3 +603,36 @@ def adapter_precision(rng, plan):
     if "model.adapter_rank" not in plan:
         return {}
     return {"model.adapter_precision": rng.choice(["autocast", "fp32", "base"])}
+
+
+@feature(0.08)
+def unsloth(rng, plan):
+    if rng.random() < 0.5:
+        return {"model.kernels": "unsloth"}
+    return plan.get("model.family") == "llama" and {"training.library": "unsloth"}
+
+
+@feature(0.1)
+def moments_and_average(rng, plan):
+    return _random_keys(rng, "training", 0.6, optimizer=["adam-bf16"], ema=[True])
+
+
+@feature(0.08)
+def classifier(rng, plan):
+    task = rng.choice(["sequence-classification", "token-classification"])
+    return {"model.task": task, "model.num_labels": rng.choice([1, 5])}
+
+
+@feature(0.5)
+def compiled_capture(rng, plan):
+    return str(CAPTURES) in plan.get("model.file", "") and {"model.kernels": "compiled"}
+
+
+@feature(0.15)
+def linear_attention(rng, plan):
+    """Replace a dense Llama with a Qwen3.5 whose first block has linear attention."""
+    is_small_llama = plan.get("model.family") == "llama" and plan["model.hidden"] <= 1536
+    if not is_small_llama or "model.experts" in plan:
+        return {}
+    file = str(Path(__file__).with_name("qwen3_5.json"))
+    return {"model.family": None, "model.file": file, "model.layers": 2}

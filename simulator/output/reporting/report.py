@@ -20,10 +20,10 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
     pluralize,
 )
+from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
-    format_oom_hint,
     format_summary,
 )
 from rehearsal.simulator.planning.node_devices import has_mixed_devices

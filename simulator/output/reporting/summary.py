@@ -22,6 +22,7 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
@@ -30,7 +31,6 @@ from rehearsal.simulator.planning.model_builder import materializes_attention_sc
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
-from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import (
@@ -40,7 +40,6 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
-from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import peak_interval
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
@@ -61,11 +60,11 @@ _LABEL_WIDTH = 13  # columns
 
 def format_summary(result: Prediction) -> str:
     """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
-    is_oom = result.status == "out_of_memory"
+    advice = list_oom_advice(get_memory_plan(result)) if result.fits != "yes" else []
     labelled_lines = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
-        *([("", format_oom_hint(get_memory_plan(result)))] if is_oom else []),
+        *(("", line) for line in advice),
         ("step time", format_step_time_interval(result)),
         ("throughput", _format_throughput(result)),
         *_iter_utilization_rows(result),
@@ -184,19 +183,6 @@ def format_memory_fit(result: Prediction) -> str:
         low, high = map(format_memory, peak_interval(result.memory))
         text += f" (90% interval: {low} … {high})"
     return text
-
-
-def format_oom_hint(plan: ResolvedPlan) -> str:
-    """Describe the cheapest change that avoids OOM."""
-    fix = suggest_memory_fix(plan)
-    if fix is None:
-        return (
-            "no sharding, checkpointing or parallelism setting tried avoids OOM:"
-            f" use more {cluster_noun(plan.cluster)}s or a smaller model"
-        )
-    overrides, peak = fix
-    settings_text = ", ".join(f"{key} = {toml_value(value)}" for key, value in overrides.items())
-    return f"it would fit with {settings_text} (peak {format_memory(peak)})"
 
 
 def format_interval_label(*, is_measured: bool) -> str:
