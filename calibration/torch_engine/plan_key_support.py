@@ -80,7 +80,8 @@ def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
     has_plain_lm_head = model.attention == "causal" and not has_lora
     is_head_unsharded = parallelism.tensor * parallelism.num_stages == 1
     is_synchronous = plan.synchronization.scheme == "all-reduce"
-    is_supported = has_plain_lm_head and is_head_unsharded and is_synchronous
+    is_supervised = plan.training.objective == "supervised"
+    is_supported = has_plain_lm_head and is_head_unsharded and is_synchronous and is_supervised
     return requested if not requested or (is_supported and plan.training.precision != "fp16") else 1
 
 
@@ -217,6 +218,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         master_weights autocast history foreach set_to_none post_validation""",
         ExecutedKey(),
     ),
+    **_assign_handling("training", "objective reference_model", ExecutedKey()),
     "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "muon", "sgd")),
     "training.quantized": RejectedKey("FP8 or FP4 training"),
     "training.loss_parallel": OverriddenKey(_override_if_set(value=True), "logits stay sharded"),

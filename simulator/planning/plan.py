@@ -268,6 +268,7 @@ class Plan(PlanFile):
         cluster, network = self.cluster, self.cluster.network
         tables = {
             "model": vars(self.model),
+            "training": vars(self.training),
             "synchronization": vars(self.synchronization),
             "cluster": {**vars(cluster), "network": network and vars(network)},
         }

@@ -598,6 +598,14 @@ def grouped_gemm(rng, plan):
     return {"training.grouped_gemm": rng.choice(["transformer-engine", "torch", "triton", "loop"])}
 
 
+@feature(0.12)
+def objective(rng, plan):
+    if plan.get("model.family") not in {"gpt", "llama"}:
+        return {}
+    keys = {"training.objective": rng.choice(["dpo", "dpo", "distillation"])}
+    return keys | _random_keys(rng, "training", reference_model=["precomputed", "copy"])
+
+
 @feature(0.6)
 def adapter_precision(rng, plan):
     if "model.adapter_rank" not in plan:

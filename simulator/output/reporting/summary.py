@@ -23,6 +23,10 @@ from rehearsal.simulator.output.reporting.labels import (
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
+from rehearsal.simulator.output.reporting.objective_notes import (
+    describe_objective,
+    iter_objective_assumptions,
+)
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
@@ -89,7 +93,11 @@ def collect_warnings(result: Prediction) -> list[str]:
 
 def collect_assumptions(plan: ResolvedPlan) -> list[str]:
     """Describe the default values that the prediction assumed for unset plan keys."""
-    return [*describe_automatic_defaults(plan.source), *describe_software_defaults(plan)]
+    return [
+        *describe_automatic_defaults(plan.source),
+        *describe_software_defaults(plan),
+        *iter_objective_assumptions(plan),
+    ]
 
 
 def format_heading(result: Prediction) -> str:
@@ -119,6 +127,7 @@ def format_heading(result: Prediction) -> str:
             plan.title or result.job.model.name,
             f"  {result.job.model.name} on {devices_text}: {nodes_text}",
             f"  {format_parameter_count(result.job.model)}",
+            *(f"  {line}" for line in describe_objective(result.job.resolved)),
             "  " + ", ".join(details),
             *([f"  layers per stage: {stage_sizes_text}"] if parallelism.pipeline > 1 else []),
             *(f"  {format_layer_rule(rule)}" for rule in parallelism.layers),
@@ -275,6 +284,8 @@ def format_accuracy(result: Prediction) -> str:
             "the interval spans each explanation of the measured runs,"
             " and narrows as far as they resemble this job"
         )
+    if result.interval_kind == "post-training":
+        return "no DPO or distillation run has been scored; the interval spans supervised errors"
     scores = load_first_scores()
     if job_kind := scores.find(result.interval_kind):
         correction = job_kind.removed_overestimate

@@ -24,6 +24,7 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
 from rehearsal.simulator.planning.rules.layer_overrides import check_layer_overrides
 from rehearsal.simulator.planning.rules.model import check_model, check_sample_lengths
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order, check_topology_file
+from rehearsal.simulator.planning.rules.objective import check_objective
 from rehearsal.simulator.planning.rules.parallel_sizes import (
     check_group_sizes,
     check_recompute,
@@ -151,6 +152,9 @@ def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
         yield from model_issues
         if not model_issues:
             model = build_model(sections.model)
+            yield from check_objective(
+                sections.training, sections.model, model, sections.parallelism
+            )
     if model and sections.synchronization:
         yield from check_fragments(sections.synchronization, model)
     if sections.cluster:

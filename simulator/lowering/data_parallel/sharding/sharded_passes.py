@@ -42,6 +42,9 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     UnitSpan,
     get_unit_spans,
 )
+from rehearsal.simulator.lowering.data_parallel.sharding.reference_segments import (
+    with_reference_segments,
+)
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
@@ -227,6 +230,7 @@ class ShardedPassEmitter:
         rank_stages = get_rank_stages(step.stages, rank)
         spans = get_unit_spans(step.plan, sharding, rank_stages)
         segments = build_sharded_segments(sharding, step.schedule[rank], spans)
+        segments = with_reference_segments(step.plan, sharding, segments, rank_stages)
         return cls(step, rank, sharding, segments, PrefetchOrder(sharding, segments))
 
     def skip_compute_only(self, start: int) -> int:
@@ -380,6 +384,8 @@ class ShardedPassEmitter:
     ) -> KernelSequence:
         """Build the kernels of one FSDP unit's layers, including the all-gather copy-out."""
         kind, unit = segment.action.kind, span.unit
+        if span.is_reference and lowered.reference:
+            lowered = lowered.reference.lowered
         layer_items = _span_items(lowered, span, kind)
         prologue = _span_prologue(lowered, span, kind)
         if self.step.plan.stage_times is not None:

@@ -1,0 +1,98 @@
+"""DPO and distillation train as one process does, and send the predicted messages."""
+
+import json
+from functools import partial
+from math import log
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
+from test_loss_check import check, use_ranks  # noqa: E402, F401 - a fixture
+
+from rehearsal import simulate  # noqa: E402
+from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
+from rehearsal.calibration.torch_engine.objective_training import ObjectiveLossFn  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
+from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+
+DPO, DISTILLATION = {"training__objective": "dpo"}, {"training__objective": "distillation"}
+LORA, FSDP = {"model__adapter_rank": 4}, {"parallelism__zero": 3}
+PP, TP = {"parallelism__pipeline": 2}, {"parallelism__tensor": 2}
+TEACHER = {
+    "model_type": "llama",
+    "num_hidden_layers": 3,
+    "hidden_size": 48,
+    "num_attention_heads": 4,
+    "intermediate_size": 64,
+    "vocab_size": 64,
+}
+CASES = {
+    "DPO, FSDP": (LLAMA, DPO | FSDP),
+    "DPO, FSDP, LoRA, tied": (GPT, DPO | FSDP | LORA),
+    "DPO, PP, LoRA": (LLAMA, DPO | PP | LORA),
+    "DPO, SP": (LLAMA, DPO | TP | {"parallelism__sequence": True}),
+    "DPO, CP": (LLAMA, DPO | {"parallelism__context": 2}),
+    "DPO, EP": (MOE, DPO | {"parallelism__expert": 2}),
+    "DPO, ZeRO-2, precomputed": (
+        LLAMA,
+        DPO | {"parallelism__zero": 2, "training__reference_model": "precomputed"},
+    ),
+    "teacher, FSDP": (LLAMA, DISTILLATION | FSDP),
+    "teacher, PP": (LLAMA, DISTILLATION | PP),
+    "teacher, TP": (LLAMA, DISTILLATION | TP),
+}
+
+
+def build_plan(case, folder):
+    plan_toml, overrides = CASES[case]
+    if case.startswith("teacher"):
+        (folder / "teacher.json").write_text(json.dumps(TEACHER))
+        overrides = overrides | {"training__reference_model": str(folder / "teacher.json")}
+    if "CP" not in case:  # the recorder has no FLOP formula for the CPU's fused attention
+        overrides = overrides | {"model__attention": "materialized"}
+    return apply_backend_overrides(make_plan(plan_toml, **overrides))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_ranks_match_the_predicted_messages_and_a_single_process(case, worlds, use_ranks, tmp_path):  # noqa: F811
+    plan = build_plan(case, tmp_path)
+    # DDP rebuilds its buckets in the second step, so the third one is recorded.
+    task, result = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0), simulate(plan)
+    reports = worlds.run(partial(train, task), plan.world_size)
+    assert result.ledger == build_comm_table(reports)
+    if "LoRA" not in case and "CP" not in case:
+        assert sum(report.flop for report in reports) == pytest.approx(hardware_flop(result.job))
+    use_ranks()
+    losses = check(plan)
+    assert losses.is_equal, losses
+    assert losses.parallel[-1] < losses.parallel[0]
+    if case.startswith("DPO") and "precomputed" not in case:  # the policy starts as the reference
+        assert losses.parallel[0] == pytest.approx(log(2), abs=1e-5)
+
+
+@pytest.mark.slow
+def test_a_dry_run_passes_the_teachers_activations_between_stages(tmp_path):
+    run = dry_run("teacher", build_plan("teacher, PP", tmp_path))
+    assert run.is_comm_as_predicted
+    assert all(abs(states.error) < 0.01 for states in run.model_state_memory)
+
+
+def test_the_losses_equal_their_definitions():
+    generator = torch.Generator().manual_seed(0)
+    policy, frozen = torch.randn(2, 4, 5, 7, generator=generator)
+    targets = torch.randint(7, (4, 5), generator=generator)
+    log_p, log_q = policy.log_softmax(-1), frozen.log_softmax(-1)
+    ratios = (log_p - log_q).gather(-1, targets[..., None]).mean((1, 2))
+    dpo = -torch.sigmoid(ratios[0::2] - ratios[1::2]).log().mean()
+    assert ObjectiveLossFn("dpo")((policy, frozen), targets) == pytest.approx(dpo.item())
+    divergence = (log_q.exp() * (log_q - log_p)).sum(-1).mean()
+    expected = (divergence - log_p.gather(-1, targets[..., None]).mean()) / 2
+    loss = ObjectiveLossFn("distillation")((policy, frozen), targets)
+    assert loss == pytest.approx(expected.item())
