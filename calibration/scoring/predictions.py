@@ -6,15 +6,21 @@ the timeline and the report.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
-from rehearsal.calibration.score_files.records import COMPONENT_QUANTITIES, QUANTITIES
+from rehearsal.calibration.score_files.records import (
+    COMPONENT_QUANTITIES,
+    PHASE_QUANTITIES,
+    QUANTITIES,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
+from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
@@ -47,6 +53,7 @@ class TrainingPrediction:
         fits: Whether the predicted peak is within the device's capacity.
         verdict: Whether it fits, given the peak's 90 % interval.
         interval: The step time's prediction interval, if requested.
+        phases: The times of an RL step's phases, by quantity; empty for other steps.
     """
 
     step_time_s: Seconds
@@ -63,11 +70,16 @@ class TrainingPrediction:
     fits: bool
     verdict: FitVerdict
     interval: Interval | None
+    phases: Mapping[str, Seconds] = field(default_factory=dict)
 
     @property
     def quantities(self) -> tuple[str, ...]:
         """The names of the predicted quantities that a score file can compare with."""
-        others = {"collective_time_s", *COMPONENT_QUANTITIES}
+        others = {
+            "collective_time_s",
+            *COMPONENT_QUANTITIES,
+            *(() if self.phases else PHASE_QUANTITIES),
+        }
         return tuple(name for name in QUANTITIES if name not in others)
 
     def quantity(self, name: str, step_time: Seconds | None = None) -> float:
@@ -87,6 +99,7 @@ class TrainingPrediction:
             "memory_allocated_bytes": self.memory_allocated_bytes,
             "memory_reserved_bytes": self.memory_reserved_bytes,
             "staleness_mean": self.staleness_mean,
+            **self.phases,
         }
         return values[name]
 
@@ -149,6 +162,8 @@ def predict_training(
     result: Prediction | None = None
     if values and not plan.is_run:
         plan = plan.with_profile(build_plan_profile(plan, values))
+    if plan.source.rollout:
+        return _predict_rl_step(plan, engine, has_interval=has_interval)
     if engine == "analytical" and not plan.is_run:
         job = partition_plan(plan)
         step_time = analytical_step_time(job)
@@ -179,6 +194,33 @@ def predict_training(
         fits=memory.total <= job.cluster.device.memory,
         verdict=fit_verdict(memory, job.cluster.device.memory),
         interval=interval,
+    )
+
+
+def _predict_rl_step(
+    plan: ResolvedPlan, engine: Engine, *, has_interval: bool
+) -> TrainingPrediction:
+    result = _simulate(plan, engine)
+    record, memory = result.rollout, result.memory
+    assert record is not None
+    phases, num_samples = record.phases, record.section.num_samples
+    phase_times = (*phases, phases.weight_sync_s + phases.generation_s)
+    return TrainingPrediction(
+        step_time_s=result.step_time_s,
+        ideal_time_s=result.hfu * result.step_time_s,
+        model_flop=num_samples * record.sample_flop,
+        samples_per_step=num_samples,
+        tokens_per_step=round(num_samples * record.sample_length),
+        world_size=result.world_size,
+        mfu=result.mfu,
+        memory_peak_bytes=memory.total,
+        memory_allocated_bytes=memory.allocated,
+        memory_reserved_bytes=memory.reserved,
+        staleness_mean=record.staleness.mean,
+        fits=result.status == "completed",
+        verdict=result.fits,
+        interval=rollout_interval() if has_interval else None,
+        phases=dict(zip(PHASE_QUANTITIES, phase_times, strict=True)),
     )
 
 

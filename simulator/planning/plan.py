@@ -33,6 +33,7 @@ from rehearsal.simulator.planning.model_customization import build_customized_mo
 from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.rollout_layout import trainer_cluster, with_rollout_length
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
@@ -42,6 +43,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     ImportedSection,
     ModelSection,
     ParallelismSection,
+    RolloutSection,
     RunSection,
     StageTimesSection,
     SynchronizationSection,
@@ -67,6 +69,7 @@ class Plan(PlanFile):
         parallelism: the parallel layout; the DP size is derived if unset.
         training: library, precision and optimizer.
         synchronization: how replicas synchronize gradients or parameters.
+        rollout: optional generation of responses, for GRPO and PPO.
         stage_times: optional profiled stage times that replace the estimates.
         device_step: an optional measured single-GPU step that calibrates compute time.
         cluster: the GPUs, nodes and network.
@@ -81,6 +84,7 @@ class Plan(PlanFile):
     parallelism: ParallelismSection = Field(default_factory=ParallelismSection)
     training: TrainingSection = Field(default_factory=TrainingSection)
     synchronization: SynchronizationSection = Field(default_factory=SynchronizationSection)
+    rollout: RolloutSection | None = None
     stage_times: StageTimesSection | None = None
     device_step: DeviceStepSection | None = None
     cluster: ClusterSection
@@ -94,6 +98,7 @@ class Plan(PlanFile):
         tables = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
         sections = with_adapter_precision(with_moe_dispatcher(with_library_defaults(tables)))
+        sections = with_rollout_length(sections)
         issues = validate_sections(sections)
         if issues:
             raise PlanError(annotate_library_defaults(issues, sections))
@@ -101,7 +106,8 @@ class Plan(PlanFile):
         for name, section in sections.items():
             object.__setattr__(self, name, section)
         # Each step needs the previous one: DP size, micro-batch size, gradient dtype.
-        parallelism = resolve_parallelism(self.parallelism, self.cluster, self.synchronization)
+        cluster = trainer_cluster(self.cluster, self.rollout)
+        parallelism = resolve_parallelism(self.parallelism, cluster, self.synchronization)
         object.__setattr__(self, "parallelism", parallelism)
         batch = resolve_micro_batch_size(self.batch, parallelism, parallelism.data)
         object.__setattr__(self, "batch", batch)
@@ -121,7 +127,7 @@ class Plan(PlanFile):
 
     @property
     def world_size(self) -> int:
-        """Number of GPUs in the job: TP x CP x DP x PP."""
+        """Number of GPUs that train: TP x CP x DP x PP."""
         dims = self.parallelism.parallel_dims
         return int(dims.ranks_per_stage) * self.parallelism.pipeline
 
@@ -270,6 +276,7 @@ class Plan(PlanFile):
             "model": vars(self.model),
             "training": vars(self.training),
             "synchronization": vars(self.synchronization),
+            "rollout": self.rollout and vars(self.rollout),
             "cluster": {**vars(cluster), "network": network and vars(network)},
         }
         return bool(cluster.stragglers or cluster.background) or has_files(tables)
@@ -282,6 +289,7 @@ class Plan(PlanFile):
             ("parallelism", "shard"),
             ("training", "gradient_precision"),
             ("batch", "micro"),
+            ("model", "sequence_length"),
             ("synchronization", "algorithm"),
             ("cluster", "fabric"),
             ("cluster", "network"),

@@ -1,6 +1,8 @@
-"""Dispatch a plan to the single-step prediction or the multi-worker simulation."""
+"""Dispatch a plan to the single-step prediction, or the multi-worker or RL simulation."""
 
 from __future__ import annotations
+
+from functools import partial
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -34,6 +36,11 @@ def predict(  # noqa: PLR0913 - a plan and five options
         from rehearsal.simulator.prediction.runs.run_prediction import simulate_run  # noqa: PLC0415 - NumPy
 
         return simulate_run(resolved, engine=engine, seed=seed)
-    return predict_step(
-        resolved, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
+    predict_one_step = partial(
+        predict_step, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
     )
+    if resolved.source.rollout is None:
+        return predict_one_step(resolved)
+    from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_rollout  # noqa: PLC0415 - only RL needs it
+
+    return predict_rollout(resolved, predict_one_step, seed)

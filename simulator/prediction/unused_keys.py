@@ -133,9 +133,19 @@ _REQUIREMENTS = (
         {"cluster.network": "link adapters_per_node bandwidth latency"},
     ),
     _Requirement(
-        lambda plan: plan.batch.mean_length is not None,
+        lambda plan: plan.batch.mean_length is not None or plan.source.rollout is not None,
         "batch.mean_length is not set, so all samples have the full length",
         {"batch": "padding"},
+    ),
+    _Requirement(
+        lambda plan: plan.source.rollout is None,
+        "[rollout] sets the lengths of the samples",
+        {"batch": "mean_length length_deviation"},
+    ),
+    _Requirement(
+        lambda plan: bool(plan.source.rollout and plan.source.rollout.max_staleness),
+        "rollout.max_staleness is 0",
+        {"rollout": "in_flight_updates"},
     ),
     _Requirement(
         lambda plan: plan.world_size > 1 or plan.synchronization.scheme != "all-reduce",
@@ -245,6 +255,8 @@ def _is_quick_to_predict(plan: ResolvedPlan) -> bool:
     if parallelism.overlaps_passes:  # they are simulated layer by layer
         passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * num_blocks
     in_flight = min(plan.num_microbatches, 4 * parallelism.pipeline)
+    if plan.source.rollout:
+        return False
     if num_blocks > _MAX_LAYERS or passes_per_microbatch * in_flight > _MAX_PASSES:
         return False
     if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):

@@ -21,6 +21,7 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
+from rehearsal.simulator.output.reporting.rollout import format_rollout
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
@@ -38,17 +39,20 @@ _MIN_VISIBLE_FRACTION: Ratio = 5e-5  # smaller components of the step get no lin
 
 def text_report(result: Prediction, *, num_contributions: int = 5) -> str:
     """Return the complete text report of a prediction."""
+    step = result.rollout.update if result.rollout else result
     report_sections = [
         format_heading(result),
         format_summary(result),
+        format_rollout(result.rollout) if result.rollout else "",
         _format_breakdown(result),
         _format_workers(result),
         _format_cost(result),
         _format_memory(result),
         _format_host_memory(result),
-        format_communication_table(result),
-        _format_network(result),
-        _format_contributions(result, num_contributions),
+        "  one policy update in detail" if result.rollout else "",
+        format_communication_table(step),
+        _format_network(step),
+        _format_contributions(step, num_contributions),
         f"  {result.engine} engine, plan hash {str(result.provenance['plan_sha256'])[:12]}",
     ]
     return "\n\n".join(block for block in report_sections if block) + "\n"
@@ -90,6 +94,8 @@ def _format_breakdown(result: Prediction) -> str:
 
 def _iter_straggler_lines(result: Prediction, device_name: str) -> Iterator[str]:
     """Yield a line on the time spent waiting for the slowest device, if any."""
+    if result.rollout:  # its compute time is partly the generators'
+        return
     straggler_fraction = 1 - 1 / result.job.cost_model.straggler_factor
     # The cost model folds this wait into the compute time, so it is recovered from the factor.
     wait_time = straggler_fraction * result.breakdown.compute_s

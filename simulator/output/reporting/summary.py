@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
@@ -65,6 +66,7 @@ _LABEL_WIDTH = 13  # columns
 def format_summary(result: Prediction) -> str:
     """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
     advice = list_oom_advice(get_memory_plan(result)) if result.fits != "yes" else []
+    is_oom = result.memory_peak_bytes > result.memory_device.memory  # in training
     labelled_lines = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
@@ -75,7 +77,7 @@ def format_summary(result: Prediction) -> str:
         ("bottleneck", format_bottleneck(result)),
         *(
             ("" if index else "assumed", text)
-            for index, text in enumerate(collect_assumptions(get_resolved_plan(result)))
+            for index, text in enumerate(collect_result_assumptions(result))
         ),
         ("accuracy", format_accuracy(result)),
         *(("narrow it", text) for text in [suggest_measurement(get_resolved_plan(result))] if text),
@@ -100,6 +102,12 @@ def collect_assumptions(plan: ResolvedPlan) -> list[str]:
     ]
 
 
+def collect_result_assumptions(result: Prediction) -> list[str]:
+    """Describe the defaults of a prediction, including those of its generators."""
+    rollout_defaults = rollout_text.describe_defaults(result.rollout) if result.rollout else ()
+    return [*rollout_defaults, *collect_assumptions(get_resolved_plan(result))]
+
+
 def format_heading(result: Prediction) -> str:
     """Format the title, then one line each on hardware, model size and layout."""
     plan = result.plan
@@ -118,7 +126,9 @@ def format_heading(result: Prediction) -> str:
     details = [
         format_layout(result),
         *([f"{parallelism.schedule} schedule"] if parallelism.pipeline > 1 else []),
-        f"{microbatches_text} of size {plan.batch.micro}",
+        rollout_text.format_micro_batches(result.rollout)
+        if result.rollout
+        else f"{microbatches_text} of size {plan.batch.micro}",
         f"{recompute} activation checkpointing",
         training.precision + ("" if training.fraction is None else f".{training.fraction}"),
     ]
@@ -131,6 +141,7 @@ def format_heading(result: Prediction) -> str:
             "  " + ", ".join(details),
             *([f"  layers per stage: {stage_sizes_text}"] if parallelism.pipeline > 1 else []),
             *(f"  {format_layer_rule(rule)}" for rule in parallelism.layers),
+            *(f"  {line}" for line in rollout_text.list_heading_lines(result.rollout)),
         ]
     )
 
@@ -185,6 +196,8 @@ def memory_verdict(result: Prediction) -> str:
 
 def format_memory_fit(result: Prediction) -> str:
     """State whether the job fits, with its peak memory and the capacity."""
+    if result.rollout and not result.rollout.generators.fits:
+        return rollout_text.format_generator_oom(result.rollout)
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
@@ -245,6 +258,8 @@ def _iter_utilization_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 
 def format_bottleneck(result: Prediction) -> str:
     """Name the largest component of the step time, and the next if it is at least 10 %."""
+    if result.rollout:
+        return rollout_text.format_bottleneck(result.rollout)
     step_fractions = {
         component: seconds / result.step_time_s
         for component, seconds in asdict(result.breakdown).items()
@@ -276,6 +291,8 @@ def _format_component(result: Prediction, key: str, detail: str) -> str:
 
 def format_accuracy(result: Prediction) -> str:
     """State the step time error on unseen jobs of this kind, or where the interval comes from."""
+    if result.rollout:
+        return rollout_text.format_accuracy()
     if result.interval_kind == "profile":
         qualifier = "" if result.is_interval_measured else ", measured on other model types"
         return f"the interval is the profile's own error range{qualifier}"

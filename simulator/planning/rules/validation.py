@@ -11,6 +11,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
 from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.rollout_layout import find_trainer_size, trainer_cluster
 from rehearsal.simulator.planning.rules.cluster import check_cluster, check_cluster_topology
 from rehearsal.simulator.planning.rules.compression import (
     check_compression,
@@ -48,6 +49,7 @@ from rehearsal.simulator.planning.rules.precision import (
     check_fixed_point,
     check_precision_support,
 )
+from rehearsal.simulator.planning.rules.rollout import check_rollout
 from rehearsal.simulator.planning.rules.sharding import (
     check_offload,
     check_parameter_precision,
@@ -69,6 +71,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     DeviceStepSection,
     ModelSection,
     ParallelismSection,
+    RolloutSection,
     RunSection,
     Section,
     StageTimesSection,
@@ -125,6 +128,7 @@ class ValidSections(NamedTuple):
     device_step: DeviceStepSection | None = None
     cluster: ClusterSection | None = None
     run: RunSection | None = None
+    rollout: RolloutSection | None = None
 
 
 def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
@@ -142,7 +146,7 @@ def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
     ):
         issues += [*check_cluster(cluster), *file_issues]
         valid_sections = valid_sections._replace(cluster=None)  # its size is unknown
-    return [*issues, *_check_sections(valid_sections)]
+    return [*issues, *check_rollout(valid_sections._asdict()), *_check_sections(valid_sections)]
 
 
 def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
@@ -170,6 +174,7 @@ def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
     if sections.training:
         yield from _check_training(sections.training, sections)
     yield from _check_schemes_and_measured_times(sections)
+    sections = _with_trainer_cluster(sections)
     if sections.parallelism:
         yield from _check_parallelism(sections.parallelism, sections)
         if model:
@@ -180,6 +185,15 @@ def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
             yield from check_context_parallelism(sections.parallelism, model, num_devices)
             yield from check_expert_parallelism(sections.parallelism, model, num_devices)
             yield from _check_sample_lengths_and_layer_rules(sections.parallelism, model, sections)
+
+
+def _with_trainer_cluster(sections: ValidSections) -> ValidSections:
+    """Leave only the GPUs that `[parallelism]` describes, or none if their number is unknown."""
+    cluster, rollout = sections.cluster, sections.rollout
+    if cluster is None or rollout is None:
+        return sections
+    is_valid = find_trainer_size(cluster, rollout) is not None
+    return sections._replace(cluster=trainer_cluster(cluster, rollout) if is_valid else None)
 
 
 def _check_training(training: TrainingSection, sections: ValidSections) -> Iterator[PlanIssue]:

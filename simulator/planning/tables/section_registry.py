@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
@@ -61,6 +62,7 @@ __all__ = [
     "NodeSection",
     "ParallelismSection",
     "PauseSection",
+    "RolloutSection",
     "RunSection",
     "Section",
     "SimilaritySearchSection",
@@ -182,6 +184,7 @@ SECTIONS: dict[str, type[Section]] = {
     "parallelism.layers": LayerSection,
     "training": TrainingSection,
     "synchronization": SynchronizationSection,
+    "rollout": RolloutSection,
     "stage_times": StageTimesSection,
     "device_step": DeviceStepSection,
     "cluster": ClusterSection,

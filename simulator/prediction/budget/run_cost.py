@@ -35,6 +35,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
     server_power,
     server_price,
 )
+from rehearsal.simulator.prediction.rollout.lengths import count_rl_steps
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.units import (
     Bytes,
@@ -185,10 +186,12 @@ def sample_run_duration(plan: ResolvedPlan, step_time: Seconds, seed: int) -> Se
 
 
 def count_run_steps(plan: ResolvedPlan) -> int:
-    """Return the number of optimizer steps in a plan's run."""
+    """Return the number of optimizer steps in a plan's run, or of RL steps with `[rollout]`."""
     run_section = _run_section(plan)
     if run_section.steps is not None:
         return ceil(run_section.steps)
+    if plan.source.rollout:
+        return count_rl_steps(plan.source.rollout, run_section)
     if run_section.tokens is not None:
         full_sequences = run_section.tokens / plan.built_model.tokens_per_sample
         sequences = full_sequences / non_padding_work_fractions(plan).token_fraction

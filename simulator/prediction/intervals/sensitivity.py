@@ -74,6 +74,7 @@ def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
         "gpus": plan.world_size > 1,
         "nodes": plan.cluster.nodes > 1,
         "experts": num_experts(plan.built_model) > 0,
+        "rollout": plan.source.rollout is not None,
     }
     unused = LINK_PARAMETERS - link_parameters(plan.built_cluster)
     if not plan.training.offloads:

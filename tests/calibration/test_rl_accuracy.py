@@ -1,0 +1,57 @@
+"""Regression bounds on published RL runs. The parameters were fitted on them, so this is no test
+of accuracy; `calibration.fitting.rl_software` scores each source without itself.
+"""
+
+from statistics import median
+
+import pytest
+
+from rehearsal.calibration.fitting.rl_software import STEP, find_speedup_errors, read_rl_runs
+from rehearsal.calibration.scoring.predictions import predict_training
+from rehearsal.simulator.prediction.intervals import rollout
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def scored():
+    return [(run, predict_training(run.plan)) for run in read_rl_runs()]
+
+
+@pytest.mark.parametrize(
+    ("quantity", "bound"),
+    [
+        (STEP, rollout.MEDIAN_ERROR + 0.02),
+        ("generation_time_s", 0.1),
+        ("logprob_time_s", 0.2),
+        ("update_time_s", 0.2),
+        ("weight_sync_time_s", 0.2),
+    ],
+)
+def test_median_error_of_each_phase(scored, quantity, bound):
+    errors = [
+        abs(prediction.quantity(quantity) / run.measured[quantity] - 1)
+        for run, prediction in scored
+        if quantity in run.measured
+    ]
+    assert median(errors) < bound
+
+
+def test_speedup_of_one_step_of_staleness(scored):
+    runs, predictions = zip(*scored, strict=True)
+    errors = find_speedup_errors(runs, [prediction.step_time_s for prediction in predictions])
+    assert len(errors) == 7
+    assert median(map(abs, errors.values())) < 0.15
+
+
+def test_interval_covers_the_runs_that_the_report_counts(scored):
+    timed = [(run, prediction) for run, prediction in scored if STEP in run.measured]
+    assert len(timed) == rollout.NUM_RUNS
+    assert len({run.source for run, _ in timed}) == rollout.NUM_SOURCES
+    for run, prediction in timed:
+        assert prediction.interval.contains(run.measured[STEP] / prediction.step_time_s - 1)
+
+
+def test_only_one_run_is_wrongly_a_certain_oom(scored):
+    """Its token budget is not published."""
+    assert [run.id for run, prediction in scored if prediction.verdict == "no"] == ["70b-dtensor"]
