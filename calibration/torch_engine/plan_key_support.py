@@ -186,6 +186,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "parallelism.layers.recompute": ExecutedKey(("none", "selective", "full")),
     "parallelism.schedule": ExecutedKey(),
     "parallelism.order": RejectedKey("a non-default rank order"),
+    "parallelism.site_axis": DescriptiveKey(),  # where the nodes are, not what they run
     "parallelism.expert_neighbours": RejectedKey("hierarchical MoE dispatch"),
     "parallelism.expert_nodes": RejectedKey("node-limited routing"),
     "parallelism.recompute": OverriddenKey(_override_recompute, "whole layers are checkpointed"),

@@ -24,6 +24,7 @@ from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS
 from rehearsal.simulator.prediction.predict import predict
@@ -134,6 +135,12 @@ _REQUIREMENTS = (
     ),
     _Requirement(
         lambda plan: plan.batch.mean_length is not None or plan.source.rollout is not None,
+        lambda plan: count_sites(plan.cluster) > 1,
+        "there is one site",
+        {"cluster.sites": "bandwidth latency", "parallelism": "site_axis"},
+    ),
+    _Requirement(
+        lambda plan: plan.batch.mean_length is not None,
         "batch.mean_length is not set, so all samples have the full length",
         {"batch": "padding"},
     ),
@@ -158,11 +165,12 @@ _ALWAYS_USED = {
     "model": "name family file layers hidden heads feed_forward sequence_length"
     " vocabulary experts top_k widths image adapter_rank",
     "batch": "global micro",
-    "parallelism": "tensor pipeline context data expert virtual_stages",
+    "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
     "training": "library",
     "synchronization": "scheme",
     "cluster": "device nodes devices_per_node profile topology_file",
     "cluster.network": "link",
+    "cluster.sites": "count bandwidth latency",
     "expect": "step_time memory_peak mfu samples_per_s tokens_per_s",
     "imported": "transport guesses dropped",
 }

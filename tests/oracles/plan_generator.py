@@ -644,3 +644,45 @@ def linear_attention(rng, plan):
         return {}
     file = str(Path(__file__).with_name("qwen3_5.json"))
     return {"model.family": None, "model.file": file, "model.layers": 2}
+@feature(0.1)
+def more_attention_kernels(rng, plan):
+    kernel = rng.choice(["aiter", "triton", "efficient"])
+    return "model.heads" in plan and {"training.attention_kernel": kernel}
+
+
+@feature(0.08)
+def torchtitan_0_4(rng, plan):
+    return "training.library" not in plan and {"training.library": "torchtitan-0.4"}
+
+
+@feature(0.2)
+def elementwise_recompute(rng, plan):
+    keys = dict.fromkeys(("parallelism.recompute_modules", "parallelism.recompute_early"))
+    return "parallelism.recompute" in plan and keys | {"parallelism.recompute": "elementwise"}
+
+
+@feature(0.05)
+def run_prices(rng, plan):
+    """Cost a run with the user's own price for every GPU type of the plan."""
+    slow_nodes = plan.get("cluster.stragglers", ())
+    devices = {plan["cluster.device"], *(node.get("device") for node in slow_nodes)} - {None}
+    prices = {device: rng.choice([0.5, 2, 6.25]) for device in sorted(devices)}
+    return {"run.steps": rng.choice([100, 100_000]), "run.prices": prices}
+
+
+@feature(0.1, collectives=True)
+def sites(rng, plan):
+    keys = {
+        "cluster.sites.count": rng.choice(_divisors(plan["cluster.nodes"])[1:3] or [1]),
+        "cluster.sites.bandwidth": rng.choice(["1 Gbit/s", "10 Gbit/s", "400 Gbit/s"]),
+        "cluster.sites.latency": rng.choice(["0 s", "1 ms", "20 ms"]),
+    }
+    if plan.get("cluster.network.topology") == "torus":  # the shape is that of one site
+        keys["cluster.network.shape"] = [1, plan["cluster.nodes"] // keys["cluster.sites.count"]]
+    return keys
+
+
+@feature(0.7)
+def site_axis(rng, plan):
+    has_choice = "cluster.sites.count" in plan and "parallelism.pipeline" in plan
+    return has_choice and {"parallelism.site_axis": rng.choice(["data", "data", "pipeline"])}

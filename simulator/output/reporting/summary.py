@@ -29,6 +29,7 @@ from rehearsal.simulator.output.reporting.objective_notes import (
     iter_objective_assumptions,
 )
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+from rehearsal.simulator.output.reporting.sites import crosses_sites, iter_site_rows
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
@@ -75,6 +76,7 @@ def format_summary(result: Prediction) -> str:
         ("throughput", _format_throughput(result)),
         *_iter_utilization_rows(result),
         ("bottleneck", format_bottleneck(result)),
+        *iter_site_rows(result),
         *(
             ("" if index else "assumed", text)
             for index, text in enumerate(collect_result_assumptions(result))
@@ -282,7 +284,8 @@ def _format_component(result: Prediction, key: str, detail: str) -> str:
             float, {"compute slowdown from overlap": overlap_slowdown}
         )
         for stats in message_stats:
-            exposed_time_by_name[format_collective_name(stats)] += stats.exposed_s
+            name = format_collective_name(stats) + " across sites" * crosses_sites(result, stats)
+            exposed_time_by_name[name] += stats.exposed_s
         largest = max(exposed_time_by_name, key=exposed_time_by_name.__getitem__)
         if exposed_time_by_name[largest] > 0:
             detail += f"; largest: {largest}"

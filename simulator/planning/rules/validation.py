@@ -56,6 +56,7 @@ from rehearsal.simulator.planning.rules.sharding import (
     check_sharding,
     check_sharding_with_stage_times,
 )
+from rehearsal.simulator.planning.rules.sites import check_site_axis
 from rehearsal.simulator.planning.rules.synchronization import (
     check_batch_portions,
     check_easgd_centre,
@@ -272,6 +273,9 @@ def _check_parallelism(
                 sections.synchronization, sections.cluster, sections.stage_times, dp_size
             )
             yield from check_worker_groups(sections.synchronization, parallelism, dp_size)
+            yield from check_site_axis(
+                parallelism, sections.cluster, sections.synchronization, dp_size
+            )
 
 
 def _check_all_reduce_algorithm(

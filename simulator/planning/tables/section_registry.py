@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.tables.cluster import (
     NetworkSection,
     NodeSection,
     PauseSection,
+    SitesSection,
     StragglerSection,
 )
 from rehearsal.simulator.planning.tables.imported import ImportedSection
@@ -191,6 +192,7 @@ SECTIONS: dict[str, type[Section]] = {
     "cluster.node": NodeSection,
     "cluster.network": NetworkSection,
     "cluster.network.degraded": DegradedSection,
+    "cluster.sites": SitesSection,
     "cluster.background": BackgroundSection,
     "cluster.stragglers": StragglerSection,
     "cluster.pauses": PauseSection,

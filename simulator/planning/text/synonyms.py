@@ -102,6 +102,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     ),
     "synchronization.algorithm": ("nccl_algo", "allreduce_algorithm"),
     "cluster.device": ("gpu_type", "device_type", "accelerator"),
+    "parallelism.site_axis": ("axis", "crossing_axis"),
+    "cluster.sites.count": ("num_sites", "datacenters", "data_centres"),
     "cluster.nodes": ("n_nodes", "hosts", "machines"),
     "cluster.devices_per_node": ("num_gpus_per_node", "gpus_per_host"),
     "cluster.fabric": ("nvlink", "intra_node", "intranode", "intra_node_link"),
