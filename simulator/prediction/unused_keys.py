@@ -134,13 +134,12 @@ _REQUIREMENTS = (
         {"cluster.network": "link adapters_per_node bandwidth latency"},
     ),
     _Requirement(
-        lambda plan: plan.batch.mean_length is not None or plan.source.rollout is not None,
         lambda plan: count_sites(plan.cluster) > 1,
         "there is one site",
         {"cluster.sites": "bandwidth latency", "parallelism": "site_axis"},
     ),
     _Requirement(
-        lambda plan: plan.batch.mean_length is not None,
+        lambda plan: plan.batch.mean_length is not None or plan.source.rollout is not None,
         "batch.mean_length is not set, so all samples have the full length",
         {"batch": "padding"},
     ),

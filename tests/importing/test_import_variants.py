@@ -8,7 +8,10 @@ from rehearsal import export_plan
 from tests.importing.helpers import MEGATRON_COMMAND, has_warning, import_files, plan_values
 
 TRAINER = "--per_device_train_batch_size 4 --max_seq_length 128 --bf16 --model_name_or_path"
-LLAMA_FACTORY = "model_name_or_path: Qwen/Qwen2.5-7B\nstage: sft\ntemplate: qwen\nfinetuning_type: lora\nbf16: true\ncutoff_len: 1024\n"
+LLAMA_FACTORY = (
+    "model_name_or_path: Qwen/Qwen2.5-7B\nstage: sft\ntemplate: qwen\nfinetuning_type: lora\n"
+    "bf16: true\ncutoff_len: 1024\n"
+)
 BF16_MOMENTS = (
     f"{MEGATRON_COMMAND} --use-distributed-optimizer --use-precision-aware-optimizer"
     " --exp-avg-dtype bf16"

@@ -644,6 +644,8 @@ def linear_attention(rng, plan):
         return {}
     file = str(Path(__file__).with_name("qwen3_5.json"))
     return {"model.family": None, "model.file": file, "model.layers": 2}
+
+
 @feature(0.1)
 def more_attention_kernels(rng, plan):
     kernel = rng.choice(["aiter", "triton", "efficient"])

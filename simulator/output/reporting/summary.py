@@ -23,11 +23,11 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.objective_notes import (
     describe_objective,
     iter_objective_assumptions,
 )
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.sites import crosses_sites, iter_site_rows
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
@@ -66,8 +66,9 @@ _LABEL_WIDTH = 13  # columns
 
 def format_summary(result: Prediction) -> str:
     """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
-    advice = list_oom_advice(get_memory_plan(result)) if result.fits != "yes" else []
-    is_oom = result.memory_peak_bytes > result.memory_device.memory  # in training
+    generators_fit = not result.rollout or result.rollout.generators.fits
+    needs_advice = result.fits != "yes" and generators_fit  # the remedies concern training
+    advice = list_oom_advice(get_memory_plan(result)) if needs_advice else []
     labelled_lines = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
