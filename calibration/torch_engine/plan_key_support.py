@@ -258,6 +258,16 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     "synchronization.support": OverriddenKey(1.0, "updates are dense"),
     **_assign_handling("synchronization", "server_device bandwidth latency", DescriptiveKey()),
+    **_assign_handling(
+        "rollout",
+        """prompts samples_per_prompt prompt_length response_length max_response_length
+        length_spread lengths_file oversampling max_sequences gpus max_staleness
+        in_flight_updates""",
+        ExecutedKey(),
+    ),
+    "rollout.tensor": OverriddenKey(1, "each generator is one rank"),
+    "rollout.cuda_graph": OverriddenKey(False, "decoding is not captured"),
+    "rollout.memory_fraction": OverriddenKey(None, "the KV cache grows as needed"),
 }
 """The handling of each dotted key. `apply_backend_overrides` applies them in this order."""
 
@@ -285,7 +295,7 @@ def apply_backend_overrides(plan: Plan) -> Plan:
     if plan.training.framework != "torch":
         # Its default depends on the framework, but the run can follow the plan.
         changes["training.gradient_precision"] = plan.training.gradient_precision
-    for key, handling in KEY_HANDLING.items():
+    for key, handling in _iter_handlings(plan):
         if isinstance(handling, OverriddenKey):
             requested, value = _get_key_value(plan, key), handling.value
             used = value(plan, requested) if callable(value) else value
@@ -299,7 +309,7 @@ def list_backend_overrides(plan: Plan) -> tuple[KeyChange, ...]:
     overridden = apply_backend_overrides(plan)
     changes = (
         KeyChange(key, _get_key_value(plan, key), _get_key_value(overridden, key), handling.reason)
-        for key, handling in KEY_HANDLING.items()
+        for key, handling in _iter_handlings(plan)
         if isinstance(handling, OverriddenKey)
     )
     return tuple(change for change in changes if change.planned != change.used)
@@ -315,7 +325,7 @@ def format_key_changes(
 
 def unsupported_key_issues(plan: Plan) -> Iterator[PlanIssue]:
     """Yield an issue for each `RejectedKey` that is set and each unsupported value."""
-    for key, handling in KEY_HANDLING.items():
+    for key, handling in _iter_handlings(plan):
         if isinstance(handling, OverriddenKey | DescriptiveKey):
             continue
         if isinstance(handling, ExecutedKey) and not handling.allowed_values:
@@ -331,6 +341,13 @@ def unsupported_key_issues(plan: Plan) -> Iterator[PlanIssue]:
                 allowed = ", ".join(map(str, handling.allowed_values))
                 problem = f"{name} = {toml_value(value)} {UNSUPPORTED_MESSAGE}"
                 yield PlanIssue(full_key, problem, f"allowed: {allowed}")
+
+
+def _iter_handlings(plan: Plan) -> Iterator[tuple[str, KeyHandling]]:
+    """Yield the items of `KEY_HANDLING`, except those of a `[rollout]` that the plan lacks."""
+    for key, handling in KEY_HANDLING.items():
+        if plan.rollout is not None or not key.startswith("rollout."):
+            yield key, handling
 
 
 def _locate_key(plan: Plan, key: str) -> Iterator[tuple[str, Any, str]]:
