@@ -52,6 +52,7 @@ from rehearsal.calibration.torch_engine.timed.runner import (
     build_emulated_topology,
     default_link_shape,
 )
+from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.interop.exporting.one_rank import build_one_rank_job
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
@@ -232,13 +233,13 @@ def run_job(
     slow_plan = plan.replace(SLOW_CLUSTER) if has_slow_link else None
     fake, real, *slow = measure(plan, slow_plan, folder, options)
     truth = {
-        "compute": statistics.median(fake.depth.step_times_s) - fake.depth.collective_copies_s,
-        "compute of real ranks": statistics.median(real.thread_times),
+        "compute": trimmed_mean(fake.depth.step_times_s) - fake.depth.collective_copies_s,
+        "compute of real ranks": trimmed_mean(real.thread_times),
         "peak tensors": max(real.depth.passes_peak_bytes, real.depth.optimizer_peak_bytes),
-        f"{layout} step": statistics.median(real.depth.step_times_s),
+        f"{layout} step": trimmed_mean(real.depth.step_times_s),
     }
     if slow:
-        truth["step on the slow link"] = statistics.median(slow[0].depth.step_times_s)
+        truth["step on the slow link"] = trimmed_mean(slow[0].depth.step_times_s)
     calibration = rehearsal.calibrate([(plan, folder / "one-rank.json")])
     calibration.save(folder / "site.toml")
     calibrated = {"cluster.profile": str(folder / "site.toml")}
@@ -290,9 +291,9 @@ def main() -> None:
     parser.add_argument("folder", type=Path, nargs="?", default=Path("one-rank"))
     parser.add_argument("--profile", type=Path, help="from a recent `simulate calibrate`")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--steps", type=int, default=12)
+    parser.add_argument("--steps", type=int, default=20)
     parser.add_argument(
-        "--budget", type=float, default=380, help="start no job after these seconds"
+        "--budget", type=float, default=600, help="start no job after these seconds"
     )
     parser.add_argument("--jobs", type=int, nargs="+", help="run only the jobs of these numbers")
     parser.add_argument(

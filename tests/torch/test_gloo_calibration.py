@@ -1,5 +1,6 @@
 """A CPU profile reproduces each of Gloo's collectives, and its contention on any link."""
 
+import time
 import tomllib
 from pathlib import Path
 from random import Random
@@ -9,6 +10,7 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import Plan, simulate
+from rehearsal.calibration.machine.core_speed import CoreSpeed, ReferenceKernel
 from rehearsal.calibration.machine.host_overheads import estimate_contention
 from rehearsal.calibration.machine.link_benchmark import (
     CPU_MESSAGE_SIZES,
@@ -16,6 +18,8 @@ from rehearsal.calibration.machine.link_benchmark import (
     RankGroup,
 )
 from rehearsal.calibration.machine.link_fitting import assumed_cluster, fit_link_tables
+from rehearsal.calibration.machine.timer import BenchmarkTimer
+from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
@@ -79,8 +83,46 @@ def test_fsdp_pays_for_slow_gathers_and_scatters_although_python_takes_longer(tm
     # Without its own fit, an all-gather costs half an all-reduce, and a reduce-scatter a whole one.
     extra_cost = {"all-gather": 0.8 - 0.5, "reduce-scatter": 1.4 - 1}
     extra_time = sum(row.bytes * extra_cost.get(row.op, 0) / 1e9 for row in fsdp.ledger)
-    # The profile's `overlap_slowdown` of 4.07 exposes 80 % of it.
-    assert fsdp.step_time_s - plain_fsdp.step_time_s == pytest.approx(0.8 * extra_time, rel=0.2)
+    # Without CUDA streams, FSDP waits for each of them.
+    assert fsdp.step_time_s - plain_fsdp.step_time_s == pytest.approx(extra_time, rel=0.1)
+
+
+def test_fsdp_overlaps_nothing_on_a_cpu_even_if_the_link_is_slow():
+    def predict(bandwidth):
+        network = {"link": "ethernet-1", "bandwidth": bandwidth}
+        cluster = {"device": str(PROFILE), "nodes": 2, "devices_per_node": 1, "network": network}
+        sections = SMALL_GPT | {"cluster": cluster, "parallelism": {"zero": 3}}
+        return simulate(Plan.from_mapping(sections)).breakdown
+
+    for breakdown in map(predict, ("1 Gbit/s", "2 Gbit/s")):
+        assert breakdown.exposed_communication_s == pytest.approx(
+            breakdown.communication_s, rel=0.01
+        )
+
+
+def test_kernel_time_does_not_depend_on_the_speed_of_the_core_at_that_moment(monkeypatch):
+    clock, slowdown = 0.0, 1.0
+
+    def compute(duration):
+        nonlocal clock
+        clock += slowdown * duration
+
+    for name in ("thread_time", "monotonic"):
+        monkeypatch.setattr(time, name, lambda: clock)
+    monkeypatch.setattr(ReferenceKernel, "__call__", lambda _: compute(1e-4))
+    timer = BenchmarkTimer(core_speed=CoreSpeed())
+    (early,) = timer.measure([lambda: compute(0.03)])
+    slowdown = 1.5
+    (late,) = timer.measure([lambda: compute(0.03)])
+    assert late.device_time == pytest.approx(early.device_time)
+    assert 1 < timer.core_speed.mean_slowdown < slowdown
+
+
+def test_trimmed_mean_follows_the_share_of_each_mode_and_ignores_a_stall():
+    assert trimmed_mean([1] * 11 + [3] * 9) == pytest.approx(
+        trimmed_mean([1] * 9 + [3] * 11) - 0.25
+    )
+    assert trimmed_mean([1] * 19 + [100]) == 1
 
 
 def test_kernels_lose_less_time_to_a_slow_link_than_to_loopback():
