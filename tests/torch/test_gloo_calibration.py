@@ -83,8 +83,9 @@ def test_fsdp_pays_for_slow_gathers_and_scatters_although_python_takes_longer(tm
     # Without its own fit, an all-gather costs half an all-reduce, and a reduce-scatter a whole one.
     extra_cost = {"all-gather": 0.8 - 0.5, "reduce-scatter": 1.4 - 1}
     extra_time = sum(row.bytes * extra_cost.get(row.op, 0) / 1e9 for row in fsdp.ledger)
+    extra_time += sum(row.calls * 400e-6 / 2 for row in fsdp.ledger if row.op == "all-gather")
     # Without CUDA streams, FSDP waits for each of them.
-    assert fsdp.step_time_s - plain_fsdp.step_time_s == pytest.approx(extra_time, rel=0.1)
+    assert fsdp.step_time_s - plain_fsdp.step_time_s == pytest.approx(extra_time, rel=0.03)
 
 
 def test_fsdp_overlaps_nothing_on_a_cpu_even_if_the_link_is_slow():
@@ -92,12 +93,13 @@ def test_fsdp_overlaps_nothing_on_a_cpu_even_if_the_link_is_slow():
         network = {"link": "ethernet-1", "bandwidth": bandwidth}
         cluster = {"device": str(PROFILE), "nodes": 2, "devices_per_node": 1, "network": network}
         sections = SMALL_GPT | {"cluster": cluster, "parallelism": {"zero": 3}}
-        return simulate(Plan.from_mapping(sections)).breakdown
+        return simulate(Plan.from_mapping(sections))
 
-    for breakdown in map(predict, ("1 Gbit/s", "2 Gbit/s")):
-        assert breakdown.exposed_communication_s == pytest.approx(
-            breakdown.communication_s, rel=0.01
-        )
+    slow, fast = predict("1 Gbit/s"), predict("2 Gbit/s")
+    extra_time = sum(row.alone_s for row in slow.messages[0]) - sum(
+        row.alone_s for row in fast.messages[0]
+    )
+    assert slow.step_time_s - fast.step_time_s == pytest.approx(extra_time, rel=0.01)
 
 
 def test_kernel_time_does_not_depend_on_the_speed_of_the_core_at_that_moment(monkeypatch):
