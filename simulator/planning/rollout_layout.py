@@ -29,6 +29,15 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
     return (nodes, per_node - gpus // nodes) if gpus % nodes == 0 else None
 
 
+def list_generator_gpu_counts(cluster: ClusterSection) -> list[int]:
+    """Return the values of `rollout.gpus` above 0; nodes are shared only for a finer split."""
+    nodes, per_node, num_sites = cluster.nodes, cluster.devices_per_node, count_sites(cluster)
+    units = [per_node, nodes] if nodes < per_node else [per_node]
+    if num_sites > 1:
+        units = [cluster.num_devices // num_sites]
+    return sorted({count for unit in units for count in range(unit, cluster.num_devices, unit)})
+
+
 def trainer_cluster(cluster: ClusterSection, rollout: RolloutSection | None) -> ClusterSection:
     """Return the cluster without the GPUs that only generate, for sizing the parallel layout."""
     size = find_trainer_size(cluster, rollout) if rollout and rollout.gpus else None

@@ -17,7 +17,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
-from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.analyses.search.space import LayerLayout
 from rehearsal.simulator.analyses.search.stage_partitions import iter_stage_partitions
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -40,10 +40,13 @@ class CandidateQueue:
         pruned: Its "out of memory" entry counts the layouts above the limit.
     """
 
-    def __init__(self, space: SearchSpace, memory_limit: Bytes, pruned: Counter[str]) -> None:
+    def __init__(
+        self, estimator: LayoutEstimator, memory_limit: Bytes, pruned: Counter[str]
+    ) -> None:
+        space = estimator.space
         self._space, self._pruned = space, pruned
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
-        self.estimator = LayoutEstimator(space)
+        self.estimator = estimator
         # Entries are (priority, tie breaker, action, item). A complete layout has no action.
         self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
         self._tie_breaker = count()

@@ -76,6 +76,7 @@ def search(  # noqa: PLR0913 - public API
     """Find the best parallel layouts for a plan's model, batch and cluster.
 
     The model, global batch size, precision, optimizer and synchronization scheme do not change.
+    With `[rollout]`, the search also chooses `rollout.gpus` and `rollout.tensor`.
 
     Args:
         plan: as for `simulate`. A file or dict needs no valid layout.

@@ -53,10 +53,14 @@ class LayoutEstimate(NamedTuple):
 
 
 class LayoutEstimator:
-    """Estimates step time and peak memory of parallel layouts, caching what they share."""
+    """Estimates step time and peak memory of parallel layouts, caching what they share.
 
-    def __init__(self, space: SearchSpace) -> None:
-        self._space = space
+    Args:
+        similar: An estimator of the same job on another number of nodes, to share layer costs with.
+    """
+
+    def __init__(self, space: SearchSpace, similar: LayoutEstimator | None = None) -> None:
+        self.space = space
         self._cost_models: dict[tuple[object, ...], CostModel] = {}
         self._mesh_cost_models: dict[tuple[object, ...], CostModel] = {}
         self._layer_costs: dict[tuple[object, ...], LayerCosts] = {}
@@ -65,6 +69,9 @@ class LayoutEstimator:
         self._straggler_factors: dict[int, Ratio] = {}
         self._sends_shards: dict[int, bool] = {}
         self._send_times: dict[tuple[object, ...], Seconds] = {}
+        if similar:
+            self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
+            self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
 
     def __call__(self, layout: Layout) -> LayoutEstimate | None:
         """Estimate a layout's step time and memory; None if its stage split is invalid."""
@@ -88,7 +95,7 @@ class LayoutEstimator:
         canonical_layout = layout._replace(
             schedule="1f1b", chunks=1, zero=0, shard=None, stages=None, overlap_passes=None
         )
-        template_plan = self._space.get_template(canonical_layout)
+        template_plan = self.space.get_template(canonical_layout)
         cache_key = (LayerLayout.from_layout(layout), _calibration_profile_key(template_plan))
         if cache_key not in self._layer_costs:
             plan = self._freeze_layout(canonical_layout)
@@ -100,10 +107,10 @@ class LayoutEstimator:
     def lower_bounds(self, layout: Layout) -> LayoutEstimate:
         """Return lower bounds on step time and activation memory over all stage splits and ZeRO."""
         layer_costs = self.get_layer_costs(layout)
-        num_microbatches = self._space.count_microbatches(layout)
+        num_microbatches = self.space.count_timed_microbatches(layout)
         model_costs, pp_size = layer_costs.total, layout.pipeline
         pass_time = model_costs[CostColumn.FORWARD] + model_costs[CostColumn.BACKWARD]
-        if self._space.get_template(layout).parallelism.overlaps_passes:
+        if self.space.get_template(layout).parallelism.overlaps_passes:
             compute_time = model_costs[CostColumn.COMPUTE]
             pass_time -= PAIRED_OVERLAP_FRACTION * min(compute_time, pass_time - compute_time)
         exposed_time = pass_time
@@ -135,7 +142,7 @@ class LayoutEstimator:
         rank_load = RankMemory(
             memory, mean_costs[CostColumn.PARAMETERS], mean_costs[CostColumn.EXPERT_PARAMETERS]
         )
-        num_microbatches = self._space.count_microbatches(layout)
+        num_microbatches = self.space.count_timed_microbatches(layout)
         forward, backward = mean_costs[CostColumn.FORWARD], mean_costs[CostColumn.BACKWARD]
         backward = max(backward, mean_costs[CostColumn.HOST_TIME] - forward)
         return PipelineEstimate(time, 0.0, num_microbatches, forward, backward, (rank_load,))
@@ -147,8 +154,8 @@ class LayoutEstimator:
         if blocks_per_stage is None:
             return None
         stage_costs, boundary_bytes = layer_costs.stage_costs(blocks_per_stage)
-        template_plan = self._space.get_template(layout)
-        num_microbatches = self._space.count_microbatches(layout)
+        template_plan = self.space.get_template(layout)
+        num_microbatches = self.space.count_timed_microbatches(layout)
         if num_microbatches not in self._straggler_factors:
             plan = self._freeze_layout(layout)
             self._straggler_factors[num_microbatches] = plan_straggler_factor(
@@ -188,12 +195,12 @@ class LayoutEstimator:
         num_chunks = layout.num_stages // layout.pipeline
         # Between two sites, gradients that wrap around take the same link as activations.
         num_sends = 2 * num_chunks - 1 if sites.num_sites == 2 else num_chunks
-        stage_bytes = num_bytes * self._space.num_gpus / layout.pipeline
+        stage_bytes = num_bytes * self.space.num_gpus / layout.pipeline
         return num_sends * (sites.latency + stage_bytes / sites.bandwidth)
 
     def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return peak memory per GPU, with allocator and context overhead [B]."""
-        calibration_profile = self._get_cost_model(self._space.get_template(layout)).profile
+        calibration_profile = self._get_cost_model(self.space.get_template(layout)).profile
         tensor_bytes = self._get_sharding_estimate(layout).peak_tensor_bytes(layout, pipeline)
         return (
             1 + calibration_profile.allocator_share
@@ -231,7 +238,7 @@ class LayoutEstimator:
     def _get_mesh_cost_model(self, layout: Layout) -> CostModel:
         cache_key = _mesh_key(layout)
         if cache_key not in self._mesh_cost_models:
-            plan = self._space.build_unvalidated_plan(layout)
+            plan = self.space.build_unvalidated_plan(layout)
             dims = plan.parallelism.parallel_dims
             self._mesh_cost_models[cache_key] = replace(
                 self._get_cost_model(plan), dims=dims, sites=locate_sites(plan)
@@ -240,7 +247,7 @@ class LayoutEstimator:
 
     def _freeze_layout(self, layout: Layout) -> ResolvedPlan:
         """Return one worker's resolved plan with `layout` applied and no automatic choices."""
-        return freeze_plan(self._space.build_unvalidated_plan(layout))
+        return freeze_plan(self.space.build_unvalidated_plan(layout))
 
     def _get_cost_model(self, plan: Plan) -> CostModel:
         """Return a cost model for the plan's calibration profile; callers set its device mesh."""

@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.rollout.memory import find_trainer_memory
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
@@ -25,7 +26,8 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_MIN_PREDICTION_WORK: Count = 200
+MIN_PREDICTION_WORK: Count = 200
+_MIN_ROLLOUT_WORK: Count = 2_400  # for simulating the generators
 _CHECK_WORK: Count = 100
 _MAX_SIMULATED_WORK: Count = 10_000  # above this, a topology graph may take minutes
 _PASSES_PER_ZERO3_LAYER = 2
@@ -50,6 +52,7 @@ class LayoutEvaluator:
     def __init__(self, request: SearchRequest, predictions: PointEvaluator) -> None:
         self._request, self._predictions = request, predictions
         self._num_blocks = request.resolved.built_model.num_blocks
+        self._min_work = _MIN_ROLLOUT_WORK if request.plan.rollout else MIN_PREDICTION_WORK
         self.work_done: Count = 0
 
     def check(self, layout: Layout) -> LayoutCheck:
@@ -61,12 +64,15 @@ class LayoutEvaluator:
             if request.library and (issues := check_library_support(plan)):
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
             worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
-            worst_device = find_worst_device(worker_plan, stops_at_oom=True)
+            if plan.rollout:
+                memory = find_trainer_memory(worker_plan).peak.breakdown.total
+            else:
+                worst_device = find_worst_device(worker_plan, stops_at_oom=True)
+                memory = worst_device.utilization * request.capacity
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
             return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
-        memory = worst_device.utilization * request.capacity
         return LayoutCheck("out of memory" if memory > request.memory_limit else "", memory)
 
     def predict(self, layout: Layout) -> SweepPoint:
@@ -105,7 +111,7 @@ class LayoutEvaluator:
             )
         if layout.is_paired:
             passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * self._num_blocks
-        return max(expected_microbatches * passes_per_microbatch, _MIN_PREDICTION_WORK)
+        return max(expected_microbatches * passes_per_microbatch, self._min_work)
 
 
 def _single_worker_plan(plan: Plan) -> Plan:

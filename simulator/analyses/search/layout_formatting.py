@@ -10,6 +10,7 @@ from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPo
 from rehearsal.topologies.units import format_quantity
 
 SITE_AXIS_LABELS = {"data": "DP", "pipeline": "PP"}
+GENERATOR_LEGEND = "gen: GPUs that generate (all: colocated, no staleness). gTP: their TP size."
 
 
 def format_gpu_count(count: int) -> str:
@@ -61,7 +62,17 @@ def describe_layout(layout: Layout) -> str:
         )
     recomputed = " + ".join(layout.recompute_modules or [layout.recompute])
     phrases += [f"micro-batch {layout.micro}", f"recompute {recomputed}"]
+    if layout.generator_gpus is not None:
+        return f"{describe_generators(layout)}; trainer {', '.join(phrases)}"
     return ", ".join(phrases)
+
+
+def describe_generators(layout: Layout) -> str:
+    """Describe the split of an RL layout, such as `64 GPUs generate at TP 4`."""
+    tp_text = f" at TP {layout.generator_tensor}" if layout.generator_tensor else ""
+    if not layout.generator_gpus:
+        return f"colocated generators{tp_text}"
+    return f"generators on {format_gpu_count(layout.generator_gpus)}{tp_text}"
 
 
 def get_layers_per_stage(point: SweepPoint) -> list[int] | None:

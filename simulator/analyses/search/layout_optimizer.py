@@ -17,7 +17,7 @@ from operator import ne
 from typing import NamedTuple
 
 from rehearsal.simulator.analyses.search.candidate_queue import MEMORY_TOLERANCE, CandidateQueue
-from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_with_error_margin,
@@ -25,7 +25,6 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
@@ -101,11 +100,15 @@ class LayoutOptimizer:
     """Finds the fastest layouts for one node count and adds them to a `SearchState`."""
 
     def __init__(
-        self, request: SearchRequest, nodes: int, evaluator: LayoutEvaluator, state: SearchState
+        self,
+        request: SearchRequest,
+        estimator: LayoutEstimator,
+        evaluator: LayoutEvaluator,
+        state: SearchState,
     ) -> None:
         self._request, self._evaluator, self._state = request, evaluator, state
-        self._space = SearchSpace(request, nodes)
-        self._candidates = CandidateQueue(self._space, request.memory_limit, state.pruned)
+        self._space = estimator.space
+        self._candidates = CandidateQueue(estimator, request.memory_limit, state.pruned)
         self._pool: list[_PendingCandidate] = []
         self._near_oom: list[_PendingCandidate] = []
         self._seen: set[Layout] = set()
@@ -124,8 +127,7 @@ class LayoutOptimizer:
 
     def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find the fastest layout, then alternatives, then faster layouts close to OOM."""
-        self._limit, self._on_predict = limit, on_predict
-        self._find_best()
+        self.find_fastest(limit, on_predict)
         self._candidates.stop_local_search()
         self._find_alternatives()
         self._find_near_oom_layouts()
@@ -134,6 +136,19 @@ class LayoutOptimizer:
         reason = "estimated to be slower" if self._state.is_complete else "not predicted"
         self._state.pruned[reason] += num_pending
         self._state.pruned["close to OOM"] += len(self._near_oom)
+
+    def find_fastest(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
+        """Find only the fastest layout; `run` can continue from there."""
+        self._limit, self._on_predict = limit, on_predict
+        self._find_best()
+
+    def estimate_best_time(self) -> Seconds:
+        """Return the lowest estimated step time before any prediction; inf if nothing fits."""
+        pool_entry = self._pop_candidate(inf, lambda _: True)
+        if pool_entry is None:
+            return min((entry.estimate.time for entry in self._near_oom), default=inf)
+        self._pool.append(pool_entry)
+        return pool_entry.estimate.time
 
     def _find_best(self) -> None:
         """Predict candidate layouts until none is expected to beat the fastest so far."""

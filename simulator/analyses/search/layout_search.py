@@ -16,6 +16,7 @@ from itertools import combinations
 from math import inf
 from typing import Any
 
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_memory,
@@ -35,7 +36,13 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
     SearchLimit,
     SearchState,
 )
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout, get_layout
+from rehearsal.simulator.analyses.search.parallel_layout import (
+    GENERATOR_KEYS,
+    LAYOUT_KEYS,
+    Layout,
+    get_layout,
+    list_layout_keys,
+)
 from rehearsal.simulator.analyses.search.request import (
     Objective,
     SearchRequest,
@@ -44,6 +51,8 @@ from rehearsal.simulator.analyses.search.request import (
 from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.analyses.search.training_budget import (
     compute_run_metrics,
     find_closest_run,
@@ -90,6 +99,8 @@ def suggest_first_change(
         for name in LAYOUT_KEYS
         if name not in _DERIVED_FIELDS and getattr(user_layout, name) != getattr(best_layout, name)
     ]
+    # The work limit may not reach all changes, and generation is most of an RL step.
+    differing_fields.sort(key=lambda name: LAYOUT_KEYS[name] not in GENERATOR_KEYS)
     evaluator = LayoutEvaluator(request, predictions)
 
     def is_improvement(point: SweepPoint) -> bool:
@@ -143,9 +154,10 @@ def _copy_settings(user_layout: Layout, target: Layout, names: Sequence[str]) ->
     """Copy the named layout fields from `target`; None if the parallel sizes are invalid."""
     layout = user_layout._replace(**{name: getattr(target, name) for name in names})
     num_gpus = user_layout.tensor * user_layout.pipeline * user_layout.context * user_layout.data
-    num_gpus = num_gpus // user_layout.nodes * layout.nodes
+    num_gpus += user_layout.generator_gpus or 0
+    num_gpus = num_gpus // user_layout.nodes * layout.nodes - (layout.generator_gpus or 0)
     dp_size, remainder = divmod(num_gpus, layout.tensor * layout.pipeline * layout.context)
-    if remainder:
+    if remainder or dp_size < 1:
         return None
     is_fully_sharded = user_layout.shard in {None, user_layout.data * user_layout.context}
     shard_size = dp_size * layout.context if is_fully_sharded else user_layout.shard
@@ -159,8 +171,7 @@ def iter_relaxations(
 
     def try_relaxation(relaxed: SearchRequest, change: str) -> list[str]:
         for num_nodes in relaxed.nodes if time.monotonic() < deadline else ():
-            evaluator = LayoutEvaluator(relaxed, predictions)
-            optimizer = LayoutOptimizer(relaxed, num_nodes, evaluator, SearchState())
+            optimizer = _build_optimizer(relaxed, num_nodes, predictions, SearchState())
             if point := optimizer.find_any(SearchLimit(deadline, _RELAXATION_WORK)):
                 time_text = format_quantity(step_time(point), "s")
                 return [f"with {change}, a layout fits ({time_text} per step)"]
@@ -293,7 +304,9 @@ def _predict_user_layout(
     plan = request.plan
     num_devices = plan.cluster.num_devices
     if layout_error:
-        settings = dict.fromkeys(LAYOUT_KEYS.values()) | {LAYOUT_KEYS["nodes"]: plan.cluster.nodes}
+        settings = dict.fromkeys(list_layout_keys(plan)) | {
+            LAYOUT_KEYS["nodes"]: plan.cluster.nodes
+        }
         return SweepPoint(
             settings=settings, devices=num_devices, plan=None, status="invalid", reason=layout_error
         )
@@ -326,10 +339,22 @@ def _search_node_counts(
             limit = SearchLimit(now + (deadline - now) / num_remaining, _get_max_work(request))
             with gc_disabled():
                 for assumed in _iter_offload_assumptions(request, limit.deadline):
-                    evaluator = LayoutEvaluator(request, predictions)
-                    LayoutOptimizer(assumed, num_nodes, evaluator, state).run(
-                        limit, report_progress
-                    )
+                    optimizer = _build_optimizer(request, num_nodes, predictions, state, assumed)
+                    optimizer.run(limit, report_progress)
+
+
+def _build_optimizer(
+    request: SearchRequest,
+    nodes: int,
+    predictions: PointEvaluator,
+    state: SearchState,
+    assumed: SearchRequest | None = None,
+) -> LayoutOptimizer | SplitOptimizer:
+    """Return the optimizer for one node count; its estimates are those of `assumed`, if given."""
+    if request.plan.rollout:
+        return SplitOptimizer(request, nodes, predictions, state)
+    evaluator, assumed = LayoutEvaluator(request, predictions), assumed or request
+    return LayoutOptimizer(assumed, LayoutEstimator(SearchSpace(assumed, nodes)), evaluator, state)
 
 
 def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:
@@ -339,7 +364,8 @@ def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iter
     """
     yield request
     plan = request.plan
-    if "training.offload_activations" in plan.automatic_keys and time.monotonic() < deadline:
+    may_offload = "training.offload_activations" in plan.automatic_keys and not plan.rollout
+    if may_offload and time.monotonic() < deadline:
         training = plan.training.model_copy(update={"offload_activations": True})
         source = plan.model_copy(update={"training": training})
         yield replace(request, resolved=replace(request.resolved, source=source))

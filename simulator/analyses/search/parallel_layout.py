@@ -26,6 +26,8 @@ class Layout(NamedTuple):
         sequence: Whether sequence parallelism is on.
         shard: Size of the ZeRO shard group.
         stages: Transformer blocks in each virtual stage.
+        generator_gpus: GPUs that only generate; 0 if colocated, None without `[rollout]`.
+        generator_tensor: The generators' TP size; None is their default.
     """
 
     nodes: int
@@ -49,16 +51,21 @@ class Layout(NamedTuple):
     overlap_passes: bool | None = None
     recompute_modules: tuple[str, ...] | None = None
     site_axis: str | None = None
+    generator_gpus: int | None = None
+    generator_tensor: int | None = None
 
     @classmethod
     def from_point(cls, point: SweepPoint) -> Layout:
         """Return the parallel layout stored in a sweep point's settings."""
-        return cls(*(point.settings[key] for key in LAYOUT_KEYS.values()))
+        return cls(*map(point.settings.get, LAYOUT_KEYS.values()))
 
     @property
     def settings(self) -> dict[str, Any]:
         """The layout's values by dotted plan key; None for a key that does not apply."""
-        return dict(zip(LAYOUT_KEYS.values(), self, strict=True))
+        settings = dict(zip(LAYOUT_KEYS.values(), self, strict=True))
+        if self.generator_gpus is None:
+            return {key: settings[key] for key in TRAINER_KEYS}
+        return settings
 
     @property
     def num_stages(self) -> int:
@@ -106,12 +113,21 @@ LAYOUT_KEYS = {
     "overlap_passes": "parallelism.overlap_passes",
     "recompute_modules": "parallelism.recompute_modules",
     "site_axis": "parallelism.site_axis",
+    "generator_gpus": "rollout.gpus",
+    "generator_tensor": "rollout.tensor",
 }
 """The plan key of each field of a `Layout`."""
+GENERATOR_KEYS = (LAYOUT_KEYS["generator_gpus"], LAYOUT_KEYS["generator_tensor"])
+TRAINER_KEYS = tuple(key for key in LAYOUT_KEYS.values() if key not in GENERATOR_KEYS)
 
 # Keys that are an error without the feature that they configure.
 _EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
 _FULL_RECOMPUTE_OPTIONS = ("recompute_early", "recompute_divided", "recompute_all")
+
+
+def list_layout_keys(plan: Plan) -> tuple[str, ...]:
+    """Return the keys that a search of `plan` chooses."""
+    return (*TRAINER_KEYS, *GENERATOR_KEYS) if plan.rollout else TRAINER_KEYS
 
 
 def get_layout(plan: Plan) -> Layout:
@@ -140,6 +156,8 @@ def get_layout(plan: Plan) -> Layout:
         overlap_passes=parallelism.overlap_passes,
         recompute_modules=parallelism.recompute_modules,
         site_axis=parallelism.site_axis,
+        generator_gpus=plan.rollout.gpus if plan.rollout else None,
+        generator_tensor=plan.rollout.tensor if plan.rollout else None,
     )
 
 
@@ -189,6 +207,19 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     worker_count = num_workers(plan, layout.nodes)
     if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
         overrides["synchronization.workers"] = worker_count
+    return overrides | _rollout_overrides(plan, layout)
+
+
+def _rollout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
+    """Return the overrides that follow from the layout of an RL plan."""
+    if plan.rollout is None:
+        return {}
+    overrides: dict[str, Any] = {}
+    if plan.batch.padding or not plan.is_written("batch.micro"):
+        # A layout sets `batch.micro`, which alone would turn packing off.
+        overrides["batch.padding"] = plan.batch.padding or "packed"
+    if layout.generator_gpus == 0:  # colocated generation meets every bound on staleness
+        overrides |= dict.fromkeys(("rollout.max_staleness", "rollout.in_flight_updates"))
     return overrides
 
 

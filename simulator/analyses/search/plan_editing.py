@@ -17,6 +17,7 @@ import tomlkit
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
+    TRAINER_KEYS,
     Layout,
     get_layout,
     layout_overrides,
@@ -74,7 +75,7 @@ def _layout_edits(plan_sections: Mapping[str, Any], best: Plan) -> dict[str, Any
     }
     # Omit each new key whose absence gives the same plan.
     expected_dump = Plan.from_mapping(plan_sections, edits).model_dump()
-    for key in LAYOUT_KEYS.values():
+    for key in TRAINER_KEYS:
         is_default = edits[key] == _DEFAULT_SETTINGS[key] or key == LAYOUT_KEYS["data"]
         if (
             is_default

@@ -123,6 +123,7 @@ def format_layout_cells(point: SweepPoint) -> dict[str, str]:
     recompute_modules = layout.recompute_modules
     return {
         "nodes": str(layout.nodes),
+        **_format_generator_cells(layout),
         "TP": str(layout.tensor),
         "SP": "yes" if layout.sequence else "-",
         "PP": str(layout.pipeline),
@@ -139,6 +140,15 @@ def format_layout_cells(point: SweepPoint) -> dict[str, str]:
         "recompute": f"{len(recompute_modules)} mod." if recompute_modules else layout.recompute,
         "step": format_step_time(metrics) if metrics else "-",
         "GiB": f"{memory:.1f}" if memory else "-",
+    }
+
+
+def _format_generator_cells(layout: Layout) -> dict[str, str]:
+    if layout.generator_gpus is None:
+        return {}
+    return {
+        "gen": str(layout.generator_gpus or "all"),
+        "gTP": str(layout.generator_tensor or "auto"),
     }
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, get_args
 
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
 from rehearsal.simulator.analyses.search.training_budget import (
     RUN_METRIC_NAMES,
     iter_run_issues,
@@ -89,7 +89,11 @@ def make_search_request(  # noqa: PLR0913 - the arguments of `search`
     keep = [expand_key(key) for key in keep]
     objective = "money" if objective == "cost" else objective
     limits, issues = parse_run_limits(within or {})
-    issues += [*_iter_plan_issues(plan), *_iter_node_issues(nodes, keep), *_iter_keep_issues(keep)]
+    issues += [
+        *_iter_plan_issues(plan),
+        *_iter_node_issues(nodes, keep),
+        *_iter_keep_issues(keep, list_layout_keys(plan.source)),
+    ]
     if objective not in OBJECTIVES:
         problem = f"unknown objective '{objective}'; allowed: {', '.join(OBJECTIVES)}"
         issues.append(PlanIssue("objective", problem))
@@ -134,10 +138,13 @@ def _iter_node_issues(nodes: Sequence[int] | None, keep: Sequence[str]) -> Itera
         yield PlanIssue("nodes", "cannot be both searched and kept", "remove one of the two")
 
 
-def _iter_keep_issues(keep: Sequence[str]) -> Iterator[PlanIssue]:
+def _iter_keep_issues(keep: Sequence[str], searched_keys: Sequence[str]) -> Iterator[PlanIssue]:
     for key in keep:
         if key not in plan_keys():
             yield unknown_dotted_key_issue(key)
+        elif key == "rollout.max_staleness" and "rollout.gpus" in searched_keys:
+            problem = "is a bound that a search never raises; colocated layouts lower it to 0"
+            yield PlanIssue(key, problem, "keep rollout.gpus instead")
         elif key not in LAYOUT_KEYS.values():
             problem = "is never changed by a search"
-            yield PlanIssue(key, problem, f"searched keys: {', '.join(LAYOUT_KEYS.values())}")
+            yield PlanIssue(key, problem, f"searched keys: {', '.join(searched_keys)}")

@@ -8,11 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, TRAINER_KEYS
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import split_arguments
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.rollout_layout import list_generator_gpu_counts, trainer_cluster
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.short_keys import expand_key
@@ -102,21 +103,60 @@ def _with_placeholder_layout(
 ) -> SearchInput:
     """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
     content, issues = apply_overrides(plan_sections, overrides)
-    for changes in () if issues else _iter_placeholder_changes({*map(expand_key, keep)}):
+    pinned_keys = {*map(expand_key, keep)}
+    attempts = (
+        changes | split
+        for changes in _iter_placeholder_changes(pinned_keys)
+        for split in _iter_placeholder_splits(content, pinned_keys)
+    )
+    for changes in () if issues else attempts:
         with suppress(PlanError):
             # The placeholder is validated with a batch that suits it.
             sections = parse_sections(content, overrides_from_mapping(changes))
             parallelism = sections.get("parallelism", ParallelismSection())
-            batch, num_gpus = sections["batch"], sections["cluster"].num_devices
+            batch, rollout = sections["batch"], sections.get("rollout")
+            num_gpus = trainer_cluster(sections["cluster"], rollout).num_devices
             replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
             dp_size = max(num_gpus // replica_size, 1)
             batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
-            valid_plan = Plan.from_mapping(content, {**changes, "batch.global": batch_size})
+            valid_sizes = {"batch.global": batch_size}
+            if rollout:
+                if rollout.num_samples % batch.global_:
+                    break
+                valid_sizes |= {"rollout.prompts": batch_size, "rollout.samples_per_prompt": 1}
+            valid_plan = Plan.from_mapping(content, changes | valid_sizes)
             actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
-            plan = valid_plan.model_copy(update={"batch": actual_batch})  # skips validation
+            # A copy skips validation.
+            actual_sections = {"batch": actual_batch} | ({"rollout": rollout} if rollout else {})
+            plan = valid_plan.model_copy(update=actual_sections)
             issue = error.faults[0]
             return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}")
     raise error
+
+
+def _iter_placeholder_splits(
+    content: Mapping[str, Any], pinned_keys: set[str]
+) -> Iterator[dict[str, Any]]:
+    """Yield overrides that keep the user's generators, then ones that give them other GPUs."""
+    if "rollout" not in content:
+        yield {}
+        return
+    try:
+        sections = parse_sections(content, [])
+    except PlanError:
+        return
+    batch, cluster = sections["batch"], sections["cluster"]
+    changes: dict[str, Any] = {}
+    if "micro" in batch.model_fields_set and not batch.padding:
+        changes["batch.padding"] = "none"  # as implied by `batch.micro`, which may be removed
+    yield changes
+    if LAYOUT_KEYS["generator_tensor"] not in pinned_keys:
+        changes[LAYOUT_KEYS["generator_tensor"]] = None
+    if LAYOUT_KEYS["generator_gpus"] in pinned_keys:
+        yield changes
+        return
+    for num_gpus in (0, *list_generator_gpu_counts(cluster)):
+        yield changes | {LAYOUT_KEYS["generator_gpus"]: num_gpus}
 
 
 def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]:
@@ -125,7 +165,7 @@ def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]
     if LAYOUT_KEYS["recompute"] in pinned_keys:
         pinned_keys = pinned_keys | {LAYOUT_KEYS["recompute_modules"]}
     parallelism_keys = [
-        key for key in LAYOUT_KEYS.values() if key not in {LAYOUT_KEYS["nodes"], *memory_keys}
+        key for key in TRAINER_KEYS if key not in {LAYOUT_KEYS["nodes"], *memory_keys}
     ]
     parallelism_keys += [f"parallelism.{name}" for name in _DEPENDENT_KEYS]
     for keys in ([LAYOUT_KEYS["data"]], parallelism_keys, [*parallelism_keys, *memory_keys]):

@@ -10,6 +10,7 @@ from matplotlib.patches import Patch
 
 from rehearsal.simulator.analyses.run_table import describe_run
 from rehearsal.simulator.analyses.search.layout_formatting import (
+    describe_generators,
     format_gpu_count,
     format_parallel_sizes,
     format_schedule,
@@ -39,8 +40,9 @@ _MAX_BAR_RATIO: Ratio = 2.0  # bars are clipped at this multiple of the slowest 
 def draw_search(search: Search) -> Figure:
     """Plot each parallel layout's step time breakdown and peak memory, best on top."""
     predicted_points = [(point, point.measures) for point in search.points if point.measures]
+    row_height = 0.6 if search.request.plan.rollout else 0.46  # inches
     figure = Figure(
-        figsize=(10.0, 1.6 + 0.46 * max(len(predicted_points), 1)), layout="constrained"
+        figsize=(10.0, 1.6 + row_height * max(len(predicted_points), 1)), layout="constrained"
     )
     heading = "\n".join([*format_incomplete_warning(search), format_title(search)])
     set_figure_title(figure, heading)
@@ -74,6 +76,8 @@ def _format_layout_label(search: Search, point: SweepPoint) -> str:
     first_line = "yours: " * (point is search.own) + format_parallel_sizes(layout)
     if len(search.request.nodes) > 1 and point.devices:
         first_line += f" ({format_gpu_count(point.devices)})"
+    if layout.generator_gpus is not None:
+        first_line = f"{describe_generators(layout)}\n{first_line}"
     shard_group_size = partial_shard_size(layout)
     details = (
         layout.pipeline > 1 and format_schedule(layout),

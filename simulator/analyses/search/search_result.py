@@ -16,9 +16,11 @@ from rehearsal.simulator.analyses.search.layout_evaluation import is_estimate
 from rehearsal.simulator.analyses.search.layout_formatting import get_layers_per_stage
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
+    GENERATOR_KEYS,
     LAYOUT_KEYS,
     Layout,
     get_resolved_point_plan,
+    list_layout_keys,
 )
 from rehearsal.simulator.analyses.search.report import format_search, format_search_html
 from rehearsal.simulator.analyses.search.request import SearchRequest
@@ -234,6 +236,7 @@ def build_layout_row(search: Search, point: SweepPoint) -> dict[str, Any]:
     trailing_columns["is_estimate"] = is_estimate(point)
     verdicts = build_verdict_columns(point.measures, has_run=search.request.plan.run is not None)
     trailing_columns |= {name: row.pop(name) for name in verdicts}
+    trailing_columns |= {key: row.pop(key) for key in GENERATOR_KEYS if key in row}
     ranks = {id(other): rank for rank, other in enumerate(search.ranked, 1)}
     return {"rank": ranks.get(id(point)), "is_own": point is search.own} | row | trailing_columns
 
@@ -242,7 +245,7 @@ def _as_scaling(search: Search, points: tuple[SweepPoint, ...]) -> Scaling:
     """Wrap points in a `Scaling`, to reuse its rows and JSON format."""
     return Scaling(
         plan=search.request.plan,
-        keys=tuple(LAYOUT_KEYS.values()),
+        keys=list_layout_keys(search.request.plan),
         engine="event",
         is_weak=False,
         notes=(),

@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     is_launchable,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
+    GENERATOR_LEGEND,
     describe_layout,
     format_gpu_count,
     format_step_time,
@@ -172,7 +173,7 @@ def _format_no_result(search: Search) -> list[str]:
 
 
 def _format_legend(search: Search) -> list[str]:
-    lines = []
+    lines = [GENERATOR_LEGEND] if search.request.plan.rollout and search.ranked else []
     if len(search.front) > 1:
         lines.append("* Pareto-optimal in step time, memory and GPU count.")
     if any(map(is_unvalidated, search.points)):

@@ -37,6 +37,7 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
 from rehearsal.simulator.planning.sites import count_devices_per_block, count_sites
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
@@ -131,11 +132,11 @@ class SearchSpace:
         self._user_layout, self._model = get_layout(plan), request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
         self._num_workers = num_workers(plan, nodes)
-        self.num_gpus = max(nodes * plan.cluster.devices_per_node // self._num_workers, 1)
+        cluster = self._select_trainer_gpus(plan.cluster.with_derived(nodes=nodes))
+        self.num_gpus = max(cluster.num_devices // self._num_workers, 1)
         self.batch_size = max(plan.batch.global_ // self._num_workers, 1)
         self._tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         self._sections = self._worker_sections()
-        cluster = plan.cluster.with_derived(nodes=nodes)
         num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
         self._domain_size = num_domain_nodes * cluster.devices_per_node  # GPUs with a fast fabric
         self._templates: dict[tuple[object, ...], Plan] = {}
@@ -143,11 +144,14 @@ class SearchSpace:
         self._shardings: dict[tuple[object, ...], list[tuple[int, int | None]]] = {}
         self._values = self._layer_values()
 
+    def _select_trainer_gpus(self, cluster: ClusterSection) -> ClusterSection:
+        return cluster
+
     def _worker_sections(self) -> dict[str, Any]:
         """Return one worker's plan sections, on identical nodes and a non-blocking network."""
         overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
         sections = parse_sections(self._tables, overrides)
-        cluster = sections["cluster"]
+        cluster = self._select_trainer_gpus(sections["cluster"])
         worker_layout, network = even_worker_layout(cluster, self._num_workers), cluster.network
         sections["cluster"] = cluster.with_derived(
             nodes=worker_layout.nodes_per_worker,
@@ -414,6 +418,10 @@ class SearchSpace:
     def count_microbatches(self, layout: Layout) -> int:
         """Return the number of micro-batches per replica and step."""
         return self.batch_size * self._num_workers // (layout.micro * layout.data)
+
+    def count_timed_microbatches(self, layout: Layout) -> int:
+        """Return the number of full micro-batches that a replica's work in a step amounts to."""
+        return self.count_microbatches(layout)
 
     def schedules(self, layout: Layout) -> Iterator[Layout]:
         """Yield `layout` with each pipeline schedule and number of virtual stages."""

@@ -21,7 +21,11 @@ from rehearsal.simulator.interop.exporting.export_job import (
     differs_from_default,
     get_plan_value,
 )
-from rehearsal.simulator.interop.exporting.objective import OBJECTIVE_KEYS, check_objective
+from rehearsal.simulator.interop.exporting.objective import (
+    OBJECTIVE_KEYS,
+    check_objective,
+    refuse_rollout,
+)
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
@@ -160,6 +164,7 @@ def export_plan(
 
 def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> ExportJob:
     """Resolve a plan under the library of an export format. Call `raise_issues` after writing."""
+    refuse_rollout(plan)
     to = _FORMAT_ALIASES.get(to or "", to)
     target = _select_format(to, plan.training.library)
     export_format = _FORMATS[target]

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option
 from rehearsal.simulator.planning.objectives import other_reference_name
+from rehearsal.simulator.planning.plan import Plan
 
 OBJECTIVE_KEYS = ("training.objective", "training.reference_model")
 """The keys that `check_objective` checks for every format."""
@@ -19,6 +20,14 @@ _DPO_SCRIPT_NOTE = (
     "train.py is TRL's trl/scripts/dpo.py, or your script with the same arguments. Add",
     "--dataset_name with a data set of preference pairs.",
 )
+
+
+def refuse_rollout(plan: Plan) -> None:
+    """Raise `PlanError` for an RL plan, of which any format would run only the update."""
+    if plan.rollout:
+        problem = "an RL job cannot be exported: no format has generation"
+        hint = "to export a supervised job, remove [rollout] and training.objective"
+        raise PlanError([PlanIssue("rollout", problem, hint)])
 
 
 def check_objective(job: ExportJob) -> None:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.exporter import create_job, export_plan
+from rehearsal.simulator.interop.exporting.objective import refuse_rollout
 from rehearsal.simulator.interop.exporting.one_rank_plans import (
     build_host_probe,
     build_stage_plan,
@@ -95,6 +96,7 @@ def export_one_rank(
 
 def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = None) -> OneRankJob:
     """Return the programs and the description of a plan's one-rank job."""
+    refuse_rollout(plan)
     export = _create_module_job(plan, to) if module else _create_library_job(plan, to)
     stage_plan = build_stage_plan(export.plan)
     depths = choose_depths(stage_plan)

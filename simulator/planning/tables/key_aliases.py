@@ -139,7 +139,11 @@ def shortest_name(key: str) -> str:
     >>> shortest_name("cluster.network.adapters_per_node"), shortest_name("run.prices.h100")
     ('nics_per_node', 'prices.h100')
     """
-    num_parts = 2 if key.startswith(("run.prices.", "cluster.sites.")) else 1
+    num_parts = (
+        2
+        if key.startswith(("run.prices.", "cluster.sites.", "rollout.tensor", "rollout.gpus"))
+        else 1
+    )
     return ".".join(display_key(key).split(".")[-num_parts:])
 
 

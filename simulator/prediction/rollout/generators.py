@@ -167,13 +167,17 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
 
 
 def build_generators(
-    rollout: RolloutSection, layout: GeneratorLayout, steps: Sequence[Sequence[int]], num_steps: int
+    rollout: RolloutSection,
+    layout: GeneratorLayout,
+    steps: Sequence[Sequence[int]],
+    num_steps: int,
+    max_generators: int | None = None,
 ) -> list[ContinuousBatchingGenerator]:
     """Build the generators that are simulated for `num_steps` steps, which repeat `steps`."""
     step_size = len(steps[0])
     num_busy = min(layout.count, step_size)
     num_affordable = num_busy * _MAX_SIMULATED_RESPONSES // (num_steps * step_size)
-    num_simulated = max(num_affordable, _MIN_SIMULATED_GENERATORS)
+    num_simulated = max_generators or max(num_affordable, _MIN_SIMULATED_GENERATORS)
     shares_by_step = [
         select_representative_shares(deal_to_generators(lengths, num_busy), num_simulated)
         for lengths in steps

@@ -98,7 +98,7 @@ def deal_to_generators(lengths: Sequence[int], num_generators: int) -> list[Sequ
 def select_representative_shares(
     shares: Sequence[Sequence[int]], count: int
 ) -> list[Sequence[int]]:
-    """Return `count` ≥ 3 shares that stand for all: typical ones, and the two that may end last.
+    """Return `count` ≥ 2 shares that stand for all: typical ones, and the two that may end last.
 
     Those two are the share with the most tokens and the share with the longest response.
     """

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
@@ -50,8 +51,22 @@ class RolloutMemory(NamedTuple):
     offloaded_states: Bytes
 
 
-def find_rollout_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> RolloutMemory:
-    """Return the peaks of all phases, with micro-batches at their full size."""
+class TrainerMemory(NamedTuple):
+    """The trainer's peaks, its states between updates, and the reference's offloaded weights."""
+
+    scoring: PeakMemory
+    update: PeakMemory
+    states: ModelStateBytes
+    offloaded_reference: Bytes
+
+    @property
+    def peak(self) -> PeakMemory:
+        """The higher of the two peaks."""
+        return _highest((self.update, self.scoring))
+
+
+def find_trainer_memory(plan: ResolvedPlan) -> TrainerMemory:
+    """Return the memory of the trainer's phases, with micro-batches at their full size."""
     capacity = plan.built_cluster.device.memory
     scoring = _highest(scoring_peak(plan, role) for role in scoring_roles(plan))
     update, states, reference_bytes = _find_update_peak(plan), resident_bytes(plan), 0.0
@@ -60,6 +75,13 @@ def find_rollout_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> RolloutM
         alone = replace(plan, source=plan.source.model_copy(update={"training": training}))
         update, own_states = _find_update_peak(alone), resident_bytes(alone)
         states, reference_bytes = own_states, max(sum(states) - sum(own_states), 0.0)
+    return TrainerMemory(scoring, update, states, reference_bytes)
+
+
+def find_rollout_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> RolloutMemory:
+    """Return the peaks of all phases."""
+    trainer, capacity = find_trainer_memory(plan), plan.built_cluster.device.memory
+    scoring, update, states, reference_bytes = trainer
     generation_bytes, offloaded_bytes = max(layout.budget_bytes, layout.required_bytes), 0.0
     if not get_rollout(plan).gpus:
         generation_bytes += plan.profile.device_overhead  # the trainer's own CUDA context
@@ -68,7 +90,7 @@ def find_rollout_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> RolloutM
         else:  # gradients are freed, not copied
             offloaded_bytes = states.weights + states.optimizer
     by_phase = PhaseMemory(generation_bytes, scoring.breakdown.total, update.breakdown.total)
-    return RolloutMemory(by_phase, _highest((update, scoring)), reference_bytes, offloaded_bytes)
+    return RolloutMemory(by_phase, trainer.peak, reference_bytes, offloaded_bytes)
 
 
 def _find_update_peak(plan: ResolvedPlan) -> PeakMemory:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import astuple, fields, replace
 from math import ceil
 from statistics import fmean
+from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
@@ -27,8 +28,9 @@ from rehearsal.simulator.prediction.rollout.generators import (
     lay_out_generators,
 )
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
-from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
+from rehearsal.simulator.prediction.rollout.memory import RolloutMemory, find_rollout_memory
 from rehearsal.simulator.prediction.rollout.micro_batches import (
+    MicroBatches,
     form_micro_batches,
     mean_attended_length,
 )
@@ -38,14 +40,26 @@ from rehearsal.simulator.prediction.rollout.record import (
     RolloutRecord,
 )
 from rehearsal.simulator.prediction.rollout.trainer import (
+    TrainerPhases,
     build_update_plan,
     list_sample_lengths,
     time_trainer_phases,
 )
-from rehearsal.simulator.prediction.rollout.weight_sync import estimate_weight_sync
+from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync, estimate_weight_sync
 from rehearsal.topologies.units import Flop, Seconds
 
 _MIN_ASYNCHRONOUS_STEPS = 8
+
+
+class TrainerStep(NamedTuple):
+    """The trainer's side of an RL step; `RolloutRecord` describes the fields."""
+
+    micro_batches: MicroBatches
+    update: Prediction
+    memory: RolloutMemory
+    phases: TrainerPhases
+    weight_sync: WeightSync
+    times: TrainerTimes
 
 
 def predict_rollout(
@@ -55,13 +69,8 @@ def predict_rollout(
     rollout, layout = get_rollout(plan), lay_out_generators(plan)
     steps = draw_response_lengths(rollout, seed)
     sample_lengths = list_sample_lengths(plan, steps)
-    micro_batches = form_micro_batches(plan, sample_lengths)
-    update = predict_update(build_update_plan(plan, micro_batches))
-    memory = find_rollout_memory(plan, layout)
-    num_updates = rollout.num_samples // plan.batch.global_
-    trainer = time_trainer_phases(update, num_updates, memory.offloaded_reference)
-    sync = estimate_weight_sync(plan, memory.offloaded_states, seed)
-    times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
+    trainer_step = predict_trainer(plan, layout, sample_lengths, predict_update, seed)
+    micro_batches, update, memory, trainer, sync, times = trainer_step
     run, generator_totals = simulate_rl_steps(plan, layout, steps, times)
     record = RolloutRecord(
         resolved=plan,
@@ -81,10 +90,35 @@ def predict_rollout(
     return _build_prediction(record)
 
 
+def predict_trainer(
+    plan: ResolvedPlan,
+    layout: GeneratorLayout,
+    sample_lengths: Sequence[int],
+    predict_update: Callable[[ResolvedPlan], Prediction],
+    seed: int,
+) -> TrainerStep:
+    """Predict all of an RL step but generation."""
+    micro_batches = form_micro_batches(plan, sample_lengths)
+    update = predict_update(build_update_plan(plan, micro_batches))
+    memory = find_rollout_memory(plan, layout)
+    num_updates = get_rollout(plan).num_samples // plan.batch.global_
+    trainer = time_trainer_phases(update, num_updates, memory.offloaded_reference)
+    sync = estimate_weight_sync(plan, memory.offloaded_states, seed)
+    times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
+    return TrainerStep(micro_batches, update, memory, trainer, sync, times)
+
+
 def simulate_rl_steps(
-    plan: ResolvedPlan, layout: GeneratorLayout, steps: Sequence[Sequence[int]], times: TrainerTimes
+    plan: ResolvedPlan,
+    layout: GeneratorLayout,
+    steps: Sequence[Sequence[int]],
+    times: TrainerTimes,
+    max_generators: int | None = None,
 ) -> tuple[SchemeRun, GeneratorTotals]:
-    """Simulate the plan's scheme in its steady state, on the response lengths of `steps`."""
+    """Simulate the plan's scheme in its steady state, on the response lengths of `steps`.
+
+    With `max_generators`, that many stand for all.
+    """
     rollout = get_rollout(plan)
     num_steps, num_warmup_steps = len(steps), rollout.max_staleness
     if rollout.has_in_flight_updates:
@@ -92,7 +126,9 @@ def simulate_rl_steps(
         period = rollout.max_staleness + 1
         num_steps = period * ceil(max(num_steps, _MIN_ASYNCHRONOUS_STEPS) / period)
         num_warmup_steps = 2 * period
-    generators = build_generators(rollout, layout, steps, num_warmup_steps + num_steps)
+    generators = build_generators(
+        rollout, layout, steps, num_warmup_steps + num_steps, max_generators
+    )
     run = simulate_scheme(
         generators,
         times,

@@ -78,8 +78,8 @@ class PointMetrics:
 
     @property
     def fits(self) -> bool:
-        """Whether the peak memory fits on the device."""
-        return self.memory_peak_bytes <= self.memory_capacity_bytes
+        """Whether the peak memory fits on the device, and the generators of an RL job in theirs."""
+        return self.memory_peak_bytes <= self.memory_capacity_bytes and self.memory_verdict != "no"
 
     @property
     def flop_per_s(self) -> FlopPerSecond:

@@ -1,0 +1,153 @@
+"""Search the layouts of an RL job's trainer for one split of the GPUs, without generating.
+
+The ordinary optimizer does the work. Its estimates are those of one update, and its predictions
+are the trainer's time in an RL step: scoring, updates and weight synchronization.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+from typing_extensions import override
+
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    MIN_PREDICTION_WORK,
+    LayoutCheck,
+    LayoutEvaluator,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, get_rollout
+from rehearsal.simulator.prediction.rollout.micro_batches import get_padding, mean_attended_length
+from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_trainer
+from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Ratio
+
+_TYPICAL_SIZES = {"tensor": 8, "context": 4}  # whose ranks divide the length of the estimates
+_CHUNK_COUNTS = (1, 2, 4, 8)
+_MAX_ROUTED_GPUS = 128  # larger trainers are ranked without the contention of a topology graph
+
+
+class TrainerSpace(SearchSpace):
+    """The layouts of the trainer when `generator_gpus` GPUs only generate."""
+
+    def __init__(
+        self, request: SearchRequest, nodes: int, generator_gpus: int, sample_lengths: Sequence[int]
+    ) -> None:
+        resolved = request.resolved
+        self._rollout = get_rollout(resolved).with_derived(gpus=generator_gpus)
+        self._model_section = resolved.model
+        if not request.plan.is_written("model.sequence_length"):  # it adapts to each layout
+            sizes = resolved.parallelism.with_derived(**_TYPICAL_SIZES)
+            length = round_up_tokens(self._rollout.max_sample_length, sizes)
+            self._model_section = resolved.model.with_derived(sequence_length=length)
+            resolved = replace(resolved, built_model=build_model(self._model_section))
+        self._attended_length = mean_attended_length(sample_lengths)
+        self._is_packed = get_padding(resolved) == "packed"
+        self._fill: Ratio = fmean(sample_lengths) / resolved.built_model.tokens_per_sample
+        self.sample_lengths = sample_lengths
+        super().__init__(replace(request, resolved=resolved), nodes)
+
+    @override
+    def _select_trainer_gpus(self, cluster: ClusterSection) -> ClusterSection:
+        return trainer_cluster(cluster, self._rollout)
+
+    @override
+    def _worker_sections(self) -> dict[str, Any]:
+        sections = super()._worker_sections()
+        batch = sections["batch"].with_derived(padding=None)
+        if self._is_packed:
+            batch = batch.with_derived(
+                padding="packed", mean_length=self._attended_length, length_deviation=0
+            )
+        # The reference model is offloaded where it does not fit.
+        training = sections["training"].with_derived(reference_model=False)
+        changed = {"model": self._model_section, "batch": batch, "training": training}
+        return sections | changed | {"rollout": None}
+
+    @override
+    def schedules(self, layout: Layout) -> Iterator[Layout]:
+        # Each split has its own search, and the sizes in between gain little of an RL step.
+        is_pinned = "chunks" in self._request.pinned
+        variants = super().schedules(layout)
+        return (variant for variant in variants if is_pinned or variant.chunks in _CHUNK_COUNTS)
+
+    @override
+    def count_timed_microbatches(self, layout: Layout) -> int:
+        count = self.count_microbatches(layout)
+        # Rounding down keeps the estimate optimistic.
+        return max(int(count * self._fill), 1) if self._is_packed else count
+
+
+class TrainerEvaluator(LayoutEvaluator):
+    """Predicts the trainer's share of an RL step, scaled to the estimates of one update.
+
+    Fields:
+        times: The phases of each predicted layout, not scaled.
+        scale: The first predicted layout's time, relative to its estimate.
+    """
+
+    def __init__(
+        self,
+        request: SearchRequest,
+        predictions: PointEvaluator,
+        estimator: LayoutEstimator,
+        generator_gpus: int,
+        generators: GeneratorLayout,
+    ) -> None:
+        super().__init__(request, predictions)
+        assert isinstance(estimator.space, TrainerSpace)
+        self._estimator, self._sample_lengths = estimator, estimator.space.sample_lengths
+        self._generator_gpus, self._generators = generator_gpus, generators
+        self._min_work = MIN_PREDICTION_WORK
+        self.times: dict[Layout, TrainerTimes] = {}
+        self.scale: Ratio | None = None
+
+    def _with_generators(self, layout: Layout) -> Layout:
+        return layout._replace(
+            generator_gpus=self._generator_gpus, generator_tensor=self._generators.tp_size
+        )
+
+    @override
+    def check(self, layout: Layout) -> LayoutCheck:
+        return super().check(self._with_generators(layout))
+
+    @override
+    def predict(self, layout: Layout) -> SweepPoint:
+        self.work_done += self.estimate_work(layout)
+        base_plan = self._request.plan
+        point = SweepPoint(settings=layout.settings, devices=None, plan=None, status="infeasible")
+        try:
+            plan = base_plan.replace(layout_overrides(base_plan, self._with_generators(layout)))
+            if plan.cluster.has_graph and plan.world_size > _MAX_ROUTED_GPUS:
+                plan = with_ideal_switch(plan)
+            trainer = predict_trainer(
+                resolve_plan(plan), self._generators, self._sample_lengths, predict, seed=0
+            )
+        except RehearsalError as error:
+            return replace(point, reason=" ".join(str(error).split()))
+        self.times[layout], time = trainer.times, sum(trainer.times)
+        if self.scale is None:
+            estimate = self._estimator(layout)
+            self.scale = time / (estimate.time if estimate else trainer.update.step_time_s)
+        metrics = replace(
+            extract_metrics(trainer.update),
+            step_time_s=time / self.scale,
+            memory_peak_bytes=trainer.memory.trainer_peak.breakdown.total,
+        )
+        return replace(point, plan=plan, status="completed", measures=metrics)
