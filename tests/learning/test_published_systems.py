@@ -90,6 +90,9 @@ def matrix_completion_changes(hogwild_time, num_ratings):
 
     A cache line arrives from memory in 65 or 106 ns, depending on the socket (Molka et al., 2009,
     from memory). `hogwild_time` is for 20 epochs with ten threads.
+
+    A sample writes two rows of 30 values, as in the authors' code (huanzhang12/hogwildpp). The time
+    to fetch them is subtracted from the published gradient time.
     """
     cache_line_latency = (65e-9 + 106e-9) / 2
     compute_time = (
@@ -115,6 +118,11 @@ def matrix_completion_changes(hogwild_time, num_ratings):
     ],
 )
 def test_round_robin_slowdown_matches_the_hogwild_paper(changes, published):
+    """Abdomen, the paper's fifth data set, is a miss: 12 times against a published 6.3.
+
+    Its file size implies eight gradients per voxel and 309 ns per turn, but the simulated hand-over
+    alone takes 425 ns. The paper does not explain the difference.
+    """
     plan = Plan.load(PLANS / "hogwild-rcv1-10threads.toml").replace(changes)
     round_robin = plan.replace({"synchronization.writes": "in-turn"})
     ratio = simulate(round_robin).step_time_s / simulate(plan).step_time_s

@@ -1,6 +1,8 @@
 """Pairwise connections between workers and parameter servers, or between neighbours.
 
 Each pair has its own process groups, so a process that dies breaks only its own connections.
+Gloo does not report a dead member of a larger group.
+
 Tensors travel on `data_group`. Requests (three integers before each push or pull) and
 acknowledgements travel on `control_group`, and are not counted as communication.
 """
