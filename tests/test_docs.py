@@ -4,14 +4,14 @@ import re
 import shlex
 import shutil
 import tomllib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, catalog, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
+GENERATED_PAGES = {"api.md", "commands.md", "measurements.md", "plan-keys.md"}
 FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
 
 
@@ -65,13 +66,21 @@ def test_readme_links_every_page():
     assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
-def test_networks_page_lists_every_collective_algorithm():
-    algorithms = defaultdict(list)
-    for row in COLLECTIVE_ALGORITHMS.values():
-        algorithms[row.pattern].append(f"`{row.name}`")
-    page = read_page("networks.md")
-    for pattern, names in algorithms.items():
-        assert f"| {pattern} | {', '.join(names)} |" in page
+def count_words(page: Path) -> int:
+    return len(page.read_text("utf-8").split())
+
+
+def test_manual_and_changelog_are_short_enough_to_finish():
+    changelog = ROOT / "CHANGELOG.md"
+    manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
+    assert sum(map(count_words, manual)) <= 25_000
+    assert count_words(changelog) <= 900
+
+
+def test_catalog_lists_every_collective_algorithm():
+    rows = catalog("algorithms")
+    listed = {(pattern, row["name"]) for row in rows for pattern in row["patterns"].split(", ")}
+    assert listed == set(COLLECTIVE_ALGORITHMS)
 
 
 @pytest.mark.parametrize("name", ["gpt-1.3b-leaf-spine", "gpt-small-2cpu"])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 # Spelled out here so that `--help` need not import the catalogues.
 _CATEGORIES = (
     *("models", "devices", "links", "topologies", "schemes", "profiles", "regions"),
-    *("examples", "keys"),
+    *("libraries", "algorithms", "examples", "keys"),
 )
 
 

@@ -204,8 +204,8 @@ def test_example_plans_accept_every_library_except_parameter_servers_with_shardi
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_docs_list_the_defaults_of_each_library(library):
-    page = (ROOT / "docs" / "libraries.md").read_text("utf-8")
+def test_defaults_of_each_library_match_the_golden_table(library):
+    page = (ROOT / "tests" / "golden" / "libraries.md").read_text("utf-8")
     (note,) = library_notes(library_plan(library))
 
     assert f"| `{library}` | {note.partition(' sets ')[2]} |" in page
@@ -297,8 +297,8 @@ def test_megatron_lm_exposes_the_whole_gradient_all_reduce_time():
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_docs_list_the_memory_and_step_time_of_each_library(library):
-    page = (ROOT / "docs" / "libraries.md").read_text("utf-8")
+def test_memory_and_step_time_of_each_library_match_the_golden_table(library):
+    page = (ROOT / "tests" / "golden" / "libraries.md").read_text("utf-8")
     row = re.search(rf"^\| `{library}` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", page, re.MULTILINE)
 
     result = simulate(library_plan(library))

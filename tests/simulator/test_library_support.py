@@ -1,12 +1,11 @@
 """Plans are checked against the parallel layouts that each training library supports."""
 
 import json
-from pathlib import Path
 from typing import get_args
 
 import pytest
 
-from rehearsal import Plan
+from rehearsal import Plan, catalog
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
@@ -110,22 +109,11 @@ def test_layout_that_the_library_cannot_launch_is_simulated_with_a_warning(tmp_p
         assert any(text in note for note in notes)
 
 
-def format_support_table_row(library):
-    support = LIBRARIES[library].support
-    cells = (support.features, support.schedules, support.zero_stages, support.recompute_modes)
-    cell_texts = (", ".join(map(str, cell)) or "none" for cell in cells)
-    return f"| `{library}` | {' | '.join(cell_texts)} | {support.version} |"
+def test_catalog_lists_what_each_library_supports(capsys):
+    rows = {row["name"]: row for row in catalog("libraries")}
 
-
-def test_docs_list_what_each_library_supports():
-    page = (Path(__file__).parents[2] / "docs" / "libraries.md").read_text("utf-8")
-
-    documented_sources = {
-        LIBRARIES[name].support.source
-        for name in LIBRARIES
-        if format_support_table_row(name) in page
-    }
-
-    assert documented_sources == {record.support.source for record in LIBRARIES.values()}
-    assert format_support_table_row("hf-ddp") in page
-    assert format_support_table_row("hf-fsdp") in page
+    assert set(rows) == set(get_args(Library))
+    assert (rows["fsdp"]["zero"], rows["fsdp"]["schedules"]) == ("2, 3", None)
+    assert rows["fsdp"]["features"] == "shard, reshard"
+    assert run_command(["list", "libraries"]) == 0
+    assert "DeepSpeed 0.20.3" in capsys.readouterr().out

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -11,9 +11,11 @@ from typing_extensions import override
 
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
+from rehearsal.simulator.planning.libraries import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import (
     display_key,
@@ -44,6 +46,8 @@ _CATEGORIES = {
     "schemes": "data-parallel synchronization, for synchronization.scheme",
     "profiles": "calibration profiles, for cluster.profile",
     "regions": "grid carbon intensity, for run.region",
+    "libraries": "supported layouts, for training.library",
+    "algorithms": "collective algorithms, for collective.algorithm",
     "examples": "example plans, for `simulate init`",
     "keys": "plan keys, the everyday ones first",
 }
@@ -121,7 +125,7 @@ def catalog(kind: str | None = None) -> Catalog:
 
     Args:
         kind: `models`, `devices`, `links`, `topologies`, `schemes`, `profiles`, `regions`,
-            `examples` or `keys`. Default: a table of these kinds.
+            `libraries`, `algorithms`, `examples` or `keys`. Default: a table of these kinds.
 
     Raises:
         PlanError: the kind is unknown.
@@ -204,6 +208,32 @@ def _device_rows() -> list[CatalogueRow]:
     return rows
 
 
+def _library_rows() -> list[CatalogueRow]:
+    """List what each library can launch; `features` are keys of `[parallelism]`."""
+
+    def join(values: Iterable[object]) -> str | None:
+        return ", ".join(map(str, values)) or None
+
+    return [
+        {
+            "name": name,
+            "checked_against": support.version,
+            "zero": join(support.zero_stages),
+            "recompute": join(support.recompute_modes),
+            "schedules": join(support.schedules),
+            "features": join(support.features),
+        }
+        for name, (_, support) in LIBRARIES.items()
+    ]
+
+
+def _algorithm_rows() -> list[CatalogueRow]:
+    patterns: dict[str, list[str]] = {}
+    for pattern, name in COLLECTIVE_ALGORITHMS:
+        patterns.setdefault(name, []).append(pattern)
+    return [{"name": name, "patterns": ", ".join(names)} for name, names in patterns.items()]
+
+
 def _example_rows() -> list[CatalogueRow]:
     return [
         {"name": path.stem, "title": load_toml(path)[1]["title"], "path": str(path)}
@@ -248,6 +278,8 @@ _ROW_BUILDERS: dict[str, Callable[[], list[CatalogueRow]]] = {
     "schemes": lambda: _support_status_rows(Scheme, "synchronization.scheme"),
     "profiles": lambda: [{"name": name} for name in profile_names()],
     "regions": describe_regions,
+    "libraries": _library_rows,
+    "algorithms": _algorithm_rows,
     "examples": _example_rows,
     "keys": _key_rows,
 }
