@@ -29,6 +29,7 @@ class ElementwiseCost(NamedTuple):
         launches: Kernels in forward and in backward.
         temporary_bytes: Allocated only during backward.
         forward_passes, backward_passes: The kernels among those bytes that do not stream.
+        wgrad_saved_bytes: The part of `saved_bytes` that only a norm's weight gradient needs.
     """
 
     forward_bytes: float
@@ -38,6 +39,7 @@ class ElementwiseCost(NamedTuple):
     temporary_bytes: float = 0.0
     forward_passes: MemoryPasses = ()
     backward_passes: MemoryPasses = ()
+    wgrad_saved_bytes: float = 0.0
 
     def passes(self, elements: float) -> tuple[MemoryPasses, MemoryPasses]:
         """Return the forward and the backward passes over `elements`."""
@@ -63,6 +65,7 @@ class ElementwiseCost(NamedTuple):
             max(self.temporary_bytes, other.temporary_bytes),
             self.forward_passes + other.forward_passes,
             self.backward_passes + other.backward_passes,
+            self.wgrad_saved_bytes + other.wgrad_saved_bytes,
         )
 
 
@@ -122,6 +125,7 @@ _RMS_HUGGING_FACE = ElementwiseCost(
     _RMS_TEMPORARY_BYTES,
     forward_passes=_strided(6, 8, 4) + _reductions(4),
     backward_passes=_strided(4, 6, 8, 4) + _reductions(4),
+    wgrad_saved_bytes=2.0,
 )
 
 # An fp32 residual stream needs no upcast, but all traffic is in fp32 until the cast for the next
@@ -134,6 +138,7 @@ _RMS_AUTOCAST = ElementwiseCost(
     _RMS_TEMPORARY_BYTES,
     forward_passes=_strided(8, 8) + _reductions(4),
     backward_passes=_RMS_UNFUSED.backward_passes,
+    wgrad_saved_bytes=4.0,
 )
 
 INPUT_CAST = ElementwiseCost(6.0, 6.0, 2.0, (1, 1), backward_passes=_strided(6))
@@ -236,6 +241,7 @@ TRANSFORMERS_NORM: dict[NormKind, ElementwiseCost] = {
         _RMS_TEMPORARY_BYTES,
         _RMS_UNFUSED.forward_passes,
         _RMS_UNFUSED.backward_passes,
+        wgrad_saved_bytes=4.0,
     ),
     # Subtracts the mean twice, and saves both differences and the normalised input.
     "layer-fp32": ElementwiseCost(
@@ -245,6 +251,7 @@ TRANSFORMERS_NORM: dict[NormKind, ElementwiseCost] = {
         (12, 24),
         forward_passes=_strided(6, 8, 8, 8, 8) + _reductions(4, 4),
         backward_passes=_strided(6, 8, 8, 4, 4) + _reductions(4, 4, 4),
+        wgrad_saved_bytes=4.0,
     ),
 }
 """Costs of the norms in transformers, for a 16-bit input."""

@@ -258,7 +258,10 @@ def _freeze(operator: Operator) -> Operator:
         case Linear() | ExpertLinear() | Embedding():
             return replace(operator, is_frozen=True)
         case Elementwise():
-            return replace(operator, parameters=0)
+            saved_bytes = operator.activation_bytes - operator.wgrad_activation_bytes
+            return replace(
+                operator, parameters=0, activation_bytes=saved_bytes, wgrad_activation_bytes=0.0
+            )
     return operator
 
 

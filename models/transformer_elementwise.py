@@ -61,7 +61,7 @@ def build_hidden_norm(
     if hf_impl and not (is_autocast and num_readers and hf_impl.norm != "layer-fp32"):
         cost = LIGER_NORM if shape.has_liger else inner_norm_cost(shape)
     if not saves_input:
-        cost = cost._replace(saved_bytes=0.0)
+        cost = cost._replace(saved_bytes=0.0, wgrad_saved_bytes=0.0)
     # The autocast norm cost already includes the cast for its first reader.
     for _ in range((num_readers - 1) * is_autocast):
         cost = cost.followed_by(INPUT_CAST)
@@ -104,6 +104,7 @@ def build_norm(  # noqa: PLR0913 - dimensions, function and cost
         cast_elements=cast_elements,
         function=function,
         passes=cost.passes(elements),
+        wgrad_activation_bytes=cost.wgrad_saved_bytes * elements,
     )
 
 

@@ -29,6 +29,7 @@ class Elementwise:
         function: What the operator computes; None if it has no torch implementation.
         temporary_bytes: Allocated only during backward.
         passes: The parts of the forward and of the backward traffic that do not stream.
+        wgrad_activation_bytes: The part of `activation_bytes` that frozen weights do not need.
     """
 
     name: str
@@ -47,6 +48,7 @@ class Elementwise:
     function: ElementwiseFunction | None = None
     temporary_bytes: float = 0.0
     passes: tuple[MemoryPasses, MemoryPasses] = ((), ())
+    wgrad_activation_bytes: float = 0.0
 
     def _dtype_scale(self, shard: ShardSpec) -> float:
         return shard.dtype_bytes / 2.0 if self.scales_with_dtype else 1.0

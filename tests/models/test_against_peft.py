@@ -28,6 +28,7 @@ CONFIGS = {
     "llama": GQA,
     "qwen3": GQA | {"head_dim": 32},
     "gemma2": GQA | {"head_dim": 32},
+    "cohere": GQA,
     "phi3": GQA,
     "opt": SMALL_CONFIG | {"ffn_dim": 640, "word_embed_proj_dim": 256},
     "gpt_neox": SMALL_CONFIG,
@@ -81,6 +82,27 @@ def test_lora_trainable_parameter_count_matches_peft(tmp_path, model_type, targe
     peft_model = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=targets))
     model = build_rehearsal_model(tmp_path, model_type, adapter_rank=4, adapter_matrices=targets)
     assert model.parameters == peft_model.get_nb_trainable_parameters()[0]
+
+
+@pytest.mark.parametrize("model_type", ["llama", "qwen3", "gemma2", "gpt_oss", "cohere"])
+def test_frozen_norms_save_what_they_do_in_transformers(tmp_path, model_type):
+    torch = pytest.importorskip("torch")
+    norm = build_hf_model(model_type, **CONFIGS[model_type]).model.norm
+    norm.to_empty(device="cpu").bfloat16().requires_grad_(False)
+    hidden_states = torch.ones(1, 8, 256, dtype=torch.bfloat16, requires_grad=True)
+    saved = {}
+
+    def record(tensor):
+        if tensor.shape == hidden_states.shape:  # not the weight, or a statistic per token
+            saved[tensor.data_ptr()] = tensor
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
+        norm(hidden_states)
+
+    model = build_rehearsal_model(tmp_path, model_type, adapter_rank=4, kernels="huggingface")
+    (final_norm,) = (op for op in model.layers[-1].operators if "norm" in op.name)
+    assert final_norm.activation_bytes == sum(tensor.nbytes for tensor in saved.values())
 
 
 @pytest.mark.parametrize(
