@@ -11,6 +11,7 @@ import json
 import os
 import runpy
 import sys
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -22,24 +23,26 @@ from torch.distributed.run import get_args_parser
 from rehearsal.calibration.one_rank.fake_group import balance_routing, join_fake_group
 from rehearsal.calibration.one_rank.launching import CONNECTION_VARIABLE, JOB_VARIABLE
 from rehearsal.calibration.one_rank.step_probe import MeasurementFinished, StepProbe
-from rehearsal.calibration.one_rank.torchtitan_flavor import use_reduced_flavor
+from rehearsal.calibration.one_rank.torchtitan_flavor import use_cpu, use_reduced_flavor
 
 
 def run_rank(job: Mapping[str, Any], arguments: Sequence[str], connection: Connection) -> None:
     """Run a program in a fake world, until the driver closes the connection."""
+    _adopt_arguments(arguments)  # torchtitan reads them as soon as it is imported
     join_fake_group(job["world_size"], job["ranks_per_node"])
     if routing := job.get("routing"):
         balance_routing(**routing)
     if flavor := job.get("torchtitan_flavor"):
+        if job["device"] == "cpu":
+            use_cpu()
         use_reduced_flavor(flavor[0], flavor[1], job["layers"])
     run_probed(arguments, connection, job["device"])
 
 
 def run_probed(arguments: Sequence[str], connection: Connection, device: str) -> None:
     """Run the program that torchrun's `arguments` name, under a `StepProbe`."""
-    launch = get_args_parser().parse_args(arguments)
+    launch = _adopt_arguments(arguments)
     program = launch.training_script
-    sys.argv = [program, *launch.training_script_args]
     StepProbe(connection, device)
     with suppress(MeasurementFinished):
         if launch.module:
@@ -47,6 +50,13 @@ def run_probed(arguments: Sequence[str], connection: Connection, device: str) ->
         else:
             sys.path.insert(0, str(Path(program).absolute().parent))
             runpy.run_path(program, run_name="__main__")
+
+
+def _adopt_arguments(arguments: Sequence[str]) -> Namespace:
+    """Parse torchrun's arguments, and make those of its program this process's own."""
+    launch: Namespace = get_args_parser().parse_args(arguments)
+    sys.argv = [launch.training_script, *launch.training_script_args]
+    return launch
 
 
 if __name__ == "__main__":

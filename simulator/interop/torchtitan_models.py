@@ -77,7 +77,8 @@ CUSTOM_FLAVORS: Mapping[str, _ModelConfig] = {
 
 def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
     """Return the name and flavor of the torchtitan 0.2.2 model with this shape."""
-    for name_and_flavor in (*CATALOGUE_FLAVORS, *CUSTOM_FLAVORS):
+    configs = {**CUSTOM_FLAVORS, "llama3 debugmodel": DEBUG_MODEL}
+    for name_and_flavor in (*CATALOGUE_FLAVORS, *configs):
         name, flavor = name_and_flavor.split()
         if name == "llama2":  # removed before that release
             continue
@@ -85,12 +86,12 @@ def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
             flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[name_and_flavor][0]).shape
         else:
             flavor_shape = catalogue.create_model(
-                name, {**CUSTOM_FLAVORS[name_and_flavor], "sequence_length": 1}
+                name, {**configs[name_and_flavor], "sequence_length": 1}
             ).shape
         if flavor_shape is not None and _architecture_dimensions(
             flavor_shape
         ) == _architecture_dimensions(shape):
-            return name, flavor if name in {"llama4", "gpt_oss"} else flavor.upper()
+            return name, flavor if name_and_flavor in configs else flavor.upper()
     return None
 
 

@@ -1,4 +1,7 @@
-"""Exported one-rank jobs run in their real library on a CPU, and calibrate their plan."""
+"""Exported one-rank jobs run in their real library on a CPU, and calibrate their plan.
+
+The torchtitan and DeepSpeed cases run under `make test-export`.
+"""
 
 import json
 import os
@@ -11,6 +14,7 @@ import pytest
 
 from rehearsal import Plan, calibrate, capture, export_one_rank, simulate
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 pytestmark = pytest.mark.slow
@@ -79,15 +83,38 @@ def module_plan():
     )
 
 
-@pytest.mark.skipif(not find_spec("accelerate"), reason="needs accelerate")
-def test_transformers_job_measures_the_plans_traffic_and_calibrates_it():
-    plan = Plan.from_mapping(MOE_PLAN)
+def needs(package):
+    return pytest.mark.skipif(not find_spec(package), reason=f"needs {package}")
+
+
+def dense_plan(library, **parallelism):
+    return {
+        "model": {**DEBUG_MODEL, "sequence_length": 32},
+        "batch": {"global": 16, "micro": 1},
+        "parallelism": {"recompute": "none", **parallelism},
+        "training": {"library": library, "precision": "fp32"},
+        "cluster": CLUSTER,
+    }
+
+
+@pytest.mark.parametrize(
+    ("package", "tables"),
+    [
+        pytest.param(package, tables, marks=needs(package), id=package)
+        for package, tables in (
+            ("accelerate", MOE_PLAN),
+            ("torchtitan", dense_plan("torchtitan", tensor=2)),
+        )
+    ],
+)
+def test_library_job_measures_the_plans_traffic_and_calibrates_it(package, tables):
+    plan = Plan.from_mapping(tables)
 
     process = run_script(export_one_rank(plan))
 
     assert process.returncode == 0, process.stderr
     document = json.loads(Path("one-rank.json").read_text())
-    assert "transformers" in document["environment"]
+    assert package in document["environment"]
     for run, layers in zip(document["runs"], (2, 4), strict=True):
         assert (run["layers"], len(run["step_times_s"])) == (layers, 3)
         run["step_times_s"] = [0.01 * (1 + layers)]  # so that the machine's load decides nothing
@@ -96,11 +123,30 @@ def test_transformers_job_measures_the_plans_traffic_and_calibrates_it():
     calibration = calibrate([(plan, "one-rank.json")])
     calibration.save("site.toml")
     assert calibration.notes == ()  # no collective differs
-    assert calibration.runs[0].after_s == pytest.approx(0.09, rel=0.01)
+    assert calibration.runs[0].after_s == pytest.approx(
+        0.01 * (1 + tables["model"]["layers"]), rel=0.01
+    )
     measured = read_measurement("one-rank.json", resolve_plan(plan)).allocated_bytes
     calibrated = simulate(plan.replace({"cluster.profile": "site.toml"}))
     assert calibrated.memory.allocated == pytest.approx(measured, rel=1e-3)
     assert simulate(plan).memory.allocated == pytest.approx(measured, rel=0.2)
+
+
+@needs("deepspeed")
+def test_zero3_job_measures_whole_steps_although_each_sub_group_calls_the_optimizer():
+    tables = dense_plan("deepspeed", zero=3)
+    plan = Plan.from_mapping(tables).replace({"model.layers": 2, "synchronization.bucket": "2 MB"})
+    script = export_one_rank(plan).replace('"stage": 3,', '"stage": 3, "sub_group_size": 60000,')
+
+    process = run_script(script)
+
+    assert "sub_group_size" in script
+    assert process.returncode == 0, process.stderr
+    (run,) = json.loads(Path("one-rank.json").read_text())["runs"]
+    reductions = [row for row in run["collectives"] if row["op"] == "reduce-scatter"]
+    reduced_bytes = sum(row["bytes"] * row["calls"] for row in reductions)
+    assert reduced_bytes == 2 * 4 * plan.build_model().parameters  # two micro-batches in fp32
+    assert {row["group_size"] for row in reductions} == {8}
 
 
 def test_own_module_runs_under_ddp_with_the_plans_traffic_and_memory(module_plan):
