@@ -282,4 +282,4 @@ def test_user_may_replace_an_impossible_count(tmp_path):
 
 def test_reinforcement_learning_is_refused(tmp_path):
     with pytest.raises(PlanError, match="reinforcement learning"):
-        import_script(tmp_path, "python3 -m verl.trainer.main_ppo data.train_batch_size=1024")
+        import_script(tmp_path, "python3 -m openrlhf.cli.train_ppo_ray --pretrain gpt2")

@@ -49,6 +49,8 @@ from rehearsal.simulator.interop.importing.megatron.log_parser import to_options
 from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_swift
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.printed.printed_job import split_printed_gpus
+from rehearsal.simulator.interop.importing.rl.nemo_rl import find_nemo_rl_config, read_nemo_rl
+from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
@@ -57,13 +59,14 @@ from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 
-_REQUIRED_KEY_PREFIXES = ("model.", "batch.", "cluster.")
+_REQUIRED_KEY_PREFIXES = ("model.", "batch.", "cluster.", "rollout.", "training.objective")
 _PARALLEL_SIZE_KEYS = {
     f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")
 }
+_OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor"}
 _MAX_DROPPED_KEYS = 12
 
-_RL_PROGRAM = re.compile(r"verl\.trainer\.main_ppo|openrlhf\.cli\.train_ppo")
+_RL_PROGRAM = re.compile(r"openrlhf\.cli\.train_ppo")
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
@@ -122,14 +125,19 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     if script:
         launch = parse_launch_script(script, arguments, files.read_sourced_script, builder)
         if _RL_PROGRAM.search(" ".join(launch.words)):
-            problem = "starts reinforcement learning with verl or OpenRLHF, which is not imported"
-            raise file_error(script.path, problem, "only their supervised commands are read")
-    missing_configs = _add_referenced_configs(launch, files) if launch else []
+            problem = "starts reinforcement learning with OpenRLHF, which is not imported"
+            raise file_error(script.path, problem, "only its offline trainers are read")
+    # Hydra finds the configs of verl by other rules.
+    missing_configs = (
+        _add_referenced_configs(launch, files) if launch and not launch.is_verl else []
+    )
     builder.source_text = "\n".join(f"{file.path.name}\n{file.text}" for file in files)
     check_counts(files, launch, builder)
     read_device_name(files.printed.gpu_name, "the job's output", builder)
     read_gpu_type(script.text if script else "", builder)
-    used_kinds = _dispatch_reader(files, launch, builder)
+    used_kinds = _read_rl_library(files, launch, builder) or _dispatch_reader(
+        files, launch, builder
+    )
     if not used_kinds and script:
         if missing_configs:
             problem = f"names the config {abbreviate(missing_configs[-1])}, which was not found"
@@ -187,6 +195,19 @@ def _dispatch_reader(
         for name in options.unread_names():
             builder.warn(options.describe(name), "options of this program are not known")
         return ("deepspeed",)
+    return ()
+
+
+def _read_rl_library(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> tuple[FileKind, ...]:
+    """Import a job of verl or NeMo-RL, if it is one; return the file kinds used."""
+    if is_verl_job(files, launch):
+        read_verl(files, launch, builder)
+        return ("verl",)
+    if config := find_nemo_rl_config(files, launch):
+        read_nemo_rl(config, files, launch, builder)
+        return ("nemo-rl",)
     return ()
 
 
@@ -297,9 +318,9 @@ def import_plan(
     The files are parsed, never executed.
 
     Args:
-        path: a launch script; a log of Megatron-LM, Hugging Face Trainer, DeepSpeed or
-            torchtitan; a W&B `config.yaml`; or a config of DeepSpeed, torchtitan,
-            accelerate, Axolotl, LLaMA-Factory or torchtune.
+        path: a launch script; a log of Megatron-LM, Hugging Face Trainer, DeepSpeed,
+            torchtitan or verl; a W&B `config.yaml`; or a config of DeepSpeed, torchtitan,
+            accelerate, Axolotl, LLaMA-Factory, torchtune, TRL, verl or NeMo-RL.
         overrides: plan keys that the files do not specify, e.g. `cluster.nodes=4`.
         arguments: the script's positional arguments.
         others: more files of the same job, such as its DeepSpeed config.
@@ -369,5 +390,5 @@ def _droppable_keys(issue: PlanIssue, builder: PlanBuilder) -> list[str]:
         key
         for key in (issue.key, *issue.related_keys)
         if key in builder.values.keys() - builder.user_keys - _PARALLEL_SIZE_KEYS
-        and (not key.startswith(_REQUIRED_KEY_PREFIXES) or key == "model.adapter_matrices")
+        and (not key.startswith(_REQUIRED_KEY_PREFIXES) or key in _OPTIONAL_KEYS)
     ]

@@ -36,12 +36,21 @@ from rehearsal.simulator.planning.text.file_reader import read_text
 from rehearsal.topologies.long_numbers import find_long_number
 
 FileKind = Literal[
-    "script", "log", "wandb", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"
+    "script",
+    "log",
+    "wandb",
+    "torchtitan",
+    "deepspeed",
+    "accelerate",
+    "fine-tuning",
+    "fsdp",
+    "verl",
+    "nemo-rl",
 ]
 SUPPORTED_FORMATS_HINT = (
     "`simulate import` reads launch scripts and logs of Megatron-LM and Hugging Face Trainer, logs"
     " and configs of DeepSpeed and torchtitan, and configs of accelerate, Axolotl, LLaMA-Factory,"
-    " torchtune and W&B"
+    " torchtune and W&B, and RL jobs of verl, NeMo-RL and TRL"
 )
 _PRINT_HINT = (
     "log the TrainingArguments, or pass --log_level info to Trainer or --job.print_config to"
@@ -76,6 +85,8 @@ _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
 """Top-level keys that identify a format."""
 _DEEPSPEED_JSON_KEYS = {"gradient_accumulation_steps", "fp16", "bf16", "optimizer", "pipeline"}
 
+_REPEATABLE_KINDS = {"script", "nemo-rl"}  # the first one sources or inherits from the others
+
 _MAX_YAML_CHARACTERS = 200_000
 _TEMPLATE_PLACEHOLDER = re.compile(r"\{\{ *([\w.]+) *\}\}")
 _MAX_YAML_VALUES = 50_000
@@ -99,7 +110,7 @@ class JobFiles:
         self._by_kind: dict[FileKind, InputFile] = {}
         for input_file in self._user_files:
             first_of_kind = self._by_kind.setdefault(input_file.kind, input_file)
-            if first_of_kind is not input_file and input_file.kind != "script":
+            if first_of_kind is not input_file and input_file.kind not in _REPEATABLE_KINDS:
                 problem = f"has the same format as {first_of_kind.path.name}"
                 raise file_error(input_file.path, problem, "import one job at a time")
         self.written_files: Mapping[str, str | None] = {}  # the texts that the script writes
@@ -299,7 +310,11 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         content = {str(key): value for key, value in content.items()}
         if kind is None and is_wandb_config(content):
             return _load_wandb_config(content, text, path)
-        kind = kind or _detect_config_format(content, path, is_json=is_json)
+        kind = (
+            kind
+            or _detect_rl_format(content)
+            or _detect_config_format(content, path, is_json=is_json)
+        )
         return InputFile(kind, path, text, content)
     if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
         hint = (
@@ -325,7 +340,10 @@ def _load_wandb_config(content: Mapping[str, Any], text: str, path: Path) -> Inp
             raise file_error(path, problem, "check the spaces on that line")
     job = parse_wandb_config(content, path)
     if not (
-        job.megatron or job.torchtitan or any(re.search("model|batch", n) for n in job.settings)
+        job.megatron
+        or job.torchtitan
+        or job.verl
+        or any(re.search("model|batch", n) for n in job.settings)
     ):
         problem = "is a W&B config without a model or batch size"
         raise file_error(path, problem, "import the job's log or launch script")
@@ -341,6 +359,16 @@ def is_torchtune(content: Mapping[str, Any]) -> bool:
     """Return whether a config builds its model from a torchtune `_component_`."""
     model = content.get("model")
     return isinstance(model, Mapping) and "_component_" in model
+
+
+def _detect_rl_format(content: Mapping[str, Any]) -> FileKind | None:
+    """Recognize verl's and NeMo-RL's configs by their sections, or by what they inherit from."""
+    parents = content.get("defaults")
+    if "actor_rollout_ref" in content or re.search(r"ppo_\w*trainer", str(parents)):
+        return "verl"
+    has_sections = bool(content.keys() & {"policy", "grpo", "loss_fn", "cluster", "checkpointing"})
+    is_child = ".yaml" in str(parents) and (has_sections or isinstance(parents, str))
+    return "nemo-rl" if is_child or {"policy", "cluster"} <= content.keys() else None
 
 
 def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:

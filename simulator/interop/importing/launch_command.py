@@ -55,6 +55,8 @@ _CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "c
     *("train-args-file", "train-args-json", "args-file", "train-config", "training-config"),
     *("yaml", "yaml-path", "yaml-file", "recipe"),
 }
+_VERL_WORD = re.compile(r"\+{0,2}actor_rollout_ref\.|.*verl[./]trainer[./]main_ppo")
+_NEMO_RL_WORD = re.compile(r"\+{0,2}(policy|grpo)\.\w+[.=]|.*examples/run_(grpo|ppo)")
 _OTHER_PROGRAM = re.compile(r"eval|infer|predict|merge|convert|generate|preprocess|prepare")
 
 
@@ -63,6 +65,7 @@ class LaunchCommand(NamedTuple):
 
     Fields:
         environment: The known variables when it starts, even those that are not exported.
+        vllm_server: The options of the script's `trl vllm-serve` command, if it has one.
     """
 
     words: Sequence[str]
@@ -70,6 +73,12 @@ class LaunchCommand(NamedTuple):
     environment: Mapping[str, str]
     context: CommandContext
     slurm: SlurmAllocation
+    vllm_server: CommandOptions | None = None
+
+    @property
+    def is_verl(self) -> bool:
+        """Whether the command starts an RL trainer of verl."""
+        return any(map(_VERL_WORD.match, self.words))
 
     @property
     def launchers(self) -> set[str]:
@@ -109,7 +118,7 @@ def parse_launch_script(
     except ShellLimitError as error:
         raise file_error(script.path, str(error)) from None
     candidates = [
-        (list(_split_option_words(command)), context)
+        (list(_split_option_words(_unwrap_ray_command(command, context))), context)
         for command, context in zip(trace.commands, trace.contexts, strict=True)
         if _may_train(command) and not context.is_wrapper
     ]
@@ -155,7 +164,9 @@ def parse_launch_script(
         for name, value in context.variables.items()
         if isinstance(value, str) and not is_unknown(value)
     }
-    return LaunchCommand(training_command, options, environment, context, slurm)
+    servers = (CommandOptions(words) for words in trace.commands if _is_vllm_server(words))
+    server = next(servers, None)
+    return LaunchCommand(training_command, options, environment, context, slurm, server)
 
 
 def infer_launch_size(
@@ -275,8 +286,19 @@ def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
         previous = word
 
 
+def _unwrap_ray_command(command: list[str], context: CommandContext) -> list[str]:
+    """Return the command that NeMo-RL's `sbatch ray.sub` runs, or else the command itself."""
+    inner = context.variables.get("COMMAND")
+    is_wrapped = any(word.endswith("ray.sub") for word in command)
+    return inner.split() if is_wrapped and isinstance(inner, str) else command
+
+
+def _is_vllm_server(command: Sequence[str]) -> bool:
+    return any(word.endswith(("vllm-serve", "vllm_serve")) for word in command)
+
+
 def _may_train(command: Sequence[str]) -> bool:
-    is_other_subcommand = bool(
+    is_other_subcommand = _is_vllm_server(command) or bool(
         _find_launchers(command[:1]) and set(command[1:2]) & _NON_TRAINING_SUBCOMMANDS
     )
     return bool(command) and command[0] not in _NON_TRAINING_COMMANDS and not is_other_subcommand
@@ -290,7 +312,9 @@ def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
     is_other_work = (_OTHER_PROGRAM.search(program) and "train" not in program) or (
         options.mentions("do-predict", "do-eval") and not options.mentions("do-train")
     )
-    if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor"):
+    if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor") or any(
+        _VERL_WORD.match(word) or _NEMO_RL_WORD.match(word) for word in words
+    ):
         rank = 3
     elif looks_like_training([*options.unread_names(), *_parse_overrides(words)]) or (
         _find_launchers(words) and (has_configs or len(words) > 2)

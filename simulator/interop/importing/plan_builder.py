@@ -11,7 +11,16 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
 
-_SECTION_ORDER = ("model", "batch", "parallelism", "training", "synchronization", "cluster", "run")
+_SECTION_ORDER = (
+    "model",
+    "batch",
+    "parallelism",
+    "training",
+    "rollout",
+    "synchronization",
+    "cluster",
+    "run",
+)
 _GUESS_PREFIX = "assumed"
 _IMPORTED_HEADER = (
     "Reports repeat each entry until you change its key, here or with --set.",

@@ -36,3 +36,29 @@ def partition_blocks(
             else "as even as possible"
         )
         builder.set("parallelism.stages", blocks_per_stage, f"layers per stage, {note}")
+
+
+def set_end_stages(
+    builder: PlanBuilder, num_layers: int, end_layers: tuple[int, int], option_names: str
+) -> None:
+    """Set the layers per stage when the first or last pipeline rank has its own count."""
+    first_rank_layers, last_rank_layers = end_layers
+    pp_size = builder.get_int("parallelism.pipeline")
+    num_virtual_stages = builder.get_int("parallelism.virtual_stages")
+    num_middle_ranks = pp_size - bool(first_rank_layers) - bool(last_rank_layers)
+    remaining_layers = num_layers - first_rank_layers - last_rank_layers
+    if pp_size * num_virtual_stages <= MAX_BLOCKS:
+        middle_counts = [remaining_layers // max(1, num_middle_ranks)] * num_middle_ranks
+        layers_per_rank = [
+            *[first_rank_layers] * bool(first_rank_layers),
+            *middle_counts,
+            *[last_rank_layers] * bool(last_rank_layers),
+        ]
+        layers_per_chunk = [count // num_virtual_stages for count in layers_per_rank]
+        # Virtual stages are assigned to the ranks round-robin, so the pattern repeats.
+        layers_per_stage = layers_per_chunk * num_virtual_stages
+        if sum(layers_per_stage) == num_layers and remaining_layers >= 0:
+            builder.set("parallelism.stages", layers_per_stage)
+            return
+    reason = "the other layers do not divide; all are split evenly"
+    builder.warn(option_names, reason)

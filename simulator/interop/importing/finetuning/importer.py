@@ -56,6 +56,11 @@ from rehearsal.simulator.interop.importing.launch_command import (
 from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob, split_printed_gpus
+from rehearsal.simulator.interop.importing.rl.trl_grpo import (
+    is_trl_grpo,
+    read_grpo_objective,
+    read_grpo_rollout,
+)
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
@@ -140,6 +145,9 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         renamed = translate_spellings(values)
     settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
+    is_grpo = tool is TRAINER and is_trl_grpo(settings, launch, builder)
+    if is_grpo:
+        read_grpo_objective(settings, builder)
     read_model(settings, tool, files, builder)
     _read_grouped_gemm(settings, builder)
     read_objective(settings, tool, launch, files, builder)
@@ -162,6 +170,8 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     _check_printed_job(files, builder)
     note_spellings(renamed, builder)
     builder.set("run.steps", settings.get_int("max_steps", "max_train_steps"))
+    if is_grpo:
+        read_grpo_rollout(settings, launch, builder)
     settings.report_unused(builder, report_unused_setting)
     # This comes last, because the readers above collect the unreadable options.
     for line in launch.options.unreadable + list(launch.options.unknown_words()) if launch else ():

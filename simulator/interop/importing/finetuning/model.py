@@ -66,7 +66,8 @@ def read_model(
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
-    _read_sequence_length(settings, builder)
+    if "rollout.max_response_length" not in builder.values:  # which implies the length
+        _read_sequence_length(settings, builder)
     guess_lora_from_count(settings, files.printed, builder)
     _read_lora(settings, tool, builder)
     _guess_quantization(settings, builder)

@@ -7,7 +7,11 @@ from math import gcd
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.stage_partition import MAX_BLOCKS, partition_blocks
+from rehearsal.simulator.interop.importing.stage_partition import (
+    MAX_BLOCKS,
+    partition_blocks,
+    set_end_stages,
+)
 from rehearsal.simulator.interop.option_names import (
     MEGATRON_CP_METHODS,
     MEGATRON_OPTIONS,
@@ -102,35 +106,12 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     first_rank_layers = options.get_int("decoder-first-pipeline-num-layers")
     last_rank_layers = options.get_int("decoder-last-pipeline-num-layers")
     if first_rank_layers or last_rank_layers:
-        _read_first_and_last_stage_layers(builder, first_rank_layers or 0, last_rank_layers or 0)
+        end_layers = (first_rank_layers or 0, last_rank_layers or 0)
+        names = "--decoder-first/last-pipeline-num-layers"
+        set_end_stages(builder, builder.get_int("model.layers"), end_layers, names)
     if "embedding" in (options.get_text("pp-partition-method") or ""):
         counts_embedding_and_loss = (True, True)
     partition_blocks(builder, num_layers, counts_embedding_and_loss)
-
-
-def _read_first_and_last_stage_layers(
-    builder: PlanBuilder, first_rank_layers: int, last_rank_layers: int
-) -> None:
-    """Set the layers per stage when the first or last pipeline rank has its own count."""
-    pp_size = builder.get_int("parallelism.pipeline")
-    num_virtual_stages = builder.get_int("parallelism.virtual_stages")
-    num_middle_ranks = pp_size - bool(first_rank_layers) - bool(last_rank_layers)
-    remaining_layers = builder.get_int("model.layers") - first_rank_layers - last_rank_layers
-    if pp_size * num_virtual_stages <= MAX_BLOCKS:
-        middle_counts = [remaining_layers // max(1, num_middle_ranks)] * num_middle_ranks
-        layers_per_rank = [
-            *[first_rank_layers] * bool(first_rank_layers),
-            *middle_counts,
-            *[last_rank_layers] * bool(last_rank_layers),
-        ]
-        layers_per_chunk = [count // num_virtual_stages for count in layers_per_rank]
-        # Virtual stages are assigned to the ranks round-robin, so the pattern repeats.
-        layers_per_stage = layers_per_chunk * num_virtual_stages
-        if sum(layers_per_stage) == builder.get_int("model.layers") and remaining_layers >= 0:
-            builder.set("parallelism.stages", layers_per_stage)
-            return
-    reason = "the other layers do not divide; all are split evenly"
-    builder.warn("--decoder-first/last-pipeline-num-layers", reason)
 
 
 def _parse_pipeline_layout(layout: str) -> list[int]:

@@ -11,6 +11,7 @@ from rehearsal.simulator.interop.importing.printed.log_lines import LogLine, sea
 from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
 from rehearsal.simulator.interop.importing.printed.torchtitan_log import parse_torchtitan_log
 from rehearsal.simulator.interop.importing.printed.trainer_log import parse_trainer_log
+from rehearsal.simulator.interop.importing.printed.verl_log import CONFIG_START, parse_verl_job
 
 _CONFIGURATION_MARKER = re.compile(
     r"micro_batch_size\s\.{3}|DeepSpeedEngine\sconfiguration|print_user_config|device\smesh\swith"
@@ -33,6 +34,9 @@ _MAX_JOBS = 4  # whose configurations are read
 
 def parse_log(text: str) -> PrintedJob | None:
     """Return the last job whose configuration is in a log, or None if there is none."""
+    if CONFIG_START in text and (job := parse_verl_job(lines := split_log(text))).verl:
+        gpu_name = search_lines(lines, _GPU_NAME)
+        return replace(job, gpu_name=gpu_name[1] if gpu_name else "")
     if not _CONFIGURATION_MARKER.search(text):
         return None
     parts = _split_jobs(split_log(text))[-_MAX_JOBS:]

@@ -21,6 +21,8 @@ class PrintedJob:
         settings: By the names of Hugging Face Trainer's and the program's options.
         model_config: The model's `config.json`.
         megatron: Megatron-LM's arguments, with their values as it prints them.
+        verl: verl's settings, by dotted name.
+        rollout_lengths: The measured lengths of an RL job, by their keys in `[rollout]`.
         dp_size: The number of data-parallel replicas.
         gpus_per_node: The processes that the launcher started on each node.
         num_node_gpus: The GPUs that the node has, whether or not the job uses them.
@@ -33,6 +35,8 @@ class PrintedJob:
     deepspeed: Mapping[str, Any] = field(default_factory=dict)
     torchtitan: Mapping[str, Any] = field(default_factory=dict)
     megatron: Mapping[str, str] = field(default_factory=dict)
+    verl: Mapping[str, Any] = field(default_factory=dict)
+    rollout_lengths: Mapping[str, float] = field(default_factory=dict)
     world_size: int = 0
     dp_size: int = 0
     gpus_per_node: int = 0
@@ -45,7 +49,9 @@ class PrintedJob:
     @property
     def has_configuration(self) -> bool:
         """Whether any library's configuration was found."""
-        return bool(self.settings or self.deepspeed or self.torchtitan or self.megatron)
+        return bool(
+            self.settings or self.deepspeed or self.torchtitan or self.megatron or self.verl
+        )
 
     def merge(self, other: PrintedJob) -> PrintedJob:
         """Return this job, with the settings and fields that it lacks taken from another."""

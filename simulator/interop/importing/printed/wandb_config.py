@@ -21,6 +21,7 @@ from rehearsal.simulator.interop.importing.printed.trainer_log import (
     resolve_trainer_settings,
     translate_lora_config,
 )
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
 _MODEL_CONFIG_KEYS = {
@@ -47,6 +48,8 @@ def parse_wandb_config(content: Mapping[str, Any], path: Path) -> PrintedJob:
     metadata = _read_metadata(values.pop("_wandb", None), path)
     if {"micro_batch_size", "tensor_model_parallel_size"} <= values.keys():
         job = PrintedJob(megatron={name: str(value) for name, value in values.items()})
+    elif isinstance(values.get("actor_rollout_ref"), dict):
+        job = PrintedJob(verl=dict(flatten_config(values)))
     elif all(isinstance(values.get(name), dict) for name in ("training", "model", "metrics")):
         job = PrintedJob(torchtitan=values)
     else:

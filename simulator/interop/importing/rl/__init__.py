@@ -1,0 +1,1 @@
+"""Import reinforcement-learning jobs of verl, NeMo-RL and TRL."""

@@ -1,0 +1,235 @@
+"""Import a GRPO or PPO job of NeMo-RL from its YAML config, the config's parents and overrides.
+
+Source: NVIDIA-NeMo/RL @7ea279ab, `nemo_rl/utils/config.py` (inheritance), `algorithms/grpo.py`
+(the split of the GPUs, the reference model) and `examples/configs/grpo_math_1B.yaml`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
+from rehearsal.simulator.interop.importing.job_files import (
+    InputFile,
+    JobFiles,
+    file_error,
+    load_input_file,
+)
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.rl import plan_keys
+from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaConfSettings
+from rehearsal.simulator.interop.importing.tracked_settings import abbreviate, flatten_config
+
+_DTENSOR, _MEGATRON, _GENERATION = (
+    f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
+)
+_PROGRAM = re.compile(r"examples/run_(grpo|ppo)(_math)?\.py$")
+_MAX_CONFIGS = 32  # of one job, which ends cycles
+_REPLACE_KEY = "_override_"
+
+
+def find_nemo_rl_config(files: JobFiles, launch: LaunchCommand | None) -> InputFile | None:
+    """Return a job's NeMo-RL config, which is the example's if the command names none."""
+    for word in launch.words if launch and not launch.configs else ():
+        if program := _PROGRAM.search(word):
+            files.add(f"examples/configs/{program[1]}_math_1B.yaml", "nemo-rl")
+    return files.get("nemo-rl")
+
+
+def read_nemo_rl(
+    config: InputFile, files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    """Fill in a plan from the files of a NeMo-RL job.
+
+    Raises:
+        PlanError: A parent config is missing, or the job is neither GRPO nor PPO.
+    """
+    content = _merge_parents(config, files, [])
+    objective = next((name for name in ("grpo", "ppo") if name in content), None)
+    if objective is None:
+        problem = "is a NeMo-RL config without a `grpo` or `ppo` section"
+        raise file_error(config.path, problem, "only these two algorithms are imported")
+    settings = OmegaConfSettings(dict(flatten_config(content)), launch.overrides if launch else {})
+    builder.set("training.objective", objective)
+    _read_samples(settings, objective, builder)
+    _read_reference(settings, builder)
+    is_megatron = bool(settings.get_bool(f"{_MEGATRON}enabled"))
+    settings.get_bool(f"{_DTENSOR}enabled")
+    _read_model(
+        settings, f"{_MEGATRON}peft." if is_megatron else f"{_DTENSOR}lora_cfg.", files, builder
+    )
+    builder.set(
+        "training.precision", plan_keys.PRECISIONS.get(settings.get_text("policy.precision"))
+    )
+    (_read_megatron if is_megatron else _read_dtensor)(settings, builder)
+    _read_micro_batches(settings, builder)
+    _read_generators(settings, builder)
+    _read_scheme(settings, objective, builder)
+    settings.report(builder)
+
+
+def _merge_parents(config: InputFile, files: JobFiles, visited: list[Path]) -> dict[str, Any]:
+    """Return a config's content on top of that of its `defaults`, of which later ones win."""
+    visited.append(config.path)
+    if len(visited) > _MAX_CONFIGS:
+        problem = f"inherits from itself, or from more than {_MAX_CONFIGS} configs"
+        raise file_error(visited[0], problem, "check its `defaults`")
+    content, merged = dict(config.content), dict[str, Any]()
+    names = content.pop("defaults", None) or []
+    for name in map(str, names if isinstance(names, list) else [names]):
+        beside = config.path.parent / name
+        path = beside if os.path.isfile(beside) else files.find(name)  # noqa: PTH113 - Path raises on long names
+        if path is None:
+            problem = f"inherits from {abbreviate(name)}, which was not found"
+            raise file_error(config.path, problem, "pass it with --with FILE")
+        merged = _merge(merged, _merge_parents(load_input_file(path, "nemo-rl"), files, visited))
+    return _merge(merged, content)
+
+
+def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(base)
+    for name, value in changes.items():
+        if isinstance(value, Mapping):
+            is_extended = isinstance(base.get(name), Mapping) and not value.get(_REPLACE_KEY)
+            merged[name] = _merge(base[name] if is_extended else {}, value)
+        elif name != _REPLACE_KEY:
+            merged[name] = value
+    return merged
+
+
+def _read_samples(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
+    for key, name in (
+        ("rollout.prompts", f"{table}.num_prompts_per_step"),
+        ("rollout.samples_per_prompt", f"{table}.num_generations_per_prompt"),
+        ("batch.global", "policy.train_global_batch_size"),
+    ):
+        builder.set(key, settings.get_count(name, None, builder))
+    total = settings.get_count("policy.max_total_sequence_length", None, builder)
+    max_prompt_length = settings.get_int("data.max_input_seq_length") or total
+    prompt_length = plan_keys.guess_prompt_length(
+        max_prompt_length if max_prompt_length < total or total < 512 else None, builder
+    )
+    limit = min(settings.get_int(f"{_GENERATION}max_new_tokens") or total, total - prompt_length)
+    builder.set("rollout.max_response_length", limit, f"a sample has at most {total} tokens")
+    plan_keys.guess_response_length(builder)
+    # The examples set limits that are never reached, and end after some epochs.
+    if f"{table}.max_num_steps" not in settings.printed_names:
+        builder.set("run.steps", settings.get_int(f"{table}.max_num_steps"))
+    if settings.get_bool(f"{table}.use_dynamic_sampling"):
+        multiplier = settings.get_float(f"{table}.batch_multiplier") or 1.0
+        remark = "one generation batch per step; dynamic sampling may need several"
+        builder.guess("rollout.oversampling", multiplier, remark)
+    plan_keys.warn_of_counts(settings, ("ppo.ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
+    turns = (f"{table}.max_rollout_turns",)
+    plan_keys.warn_of_counts(settings, turns, "each sample is modelled as one turn", builder)
+
+
+def _read_reference(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    if settings.get_float("loss_fn.reference_policy_kl_penalty") == 0:
+        builder.set("training.reference_model", False, "the job has no KL term")
+    if settings.get_bool(name := "loss_fn.force_on_policy_ratio"):
+        builder.warn(settings.describe(name), plan_keys.REASON_NO_OLD_POLICY)
+
+
+def _read_model(
+    settings: OmegaConfSettings, lora: str, files: JobFiles, builder: PlanBuilder
+) -> None:
+    options = {"model_name_or_path": settings.get_raw("policy.model_name")}
+    if settings.get_bool(f"{lora}enabled"):
+        options["lora_rank"] = settings.get_int(f"{lora}dim")
+        options["target_modules"] = settings.get_raw(f"{lora}target_modules") or "all-linear"
+    plan_keys.read_policy(options, files, builder)
+
+
+def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    plan_keys.set_fsdp_trainer(2, builder, has_fp32_weights=True)
+    for key in ("tensor", "context", "expert"):
+        if (size := settings.get_int(f"{_DTENSOR}{key}_parallel_size") or 1) > 1:
+            builder.set(f"parallelism.{key}", size)
+    has_sequence_parallelism = settings.get_bool(f"{_DTENSOR}sequence_parallel")
+    if builder.get_int("parallelism.tensor") > 1:
+        builder.set("parallelism.sequence", has_sequence_parallelism)
+    is_checkpointed = settings.get_bool(f"{_DTENSOR}activation_checkpointing")
+    builder.set("parallelism.recompute", "full" if is_checkpointed else "none")
+    if settings.get_bool(f"{_DTENSOR}cpu_offload"):
+        builder.set("training.offload", True)
+        builder.set("training.offload_parameters", True)
+
+
+def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    builder.set("training.library", "nemo")
+    plan_keys.read_megatron_layout(settings, _MEGATRON, builder)
+    plan_keys.read_end_stages(settings, _MEGATRON, builder)
+    is_replicated = settings.get_bool(f"{_MEGATRON}optimizer.use_distributed_optimizer") is False
+    builder.set("parallelism.zero", 0 if is_replicated else 1)
+    granularity = settings.get_text(f"{_MEGATRON}recompute_granularity") or "full"
+    is_checkpointed = settings.get_bool(f"{_MEGATRON}activation_checkpointing")
+    builder.set("parallelism.recompute", granularity if is_checkpointed else "none")
+    is_fp32 = settings.get_bool(f"{_MEGATRON}distributed_data_parallel_config.grad_reduce_in_fp32")
+    builder.set("training.gradient_precision", "fp32" if is_fp32 else "bf16")
+    if settings.get_bool(f"{_MEGATRON}fp8_cfg.enabled"):
+        recipe = settings.get_text(f"{_MEGATRON}fp8_cfg.fp8_recipe")
+        builder.set(
+            "training.precision", {"blockwise": "fp8-block", "mxfp8": "mxfp8"}.get(recipe, "fp8")
+        )
+    for name, key, value in (
+        ("optimizer.optimizer_cpu_offload", "training.offload", True),
+        ("moe_enable_deepep", "training.moe_dispatcher", "deepep"),
+        ("use_fused_linear_logprobs", "model.fused_loss", True),
+    ):
+        if settings.get_bool(_MEGATRON + name):
+            builder.set(key, value)
+
+
+def _read_micro_batches(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    size = settings.get_count("policy.train_micro_batch_size", None, builder)
+    tables = ("policy.sequence_packing", "policy.dynamic_batching")
+    # Dynamic batches hold samples of similar length, so they have little padding too.
+    if enabled := [table for table in tables if settings.get_bool(f"{table}.enabled")]:
+        budget = settings.get_count(f"{enabled[0]}.train_mb_tokens", None, builder)
+        plan_keys.set_token_budget(budget, builder)
+    else:
+        builder.set("batch.micro", size)
+        builder.set("batch.padding", "max-length", "padded to the longest sample of the step")
+
+
+def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    prefix = f"{_GENERATION}vllm_cfg."
+    if settings.get_text(f"{_GENERATION}backend") not in {"", "vllm"}:
+        reason = "modelled as vLLM, with the plan's default TP and memory"
+        builder.warn(settings.describe(f"{_GENERATION}backend"), reason, "rollout.tensor")
+        return
+    builder.set("rollout.tensor", settings.get_int(f"{prefix}tensor_parallel_size"))
+    builder.set("rollout.memory_fraction", settings.get_float(f"{prefix}gpu_memory_utilization"))
+    builder.set("rollout.cuda_graph", not settings.get_bool(f"{prefix}enforce_eager"))
+    builder.set("rollout.max_sequences", settings.get_int(f"{_GENERATION}vllm_kwargs.max_num_seqs"))
+    names = (f"{prefix}expert_parallel_size", f"{prefix}pipeline_parallel_size")
+    plan_keys.warn_of_counts(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
+    for name in (f"{prefix}precision", f"{prefix}kv_cache_dtype"):
+        if "fp8" in settings.get_text(name):
+            builder.warn(settings.describe(name), "generation is modelled in 16 bits")
+
+
+def _read_scheme(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
+    counts = (
+        settings.get_count(f"cluster.{n}", None, builder) for n in ("num_nodes", "gpus_per_node")
+    )
+    size = ClusterSize(*counts)
+    plan_keys.set_cluster(size, builder)
+    if settings.get_bool(f"{_GENERATION}colocated.enabled") is not False:
+        return
+    prefix = f"{_GENERATION}colocated.resources."
+    num_nodes = settings.get_int(f"{prefix}num_nodes") or 1
+    gpus_per_node = settings.get_int(f"{prefix}gpus_per_node") or size.gpus_per_node
+    builder.set("rollout.gpus", num_nodes * gpus_per_node)
+    prefix = f"{table}.async_{table}."
+    if settings.get_bool(f"{prefix}enabled"):
+        bound = settings.get_count(f"{prefix}max_trajectory_age_steps", 1, builder)
+        builder.set("rollout.max_staleness", bound)
+        is_in_flight = bool(settings.get_bool(f"{prefix}in_flight_weight_updates"))
+        builder.set("rollout.in_flight_updates", is_in_flight)

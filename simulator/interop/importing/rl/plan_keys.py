@@ -1,0 +1,156 @@
+"""Set the plan keys that the RL libraries share: lengths, GPUs, token budget and trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import gcd, prod
+from typing import Any
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+    add_default_network,
+    guess_device,
+)
+from rehearsal.simulator.interop.importing.finetuning.model import read_model
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER
+from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.rl.omegaconf_settings import parse_float
+from rehearsal.simulator.interop.importing.stage_partition import partition_blocks, set_end_stages
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.rules.model import check_model
+from rehearsal.simulator.planning.tables.model import ModelSection
+
+REASON_EPOCHS = "each sample is trained on once in the plan, so its update phase is too short"
+REASON_GENERATOR_LAYOUT = "generators are modelled with TP alone"
+REASON_NO_OLD_POLICY = "the job skips the old policy's log-probabilities, but the plan counts them"
+PRECISIONS = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
+_SHORT_PROMPT = 128  # tokens, as in the common data sets of math problems
+_LIMIT_PER_MEAN = 4
+_MEGATRON_SIZES = {
+    "tensor": "tensor_model_parallel_size",
+    "pipeline": "pipeline_model_parallel_size",
+    "context": "context_parallel_size",
+    "expert": "expert_model_parallel_size",
+}
+
+
+def guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
+    """Guess the mean prompt length unless it is set, and return it."""
+    if max_length:
+        remark = f"a quarter of the limit of {max_length}; the mean depends on the data"
+        builder.guess("rollout.prompt_length", max(max_length // _LIMIT_PER_MEAN, 1), remark)
+    builder.guess("rollout.prompt_length", _SHORT_PROMPT, "the job does not state it")
+    return round(parse_float(builder.values["rollout.prompt_length"]) or 1)
+
+
+def guess_response_length(builder: PlanBuilder) -> None:
+    """Guess the mean response length from its limit, unless lengths are set."""
+    if "rollout.lengths_file" not in builder.values:
+        limit = builder.get_int("rollout.max_response_length")
+        remark = (
+            f"a quarter of the limit of {limit}; only a run shows the mean, which sets the time"
+        )
+        builder.guess("rollout.response_length", max(limit // _LIMIT_PER_MEAN, 1), remark)
+
+
+def set_token_budget(num_tokens: int, builder: PlanBuilder) -> None:
+    """Pack samples into micro-batches of `num_tokens`, or of the longest sample if that is more."""
+    builder.set("batch.micro", 1)
+    builder.set("batch.padding", "packed")
+    longest = guess_prompt_length(None, builder) + builder.get_int("rollout.max_response_length")
+    if num_tokens > longest:
+        builder.set("model.sequence_length", num_tokens, "the token budget of a micro-batch")
+
+
+def set_cluster(size: ClusterSize, builder: PlanBuilder, note: str = "") -> None:
+    """Set the plan's GPUs and network. The size includes the GPUs that only generate."""
+    guess_device(builder)
+    builder.set("cluster.nodes", size.num_nodes or None, note)
+    builder.set("cluster.devices_per_node", size.gpus_per_node or None, note)
+    builder.guess("cluster.nodes", 1, "the job sets no node count")
+    builder.guess("cluster.devices_per_node", DEFAULT_GPUS_PER_NODE, "the job sets no GPU count")
+    add_default_network(builder)
+
+
+def add_generator_gpus(
+    trainer: ClusterSize, generators: ClusterSize, builder: PlanBuilder
+) -> ClusterSize:
+    """Return the cluster that holds both groups; they share nodes of 8 GPUs if they fit."""
+    num_gpus = prod(generators)
+    width = trainer.gpus_per_node + num_gpus // trainer.num_nodes
+    if trainer.num_nodes == generators.num_nodes and width <= DEFAULT_GPUS_PER_NODE:
+        return ClusterSize(trainer.num_nodes, width)
+    if num_gpus % trainer.gpus_per_node:
+        reason = "a plan has equal nodes, so its node size differs from the job's"
+        builder.warn(f"{num_gpus} generator GPUs beside nodes of {trainer.gpus_per_node}", reason)
+        if num_gpus % trainer.num_nodes == 0:
+            return ClusterSize(trainer.num_nodes, width)
+    gpus_per_node = gcd(num_gpus, trainer.gpus_per_node)
+    return ClusterSize((prod(trainer) + num_gpus) // gpus_per_node, gpus_per_node)
+
+
+def read_policy(options: Mapping[str, Any], files: JobFiles, builder: PlanBuilder) -> None:
+    """Fill in `[model]` from options with Hugging Face Trainer's names."""
+    builder.may_resize = False
+    settings = TrackedSettings({**options, "use_lora": bool(options.get("lora_rank"))})
+    read_model(settings, TRAINER, files, builder)
+
+
+def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bool) -> None:
+    """Describe a Hugging Face model under FSDP's mixed precision."""
+    builder.set("training.library", "hf-fsdp")
+    builder.set("parallelism.zero", 3)
+    builder.set("parallelism.fsdp_version", version)
+    builder.set("training.gradient_precision", "fp32")
+    builder.set("training.foreach", True)
+    if has_fp32_weights:
+        builder.set("training.parameter_precision", "fp32")
+
+
+def read_megatron_layout(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
+    """Read the parallel sizes that have Megatron-Core's names after `prefix`."""
+    for key, name in _MEGATRON_SIZES.items():
+        if (size := settings.get_int(prefix + name) or 1) > 1:
+            builder.set(f"parallelism.{key}", size)
+    expert_tp_size = settings.get_int(f"{prefix}expert_tensor_parallel_size")
+    if builder.get_int("parallelism.expert") > 1:
+        builder.set("parallelism.expert_tensor", expert_tp_size)
+    has_sequence_parallelism = settings.get_bool(f"{prefix}sequence_parallel") is not False
+    if builder.get_int("parallelism.tensor") > 1:
+        builder.set("parallelism.sequence", has_sequence_parallelism)
+    num_chunks = settings.get_int(f"{prefix}virtual_pipeline_model_parallel_size") or 1
+    if num_chunks > 1 and builder.get_int("parallelism.pipeline") > 1:
+        builder.set("parallelism.schedule", "interleaved")
+        builder.set("parallelism.virtual_stages", num_chunks)
+
+
+def read_end_stages(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
+    """Read the layers of a pipeline's first and last rank, if they differ from the others'."""
+    name = f"{prefix}num_layers_in_{{}}_pipeline_stage"
+    first, last = (settings.get_int(name.format(end)) or 0 for end in ("first", "last"))
+    names = (f"account_for_{part}_in_pipeline_split" for part in ("embedding", "loss"))
+    counts_ends = [bool(settings.get_bool(prefix + name)) for name in names]
+    if builder.get_int("parallelism.pipeline") == 1 or not (first or last or any(counts_ends)):
+        return
+    try:
+        section = ModelSection(**builder.to_mapping().get("model", {}))
+        shape = None if any(check_model(section)) else build_model(section).shape
+    except (ValueError, RehearsalError):  # validation explains it
+        return
+    if shape and (first or last):
+        set_end_stages(builder, shape.layers, (first, last), name.format("first/last"))
+    if shape:
+        partition_blocks(builder, shape.layers, counts_ends)
+
+
+def warn_of_counts(
+    settings: TrackedSettings, names: tuple[str, ...], reason: str, builder: PlanBuilder
+) -> None:
+    """Warn of each of these settings that exceeds 1."""
+    for name in names:
+        if (settings.get_int(name) or 1) > 1:
+            builder.warn(settings.describe(name), reason)

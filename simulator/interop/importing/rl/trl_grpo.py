@@ -1,0 +1,180 @@
+"""Add the generation of TRL's `GRPOTrainer` to an imported fine-tuning job.
+
+Source: huggingface/trl @f2cd5771, `trainer/grpo_config.py` and `grpo_trainer.py`; v0.18.0 to v1.0.0
+for changed defaults.
+"""
+
+from __future__ import annotations
+
+from math import gcd, prod
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+    add_default_network,
+)
+from rehearsal.simulator.interop.importing.finetuning.spellings import LENGTH_OPTIONS
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.objective import detect_method
+from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENCE, PlanBuilder
+from rehearsal.simulator.interop.importing.rl import plan_keys
+from rehearsal.simulator.interop.importing.rl.omegaconf_settings import parse_float
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+
+_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
+_SERVER_OPTIONS = ("vllm_server_host", "vllm_server_base_url", "vllm_server_port", "vllm_device")
+_IGNORED_OPTIONS = {
+    REASON_CONVERGENCE: (
+        *("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "epsilon"),
+        *("epsilon_high", "loss_type", "scale_rewards", "mask_truncated_completions"),
+        *("importance_sampling_level", "system_prompt", "num_completions_to_print"),
+    ),
+    "rewards are assumed to take no time": ("reward_funcs", "reward_weights"),
+    "options of the vLLM engine that the plan does not need": (
+        *_SERVER_OPTIONS,
+        *("vllm_server_timeout", "vllm_max_model_len", "vllm_max_model_length"),
+        "vllm_enable_sleep_mode",
+    ),
+}
+_MIN_SAMPLES_WITH_FULL_LENGTH = 16  # of which the longest is usually near the limit
+
+
+def is_trl_grpo(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> bool:
+    """Return whether a Trainer job is GRPO, and the user has chosen no other objective."""
+    method = detect_method(settings, launch, builder.source)
+    is_grpo = method is not None and method.name in {"grpo", "gspo", "dapo"}
+    return is_grpo and builder.values.get("training.objective", "grpo") == "grpo"
+
+
+def read_grpo_objective(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Set the objective, the lengths and TRL's defaults. This precedes the other readers."""
+    builder.set("training.objective", "grpo")
+    beta = parse_float(settings.get_raw("beta"))
+    if beta is None:
+        remark = "TRL's default beta is 0 in recent versions; in 0.18, it was 0.04"
+        builder.guess("training.reference_model", False, remark)
+    elif beta == 0:
+        builder.set("training.reference_model", False, "the job has no KL term")
+    builder.set("rollout.max_response_length", settings.get_int("max_completion_length"))
+    builder.guess("rollout.max_response_length", 512, "TRL's default; older versions have 256")
+    plan_keys.guess_prompt_length(settings.get_int("max_prompt_length"), builder)
+    plan_keys.guess_response_length(builder)
+    settings.get_raw(*LENGTH_OPTIONS)  # the two limits above replace it
+    builder.guess("training.precision", "bf16", "the default of recent TRL versions")
+    builder.guess("parallelism.recompute", "full", "the default of recent TRL versions")
+
+
+def read_grpo_rollout(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    """Fill in `[rollout]`, given the trainer's GPUs and batch."""
+    has_vllm, group_size = settings.get_bool("use_vllm"), settings.get_int("num_generations") or 8
+    _fit_guessed_gpus(group_size, builder)
+    if has_vllm:
+        _read_vllm(settings, launch, builder)
+    else:
+        builder.set("rollout.tensor", 1)
+        builder.set("rollout.cuda_graph", False)
+        reason = "transformers' generate is modelled as vLLM without CUDA graphs, which is faster"
+        builder.warn("use_vllm is off", reason)
+    num_ranks = _add_server_gpus(builder)
+    update_size, micro_size = builder.get_int("batch.global"), builder.get_int("batch.micro")
+    num_samples = (
+        settings.get_int("generation_batch_size")
+        or (settings.get_int("steps_per_generation") or 0) * micro_size * num_ranks
+        or update_size
+    )
+    if num_samples < update_size:
+        builder.set("batch.global", num_samples, "the job accumulates gradients over RL steps")
+    if num_samples % group_size:
+        problem = f"{group_size} does not divide the {num_samples} samples of a generation batch"
+        hint = "check the GPU count; set it with --set cluster.devices_per_node=…"
+        builder.issues.append(PlanIssue("num_generations", problem, hint))
+    builder.set("rollout.prompts", max(num_samples // group_size, 1))
+    builder.set("rollout.samples_per_prompt", group_size)
+    is_full = num_samples >= _MIN_SAMPLES_WITH_FULL_LENGTH * num_ranks
+    note = "each rank pads its responses to their longest"
+    builder.set("batch.padding", "max-length" if is_full else "longest", note)
+    if num_steps := settings.get_int("max_steps"):
+        builder.set("run.steps", max(num_steps * update_size // max(num_samples, update_size), 1))
+    plan_keys.warn_of_counts(settings, ("num_iterations",), plan_keys.REASON_EPOCHS, builder)
+    is_corrected = settings.get_bool("vllm_importance_sampling_correction") is not False
+    if num_samples <= update_size and not (has_vllm and is_corrected):
+        builder.warn("training is on-policy", plan_keys.REASON_NO_OLD_POLICY)
+    for reason, names in _IGNORED_OPTIONS.items():
+        for name in names:
+            if settings.get_raw(name) is not None and name not in settings.printed_names:
+                builder.ignore(settings.describe(name), reason)
+
+
+def _get_cluster_size(builder: PlanBuilder) -> ClusterSize:
+    return ClusterSize(*(max(builder.get_int(key), 1) for key in _SIZE_KEYS))
+
+
+def _rescale_batch(old_ranks: int, new_ranks: int, builder: PlanBuilder) -> None:
+    per_rank = builder.get_int("batch.global") // old_ranks
+    builder.set("batch.global", per_rank * new_ranks, f"{per_rank} samples x {new_ranks} replicas")
+
+
+def _fit_guessed_gpus(group_size: int, builder: PlanBuilder) -> None:
+    """Replace a guess of one GPU by the fewest whose batch holds whole groups, as TRL requires."""
+    key, count = _SIZE_KEYS[1], group_size // gcd(group_size, builder.get_int("batch.global"))
+    if builder.is_guess(key) and prod(_get_cluster_size(builder)) == 1 < count:
+        del builder.values[key]
+        builder.guess(key, count, f"the fewest GPUs whose batch holds groups of {group_size}")
+        _rescale_batch(1, count, builder)
+
+
+def _read_vllm(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    server = launch.vllm_server if launch else None
+    mode = settings.get_text("vllm_mode")
+    fraction = parse_float(settings.get_raw("vllm_gpu_memory_utilization"))
+    tp_size = settings.get_int("vllm_tensor_parallel_size") or 1
+    has_server = server is not None or any(name in settings.values for name in _SERVER_OPTIONS)
+    if mode == "colocate" or not (mode or has_server):
+        if not mode:
+            builder.guess(
+                "rollout.gpus", 0, "TRL colocates vLLM since 1.0; before, it used a server"
+            )
+        builder.set("rollout.tensor", tp_size)
+        builder.set("rollout.memory_fraction", fraction or 0.3)
+        return
+    options = server or CommandOptions([])
+    tp_size = options.get_int("tensor-parallel-size") or 1
+    num_gpus = tp_size * (options.get_int("data-parallel-size") or 1)
+    if server is None:
+        size = _get_cluster_size(builder)
+        needs_node = prod(size) >= DEFAULT_GPUS_PER_NODE and _SIZE_KEYS[1] not in builder.user_keys
+        num_gpus = size.gpus_per_node if needs_node or size.num_nodes > 1 else 1
+        builder.guess(
+            "rollout.gpus", num_gpus, "the job does not show its `trl vllm-serve` command"
+        )
+    else:
+        builder.set("rollout.tensor", tp_size)
+    builder.set_default("rollout.gpus", num_gpus, "those of `trl vllm-serve`")
+    builder.set("rollout.memory_fraction", options.get_float("gpu-memory-utilization") or 0.9)
+    is_eager = options.has("enforce-eager") and options.peek("enforce-eager").lower() != "false"
+    builder.set("rollout.cuda_graph", not is_eager)
+
+
+def _add_server_gpus(builder: PlanBuilder) -> int:
+    """Extend the cluster by the server's GPUs, unless the user set it; return the trainer's."""
+    size, num_gpus = _get_cluster_size(builder), builder.get_int("rollout.gpus", 0)
+    if num_gpus < 1:
+        return prod(size)
+    if builder.user_keys.intersection(_SIZE_KEYS):
+        num_ranks = max(prod(size) - num_gpus, 1)
+        _rescale_batch(prod(size), num_ranks, builder)
+        return num_ranks
+    total = plan_keys.add_generator_gpus(size, ClusterSize.from_gpu_count(num_gpus), builder)
+    for key, count in zip(_SIZE_KEYS, total, strict=True):
+        note = builder.notes[key] if builder.is_guess(key) else "with the server's GPUs"
+        builder.set(key, count, note)
+    add_default_network(builder)
+    return prod(size)
