@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Self
 
-from pydantic import AfterValidator, Field, ValidationInfo, field_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
 from rehearsal.topologies.layers import layer_parameters
-from rehearsal.topologies.step_components import TimedComponent
+from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import InvalidValueError, Section
 from rehearsal.topologies.validation_errors import format_choices
 
@@ -38,6 +38,7 @@ class CalibratedRun(Section):
         reserved_bytes, used_bytes: Peak memory from PyTorch and from `nvidia-smi` [B].
         allocated_bytes, components_s, input_wait_s, rank_wait_s, is_profiled, is_one_rank: As in
             `RunMeasurement`.
+        phases_s: The measured phases of an RL step [s].
         is_trusted: Whether the user ruled out faults of this run, so that the fit follows it.
         fault: The fault that the fit suspects, for which it does not follow this run.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
@@ -51,6 +52,7 @@ class CalibratedRun(Section):
     used_bytes: _Positive | None = None
     allocated_bytes: _Positive | None = None
     components_s: dict[TimedComponent, _NonNegative] = Field(default_factory=dict)
+    phases_s: dict[RlPhase, _Positive] = Field(default_factory=dict)
     input_wait_s: _NonNegative = 0.0
     rank_wait_s: _NonNegative = 0.0
     is_profiled: bool = False
@@ -90,6 +92,8 @@ class CalibratedRuns(Section):
             parameters that reproduce them. They apply to workloads like those of the runs.
         start: Parameter values that the profile set before calibration.
         scenarios: Empty in format 1, whose only scenario is the profile itself.
+        rl_runs: The runs with a `[rollout]`, since format 3. They set the RL parameters alone, and
+            narrow no interval.
         files: The model, device and topology files of the runs, compressed, by name.
     """
 
@@ -102,8 +106,15 @@ class CalibratedRuns(Section):
     scenarios: Annotated[list[Scenario], Field(max_length=_MAX_SCENARIOS)] = Field(
         default_factory=list
     )
-    runs: Annotated[list[CalibratedRun], Field(min_length=1)]
+    runs: list[CalibratedRun] = Field(default_factory=list)
+    rl_runs: list[CalibratedRun] = Field(default_factory=list)
     files: dict[str, str] = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def _check_runs(self) -> Self:
+        if not (self.runs or self.rl_runs):
+            raise InvalidValueError("has no runs", _REPAIR_HINT)
+        return self
 
     @field_validator("covariance")
     @classmethod

@@ -24,7 +24,7 @@ from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
     OPTIONAL_CONSTANT_UNITS,
-    PROFILE_FORMAT_VERSION,
+    RL_PROFILE_FORMAT_VERSION,
     ProfileKeys,
 )
 from rehearsal.topologies.text_files import decode_text, read_bytes
@@ -99,8 +99,8 @@ def parse_profile_keys(text: str) -> ProfileKeys:
     """
     toml_data = parse_toml_cached(text)
     version = toml_data.get("format")
-    if isinstance(version, int) and not 1 <= version <= PROFILE_FORMAT_VERSION:
-        readable = f"versions 1 to {PROFILE_FORMAT_VERSION}"
+    if isinstance(version, int) and not 1 <= version <= RL_PROFILE_FORMAT_VERSION:
+        readable = f"versions 1 to {RL_PROFILE_FORMAT_VERSION}"
         problem = f"it has format version {version}; this release reads {readable}"
         raise InvalidKeysError([KeyIssue(("format",), problem)])
     # Files without a version predate the strict schema.

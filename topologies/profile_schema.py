@@ -28,6 +28,7 @@ from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Secti
 from rehearsal.topologies.validation_errors import explain_error, format_choices
 
 PROFILE_FORMAT_VERSION = 2
+RL_PROFILE_FORMAT_VERSION = 3  # adds calibration.rl_runs; other profiles open in older releases
 """The version that is written. It adds the components, scenarios and files of `[calibration]`."""
 
 

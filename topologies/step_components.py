@@ -13,6 +13,11 @@ KernelClass = Literal["gemm", "attention", "convolution", "elementwise", "optimi
 TimedComponent = Literal[KernelClass, "collectives", "host", "cpu_optimizer", "host_copy"]
 """The parts of a step whose time a measurement can state."""
 
+RlPhase = Literal[
+    "generation", "logprob", "update", "weight_sync", "sync_and_generation", "generation_wait"
+]
+"""The parts of an RL step that a log can time. The last is the trainer's wait for samples."""
+
 
 class ComponentSlowdowns(NamedTuple):
     """The factor on each component's time, named like its parameter in `layers/site.toml`."""

@@ -73,7 +73,9 @@ def predict_run(run: RlRun, values: ParameterValues | None = None) -> dict[str, 
 
 
 def _get_current_values() -> dict[str, float]:
-    return {name: p.value for name, p in layer_parameters().items() if p.needs == "rollout"}
+    values = {name: p.value for name, p in layer_parameters().items() if p.needs == "rollout"}
+    del values["software.rl_generation"]  # published runs leave the generators' kernels as modelled
+    return values
 
 
 def _linearize(run: RlRun) -> Iterator[_Observation]:

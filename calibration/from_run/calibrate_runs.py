@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from rehearsal.calibration.from_run.explanations import list_explanations
 from rehearsal.calibration.from_run.measurement import RunMeasurement
@@ -19,12 +20,15 @@ from rehearsal.calibration.from_run.probe_runs import scale_up_plan
 from rehearsal.calibration.from_run.profile_writer import (
     format_calibrated_profile,
     get_profile_name,
+    make_base_absolute,
     merge_links,
 )
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.result import Calibration, describe_memory, describe_steps
+from rehearsal.calibration.from_run.rl_phase_fit import fit_rl_phases
 from rehearsal.calibration.from_run.stored_runs import (
     LoadedRuns,
+    MeasuredRun,
     check_and_resolve,
     load_stored_runs,
     make_measured_run,
@@ -35,10 +39,7 @@ from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
-    get_calibration_runs,
-    site_variances,
-)
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import site_variances
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
@@ -71,7 +72,7 @@ def calibrate(
         runs: pairs of a plan and a measurement: a step time in seconds,
             a text such as `"4.1 s"` or `"4.1 s, 62 GiB"`, or the path of a training
             log, a profiler trace, a folder of traces, or the JSON of `simulate run`
-            or of a one-rank job.
+            or of a one-rank job. A plan with `[rollout]` takes a step time or verl's log.
         overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
             the plan of a one-rank job, or else the largest run on 32 times the nodes.
@@ -94,6 +95,7 @@ def calibrate(
     for plan, source in plans_and_sources:
         measurement = read_measurement(source, plan, num_steps=num_steps)
         _check_peak(plan, measurement, str(source))
+        _check_rl_measurement(plan, measurement, str(source))
         # The profiler names its files after the host, which a shared profile must not reveal.
         is_named = measurement.origin != "given" and not measurement.origin.startswith("trace of")
         name = f"{Path(str(source)).name}: " * is_named
@@ -105,18 +107,18 @@ def calibrate(
             resolved_target = resolved_target or plan
     first_plan = plans_and_sources[0][0]
     profile_name = get_profile_name(first_plan)
+    earlier = load_profile(profile_name).calibration
     stored = load_stored_runs(
-        get_calibration_runs(load_profile(profile_name), first_plan.built_cluster.device),
+        earlier if earlier and earlier.device == first_plan.built_cluster.device.name else None,
         {"cluster.profile": profile_name, "cluster.device": first_plan.cluster.device},
     )
     replaced = {_identify(run.record) for run in new_runs}
     retained_runs = [run for run in stored.runs if _identify(run.record) not in replaced]
-    numbered_notes = [
-        f"run {number}: {note}"
-        for number, run_notes in enumerate(notes, start=len(retained_runs) + 1)
-        for note in run_notes
-    ]
-    all_runs = stored._replace(runs=[*retained_runs, *new_runs])
+    runs_and_notes = [(run, tuple[str, ...]()) for run in retained_runs]
+    runs_and_notes += zip(new_runs, notes, strict=True)
+    runs_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
+    numbered_notes = _number_notes([run_notes for _, run_notes in runs_and_notes])
+    all_runs = stored._replace(runs=[run for run, _ in runs_and_notes])
     guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
     with show_elapsed_time("calibrating"):
         return _fit_runs(all_runs, resolved_target, [*numbered_notes, *guesses])
@@ -149,11 +151,97 @@ def _identify(run: CalibratedRun) -> tuple[str, bool, bool]:
     return run.plan, run.is_profiled, run.is_one_rank
 
 
+def _is_rl(run: MeasuredRun) -> bool:
+    return run.plan.source.rollout is not None
+
+
+def _number_notes(notes_by_run: Sequence[Sequence[str]], start: int = 1) -> list[str]:
+    numbered = enumerate(notes_by_run, start=start)
+    return [f"run {number}: {note}" for number, notes in numbered for note in notes]
+
+
+class _Fit(NamedTuple):
+    """A calibration, with the parts of its profile that are not in its fields."""
+
+    calibration: Calibration
+    stored: CalibratedRuns
+    constants: Mapping[str, Ratio]
+
+
 def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str]) -> Calibration:
-    runs, first_plan = loaded.runs, loaded.runs[0].plan
-    profile = load_profile(get_profile_name(first_plan))
+    """Fit the site to the ordinary runs, and then the phases of RL to the others."""
+    profile = load_profile(get_profile_name(loaded.runs[0].plan))
     # Start from the original priors; earlier posteriors would count the stored runs twice.
     prior_means = profile.calibration.start if profile.calibration else profile.parameters
+    others = loaded._replace(runs=[run for run in loaded.runs if not _is_rl(run)])
+    site = None
+    if others.runs:
+        # A next run is suggested for ordinary training only.
+        site_target = None if target and target.source.rollout else target
+        site = _fit_site(others, site_target, prior_means)
+    result = (
+        site.calibration
+        if site and len(others.runs) == len(loaded.runs)
+        else _fit_rl(loaded, site, prior_means)
+    )
+    skipped = (f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped)
+    return replace(result, notes=(*notes, *result.notes, *skipped))
+
+
+def _fit_rl(loaded: LoadedRuns, site: _Fit | None, prior_means: ParameterValues) -> Calibration:
+    runs, plan = list(filter(_is_rl, loaded.runs)), loaded.runs[0].plan
+    base, stored, constants = site or _keep_site(loaded, prior_means)
+    files = stored.files | {key: packed for run in runs for key, packed in run.files.items()}
+    stored = stored.model_copy(update={"rl_runs": [run.record for run in runs], "files": files})
+
+    def format_profile(values: ParameterValues) -> str:
+        all_values = {**base.cautious_parameters, **values}
+        return format_calibrated_profile(plan, all_values, stored, constants)
+
+    usual = {**default_parameter_values(), **prior_means}
+    fit = fit_rl_phases(
+        runs, usual, lambda values: make_base_absolute(format_profile(values), plan)
+    )
+    return replace(
+        base,
+        runs=(*base.runs, *fit.steps),
+        parameters={**base.parameters, **fit.values},
+        cautious_parameters={**base.cautious_parameters, **fit.values},
+        usual={**base.usual, **{name: usual[name] for name in fit.values}},
+        notes=tuple(_number_notes(fit.notes, start=len(base.runs) + 1)),
+        profile=format_profile(fit.values),
+    )
+
+
+def _keep_site(loaded: LoadedRuns, prior_means: ParameterValues) -> _Fit:
+    """Return the fit of a site of which only RL runs are known, which changes nothing."""
+    stored = CalibratedRuns(
+        device=loaded.runs[0].plan.built_cluster.device.name,
+        misfit=0.0,
+        names=[],
+        covariance=[],
+        start=dict(prior_means),
+        runs=[run for run, _ in loaded.skipped],
+        rl_runs=[run.record for run in loaded.runs],
+    )
+    calibration = Calibration(
+        runs=(),
+        parameters={},
+        usual={},
+        unknown=(),
+        target_gpus=max(run.plan.cluster.num_devices for run in loaded.runs),
+        next_run=None,
+        memory=(),
+        notes=(),
+        profile="",
+    )
+    return _Fit(calibration, stored, {})
+
+
+def _fit_site(
+    loaded: LoadedRuns, target: ResolvedPlan | None, prior_means: ParameterValues
+) -> _Fit:
+    runs, first_plan = loaded.runs, loaded.runs[0].plan
     prior_values = {**default_parameter_values(), **prior_means}
     posterior = infer_posterior([Response(run.plan, prior_values, run.record) for run in runs])
     fit, memory = fit_parameters(posterior), fit_memory(runs)
@@ -170,7 +258,7 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
     base = (target, "the target") if target else (runs[largest].plan, f"run {largest + 1}")
     target = target or scale_up_plan(base[0])
     explanations = list_explanations(posterior)
-    return Calibration(
+    calibration = Calibration(
         runs=describe_steps(posterior.responses, fit, explanations),
         explanations=explanations,
         parameters={
@@ -182,12 +270,10 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
         target_gpus=target.world_size,
         next_run=suggest_next_run(posterior, *base, Response(target, prior_values)),
         memory=(*describe_memory(records, memory.constants.get("allocator_share")), *memory.lines),
-        notes=(
-            *notes,
-            *(f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped),
-        ),
+        notes=(),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
+    return _Fit(calibration, stored, memory.constants)
 
 
 def _uncertain_parameters(
@@ -208,6 +294,14 @@ def _check_peak(plan: ResolvedPlan, measurement: RunMeasurement, source: str) ->
         peak_text, capacity = (format_memory(size) for size in (peak, device.memory))
         problem = f"has a peak memory of {peak_text}, but {device.name} has {capacity}"
         hint = "give the peak of one GPU, and name the run's GPU in cluster.device"
+        raise PlanError([PlanIssue("measurement", problem, hint)], source)
+
+
+def _check_rl_measurement(plan: ResolvedPlan, measurement: RunMeasurement, source: str) -> None:
+    is_more = measurement.used_bytes or measurement.is_profiled or measurement.is_one_rank
+    if plan.source.rollout and (is_more or measurement.components):
+        problem = "peak memory, traces and one-rank jobs cannot calibrate a plan with [rollout]"
+        hint = "give the time of an RL step, such as '95 s', or verl's log"
         raise PlanError([PlanIssue("measurement", problem, hint)], source)
 
 

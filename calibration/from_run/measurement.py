@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.step_components import TimedComponent
+from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import Bytes, Seconds
+
+_LOGGED_ROLLOUT_KEYS = ("prompts", "samples_per_prompt", "max_response_length", "gpus", "tensor")
 
 
 class UnusableMeasurementError(Exception):
@@ -40,6 +42,7 @@ class RunMeasurement:
             because the host is behind, without `input_wait` and `rank_wait`. With offloading,
             `host_copy` is the time of copies to and from the host, and `cpu_optimizer` the GPU's
             idle time during the optimizer step; if that is omitted, `host` includes it.
+        phases: Time per step of the phases of an RL step that were measured [s].
         input_wait: Time per step that the GPU is known to wait for the data loader [s].
         rank_wait: Time per step that the GPU is known to wait for a late rank [s].
         is_profiled: Whether a profiler ran. It slows the host, so `step_time` and the `host`
@@ -58,6 +61,7 @@ class RunMeasurement:
     used_bytes: Bytes | None = None
     allocated_bytes: Bytes | None = None
     components: Mapping[TimedComponent, Seconds] = field(default_factory=dict)
+    phases: Mapping[RlPhase, Seconds] = field(default_factory=dict)
     input_wait: Seconds = 0.0
     rank_wait: Seconds = 0.0
     is_profiled: bool = False
@@ -71,6 +75,12 @@ class RunMeasurement:
 def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
     """Return the label and value of each setting that a log may state, by plan key."""
     parallelism, seq_len = plan.parallelism, plan.built_model.tokens_per_sample
+    rollout = plan.source.rollout
+    rollout_settings = {
+        f"rollout.{name}": (name, value)
+        for name in _LOGGED_ROLLOUT_KEYS
+        if (value := getattr(rollout, name, None)) is not None
+    }
     return {
         "cluster": ("world size", plan.world_size),
         "batch.global": ("global batch size", plan.batch.global_),
@@ -79,7 +89,7 @@ def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
         "model.sequence_length": ("sequence length", seq_len),
         "parallelism.tensor": ("tensor-parallel size", parallelism.tensor),
         "parallelism.pipeline": ("pipeline-parallel size", parallelism.pipeline),
-    }
+    } | rollout_settings
 
 
 def find_contradictions(plan: ResolvedPlan, measurement: RunMeasurement) -> list[PlanIssue]:

@@ -25,6 +25,7 @@ from rehearsal.calibration.from_run.measurement import (
 )
 from rehearsal.calibration.from_run.one_rank_measurement import read_one_rank_measurement
 from rehearsal.calibration.from_run.trace_measurement import measure_trace
+from rehearsal.calibration.from_run.verl_measurement import STEP_TIMER, measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
 from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.analyses.traces.loader import read_trace
@@ -125,6 +126,13 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     try:
         if is_json and (measurement := _parse_json(content, plan)):
             return measurement
+        if STEP_TIMER in (text := content.decode(encoding, "replace")):
+            return measure_verl_log(text, plan)
+        if plan.source.rollout:
+            problem = f"has no step of verl ({STEP_TIMER}...), whose log an RL plan needs"
+            raise UnusableMeasurementError(
+                problem, "or give the time of an RL step, such as '95 s'"
+            )
         # Only \n ends a line, so that line numbers are an editor's.
         return parse_log(io.TextIOWrapper(io.BytesIO(content), encoding, "replace", "\n"), plan)
     except (OverflowError, UnitError):

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, iter_toml_
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
-from rehearsal.topologies.profile_schema import PROFILE_FORMAT_VERSION
+from rehearsal.topologies.profile_schema import PROFILE_FORMAT_VERSION, RL_PROFILE_FORMAT_VERSION
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
 
@@ -43,6 +43,7 @@ def format_calibrated_profile(
         PlanError: The profile would be too large to load.
     """
     name = get_profile_name(plan)
+    version = RL_PROFILE_FORMAT_VERSION if runs.rl_runs else PROFILE_FORMAT_VERSION
     document: Any
     if is_toml_path(name):
         document = _read_document(Path(name))
@@ -53,9 +54,9 @@ def format_calibrated_profile(
             document["basis"] += f", and {_BASIS_NOTE}"
         # A file without a version may have unknown keys, which a version would turn into errors.
         if "format" in document or not find_unknown_profile_keys(name):
-            document["format"] = PROFILE_FORMAT_VERSION
+            document["format"] = version
     else:
-        header_fields = {"format": PROFILE_FORMAT_VERSION, "basis": _BASIS_NOTE, "base": name}
+        header_fields = {"format": version, "basis": _BASIS_NOTE, "base": name}
         document = tomlkit.parse(to_toml(header_fields, _HEADER_LINES))
     for section in ("parameters", "calibration"):
         document.pop(section, None)
@@ -78,6 +79,15 @@ def format_calibrated_profile(
         hint = "calibrate on fewer captured models, or start a new profile"
         raise PlanError([PlanIssue("calibration.files", problem, hint)], "the profile")
     return text
+
+
+def make_base_absolute(text: str, plan: ResolvedPlan) -> str:
+    """Return a profile derived from the plan's, such that it finds its base from any folder."""
+    document: Any = tomlkit.parse(text)
+    if not is_toml_path(document.get("base", "")):
+        return text
+    document["base"] = str(Path(get_profile_name(plan)).absolute().parent / document["base"])
+    return tomlkit.dumps(document)
 
 
 def merge_links(profile: Path, links: Path) -> str:

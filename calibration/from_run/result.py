@@ -39,6 +39,10 @@ _COMPONENT_LABELS = {
     "cpu_optimizer": "CPU optimizer",
     "host_copy": "host copies",
     "host": "waiting for the host",
+    "logprob": "log-probabilities",
+    "weight_sync": "weight sync",
+    "sync_and_generation": "weight sync and generation",
+    "generation_wait": "waiting for generation",
 }
 
 
@@ -76,6 +80,7 @@ class Calibration:
     Fields:
         runs: each run, with likely causes if it is far from its prediction.
         explanations: each `cause` that fits the runs, with its `weight`, most probable first.
+            Empty if all runs are RL.
         parameters: fitted software and site parameters, by name.
         cautious_parameters: their values for other workloads, while the cause is open.
         usual: their values before calibration.
@@ -108,12 +113,14 @@ class Calibration:
         return join_sections(
             self._format_runs(),
             self._format_components(),
-            format_explanations(self.explanations),
+            format_explanations(self.explanations) if self.explanations else (),
             self._format_warnings(),
             self._format_parameters(),
             (f"Peak memory, {line}" for line in self.memory),
             self._format_unknown(),
-            format_next_run(self.next_run, self.explanations, self.target_gpus),
+            format_next_run(self.next_run, self.explanations, self.target_gpus)
+            if self.explanations
+            else (),
             (f"Note: {note}" for note in self.notes),
         )
 
@@ -174,9 +181,10 @@ class Calibration:
             elif run.causes and not run.fault:
                 yield f"{opening} Check that the plan describes the run."
             elif abs(error) > _MAX_RESIDUAL_ERROR and not run.fault:
+                effect = ", so intervals are wider" * bool(self.explanations)
                 yield (
                     f"Warning: the parameters cannot explain run {run_number} ({error:+.0%}"
-                    " after calibration), so intervals are wider."
+                    f" after calibration){effect}."
                 )
 
     def _format_parameters(self) -> list[str]:

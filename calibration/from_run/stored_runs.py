@@ -73,6 +73,7 @@ def make_measured_run(
         used_bytes=measurement.used_bytes,
         allocated_bytes=measurement.allocated_bytes,
         components_s=dict(measurement.components),
+        phases_s=dict(measurement.phases),
         input_wait_s=measurement.input_wait,
         rank_wait_s=measurement.rank_wait,
         is_profiled=measurement.is_profiled,
@@ -93,7 +94,9 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
         PlanError: A stored plan or file is damaged.
     """
     loaded = LoadedRuns([], [])
-    for index, record in enumerate(stored.runs if stored else ()):
+    tables = {"runs": stored.runs, "rl_runs": stored.rl_runs} if stored else {}
+    records = {f"{name}[{i}]": run for name, runs in tables.items() for i, run in enumerate(runs)}
+    for key, record in records.items():
         assert stored is not None
         outside_paths: list[str] = []
         try:
@@ -107,7 +110,7 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
                 continue
             problem = "is not a valid plan: " + str(error).partition("\n")[0]
             hint = "restore the file, or delete that run from it"
-            issue = PlanIssue(f"calibration.runs[{index}].plan", problem, hint)
+            issue = PlanIssue(f"calibration.{key}.plan", problem, hint)
             raise PlanError([issue], "the profile") from None
         num_parameters = job_sizes(plan)["parameters"]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
@@ -133,7 +136,9 @@ def _pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
         files[key] = base64.b64encode(zlib.compress(content)).decode()
         return key
 
-    source = plan.source.replace({**automatic_values(plan), "cluster.profile": None})
+    # With [rollout], a written micro-batch size has another meaning than an automatic one.
+    automatic = {} if plan.source.rollout else automatic_values(plan)
+    source = plan.source.replace({**automatic, "cluster.profile": None})
     tables = tomllib.loads(source.dump())
     tables = {name: table for name, table in tables.items() if name not in _DESCRIPTIVE_KEYS}
     return to_toml(map_paths(tables, pack)), files

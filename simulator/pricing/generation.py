@@ -155,10 +155,11 @@ def estimate_generator_costs(
     assert model.shape is not None
     profile, tp_size = cost_model.profile, int(cost_model.dims.tensor)
     state_bytes = dtype_bytes * count_state_elements(model.shape, tp_size)
-    timer = _IterationTimer(model, cost_model, dtype_bytes, state_bytes)
+    slowdown = get_parameter(profile, "software.rl_generation")
+    timer = _IterationTimer(model, cost_model, dtype_bytes, state_bytes, slowdown)
     tokens = list_cached_tokens(model.shape, tp_size)
     flop_rate = profile.attention_efficiency * cost_model.peak_flops
-    scale = profile.in_step * profile.components.attention
+    scale = slowdown * profile.in_step * profile.components.attention
 
     def sum_by_window(costs: list[float]) -> PerToken:
         in_window = sum(cost for cost, kind in zip(costs, tokens, strict=True) if kind.window)
@@ -173,7 +174,7 @@ def estimate_generator_costs(
     host_scale = profile.components.host
     return GeneratorCosts(
         iterations=tuple(map(timer.time_decode, batch_sizes)),
-        launch_time=0.0 if has_cuda_graph else host_scale * timer.time_launches(),
+        launch_time=0.0 if has_cuda_graph else slowdown * host_scale * timer.time_launches(),
         host_time=host_scale * get_parameter(profile, "software.decode_host"),
         sequence_host_time=host_scale * get_parameter(profile, "software.sequence_host"),
         window=max((kind.window for kind in tokens), default=0),
@@ -193,6 +194,7 @@ class _IterationTimer:
     cost_model: CostModel
     dtype_bytes: Bytes
     state_bytes: Bytes
+    slowdown: Ratio
 
     def time_decode(self, num_sequences: int) -> IterationTime:
         """Return the time of an iteration, without the reads of the KV cache."""
@@ -202,7 +204,7 @@ class _IterationTimer:
             time = self._time_layer(layer, num_sequences)
             device += count * time.device
             communication += count * time.communication
-        return IterationTime(device, communication)
+        return IterationTime(self.slowdown * device, self.slowdown * communication)
 
     def time_prefill_token(self) -> Seconds:
         """Return the blocks' time per token of a full chunk. Only the last token needs logits."""
@@ -211,7 +213,7 @@ class _IterationTimer:
             for layer, count in self.model.layer_counts.items()
             if layer.role == "block"
         )
-        return chunk_time / PREFILL_CHUNK_TOKENS
+        return self.slowdown * chunk_time / PREFILL_CHUNK_TOKENS
 
     def time_launches(self) -> Seconds:
         """Return the host time to launch an iteration's kernels and collectives one by one."""

@@ -29,7 +29,7 @@ _MISFIT_VARIANCE_FACTOR = 3.0  # out-of-sample ÷ in-sample variance of the fit
 def get_calibration_runs(profile: Profile, device: Device) -> CalibratedRuns | None:
     """Return the runs a calibration profile was fitted to, or None unless run on `device`."""
     runs = profile.calibration
-    return runs if runs and runs.device == device.name else None
+    return runs if runs and runs.runs and runs.device == device.name else None
 
 
 def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
