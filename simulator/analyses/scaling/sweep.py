@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from itertools import chain, product
 from typing import Any
@@ -154,7 +154,9 @@ def _common_plan_overrides(
     """Return the plan overrides shared by all sweep points, and notes that explain them."""
     notes = []
     changes: dict[str, Any] = {}
-    varies_dp_size = not {*_CLUSTER_SIZE_KEYS, *_MODEL_PARALLEL_KEYS}.isdisjoint(keys)
+    varies_dp_size = not {*_CLUSTER_SIZE_KEYS, *_MODEL_PARALLEL_KEYS, "rollout.gpus"}.isdisjoint(
+        keys
+    )
     varies_world_size = not set(_CLUSTER_SIZE_KEYS).isdisjoint(keys)
     if _DP_SIZE_KEY not in keys and varies_dp_size:
         if "data" in plan.parallelism.model_fields_set:
@@ -171,13 +173,35 @@ def _common_plan_overrides(
             " sweep cluster.nodes to vary the GPU count"
         )
     if weak:
-        per_device = Fraction(plan.batch.global_, plan.world_size)
-        notes.append(f"weak scaling: {_GLOBAL_BATCH_KEY} is {per_device} per GPU, as in the plan")
+        notes += [
+            f"weak scaling: {key} is {per_device} per GPU, as in the plan"
+            for key, per_device in _weak_scaling_rates(plan, keys).items()
+        ]
         if not varies_world_size:
             notes.append("no swept key changes the GPU count, so the batch size is constant")
     elif varies_world_size and _GLOBAL_BATCH_KEY not in keys:
         notes.append(f"strong scaling: {_GLOBAL_BATCH_KEY} = {plan.batch.global_} at every point")
+        if plan.rollout and plan.rollout.gpus and "rollout.gpus" not in keys:
+            notes.append(
+                f"rollout.gpus = {plan.rollout.gpus} at every point: only the trainer grows"
+            )
     return changes, notes
+
+
+def _weak_scaling_rates(plan: Plan, swept_keys: Container[str]) -> dict[str, Fraction]:
+    """Return the keys that grow with the GPU count in weak scaling, and their values per GPU."""
+    if plan.rollout is None:
+        return {_GLOBAL_BATCH_KEY: Fraction(plan.batch.global_, plan.world_size)}
+    values = {
+        _GLOBAL_BATCH_KEY: plan.batch.global_,
+        "rollout.prompts": plan.rollout.prompts,
+        "rollout.gpus": plan.rollout.gpus,
+    }
+    return {
+        key: Fraction(value, plan.cluster.num_devices)
+        for key, value in values.items()
+        if value and key not in swept_keys
+    }
 
 
 def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -213,19 +237,21 @@ def _build_request(
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
     num_devices = _num_devices(plan, settings)
     changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
+    if settings.get("rollout.gpus") == 0:  # colocated generation has no staleness
+        changes.setdefault("rollout.max_staleness", None)
     if weak and num_devices is not None:
-        global_batch_size = Fraction(plan.batch.global_ * num_devices, plan.world_size)
-        if global_batch_size.denominator != 1:
-            samples_per_device = Fraction(plan.batch.global_, plan.world_size)
-            reason = (
-                f"{_GLOBAL_BATCH_KEY}: {samples_per_device} samples"
-                f" per GPU x {num_devices} GPUs is not an"
-                " integer"
-            )
-            return SweepPoint(
-                settings=settings, devices=num_devices, plan=None, status="invalid", reason=reason
-            )
-        changes[_GLOBAL_BATCH_KEY] = int(global_batch_size)
+        for key, per_device in _weak_scaling_rates(plan, settings).items():
+            if (per_device * num_devices).denominator != 1:
+                amount = f"{per_device} samples" if key == _GLOBAL_BATCH_KEY else per_device
+                reason = f"{key}: {amount} per GPU x {num_devices} GPUs is not an integer"
+                return SweepPoint(
+                    settings=settings,
+                    devices=num_devices,
+                    plan=None,
+                    status="invalid",
+                    reason=reason,
+                )
+            changes[key] = int(per_device * num_devices)
     return PointRequest(plan, settings, changes, engine, num_devices)
 
 

@@ -25,7 +25,6 @@ Candidate = tuple[Layout, LayoutEstimate]
 
 MEMORY_TOLERANCE: Ratio = 1.03
 """Factor by which a memory estimate may be too high."""
-_NEIGHBOUR_SLACK: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
 _STANDARD_SCHEDULES = frozenset({"1f1b", "interleaved"})
 _BIDIRECTIONAL_SCHEDULES = ("dualpipe", "dualpipe-v", "zb-v")
 _MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
@@ -45,6 +44,7 @@ class CandidateQueue:
     ) -> None:
         space = estimator.space
         self._space, self._pruned = space, pruned
+        self._slack = space.neighbour_slack
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = estimator
         # Entries are (priority, tie breaker, action, item). A complete layout has no action.
@@ -94,7 +94,7 @@ class CandidateQueue:
                     variant = layout._replace(schedule=schedule_name)
                     if self._space.supports(variant, ("schedule",)):
                         time = min(time, self.estimator.lower_bounds(variant).time)
-            self._push(time / _NEIGHBOUR_SLACK, self._queue_schedules, layout)
+            self._push(time / self._slack, self._queue_schedules, layout)
 
     def _queue_schedules(self, layout: Layout) -> None:
         """Queue a layout with each pipeline schedule, keyed by a lower bound on its step time."""
@@ -131,7 +131,7 @@ class CandidateQueue:
         ]
         early_variants = standard_variants[-1:] or fitting_variants[:1]
         for variant in fitting_variants:
-            slack = _NEIGHBOUR_SLACK if variant in early_variants else 1
+            slack = self._slack if variant in early_variants else 1
             self._push(
                 (bounds[variant].time + overhead) / slack, self._queue_complete_layouts, variant
             )
@@ -173,14 +173,14 @@ class CandidateQueue:
 
     def _queue_oom_neighbours(self, time: Seconds, memory: Bytes, layout: Layout) -> None:
         """Queue the neighbours of an out-of-memory layout, penalized by its excess memory."""
-        self._queue_neighbours(time * _NEIGHBOUR_SLACK * (memory / self._memory_limit) ** 2, layout)
+        self._queue_neighbours(time * self._slack * (memory / self._memory_limit) ** 2, layout)
 
     def _queue_neighbours(self, time: Seconds, layout: Layout) -> None:
         """Queue a visit to the layouts adjacent to `layout`, prioritized by its step `time`."""
         layer_layout = LayerLayout.from_layout(layout)
         if time < self._best_times.get(layer_layout, inf):
             self._best_times[layer_layout] = time
-            self._push(time / _NEIGHBOUR_SLACK, self._visit_neighbours, layer_layout)
+            self._push(time / self._slack, self._visit_neighbours, layer_layout)
 
     def _visit_neighbours(self, layer_layout: LayerLayout) -> None:
         if self._best_times[layer_layout] and len(self._visited) < self._max_visited:

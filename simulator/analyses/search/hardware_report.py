@@ -16,7 +16,11 @@ from rehearsal.simulator.analyses.run_table import (
     get_run,
 )
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
-from rehearsal.simulator.analyses.search.layout_formatting import describe_layout, format_gpu_count
+from rehearsal.simulator.analyses.search.layout_formatting import (
+    GENERATOR_LEGEND,
+    describe_layout,
+    format_gpu_count,
+)
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.report import (
     REPORT_WIDTH,
@@ -122,6 +126,8 @@ def _build_rows(search: HardwareSearch, *, energy: bool) -> list[tuple[_Cells, _
 
 def _format_legend(search: HardwareSearch) -> list[str]:
     lines = ["* Pareto-optimal in duration and cost."] if search.front else []
+    if any(r.point and r.point.plan and r.point.plan.rollout for r in search.results):
+        lines.append(GENERATOR_LEGEND)
     predictions = (result.point.measures for result in search.results if result.point)
     if any(metrics and not metrics.has_measured_rates for metrics in predictions):
         lines.append("! No measured rates for this GPU or its links.")

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
 from rehearsal.simulator.analyses.search.hardware_result import HardwareResult, HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import search_layouts, to_search_input
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import Objective
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search, get_shown_layout
@@ -53,6 +53,7 @@ def search_hardware(
     if LAYOUT_KEYS["nodes"] in all_settings[0] and kwargs.get("nodes") is not None:
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
         raise PlanError([issue], "the request")
+    kwargs["keep"] = keep = [*keep, *(key for key in GENERATOR_KEYS if key in all_settings[0])]
     variants = [_apply_settings(search_input, settings, keep) for settings in all_settings]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
@@ -91,8 +92,11 @@ def _apply_settings(
     search_input: SearchInput, settings: Mapping[str, Any], keep: list[str]
 ) -> SearchInput | str:
     """Return the input with the swept values, or why they make it invalid."""
+    unset_keys = [LAYOUT_KEYS["data"]]
+    if settings.get(LAYOUT_KEYS["generator_gpus"]) == 0:  # colocated generation has no staleness
+        unset_keys.append("rollout.max_staleness")
     try:
-        return search_input.replace({LAYOUT_KEYS["data"]: None, **settings}, keep)
+        return search_input.replace({**dict.fromkeys(unset_keys), **settings}, keep)
     except PlanError as error:
         return "; ".join(
             f"{issue.shown_key or issue.key}: {issue.problem}" for issue in error.faults

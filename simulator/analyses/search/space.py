@@ -48,6 +48,7 @@ from rehearsal.simulator.primitives.schedules.registry import (
     ScheduleConfig,
     can_overlap_passes,
 )
+from rehearsal.topologies.units import Ratio
 
 T = TypeVar("T")
 
@@ -125,6 +126,8 @@ class SearchSpace:
     Under an asynchronous or local-update scheme, `num_gpus` and `batch_size` are those of one
     worker.
     """
+
+    neighbour_slack: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
 
     def __init__(self, request: SearchRequest, nodes: int) -> None:
         self._request, self._nodes = request, nodes

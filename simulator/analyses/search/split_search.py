@@ -56,6 +56,9 @@ _MAX_RELAXED_SPLITS = 3
 _SAMPLED_GENERATORS = 2  # the two that may end last
 _SIMILAR_SIZE_RATIO: Ratio = 1.5  # generators of similar GPU counts have the same best TP size
 _ESTIMATE_OPTIMISM: Ratio = 0.98
+# The few, partly filled micro-batches of a small job are estimated badly, but searched quickly.
+_MAX_SMALL_SPLITS = 8
+_SMALL_ESTIMATE_OPTIMISM: Ratio = 0.5
 _IMPROVEMENT_RATIO: Ratio = 0.995  # of the best time; a split must promise as much
 _SAMPLING_ERROR: Ratio = 1.03  # TP sizes this close to the best are predicted in full
 _SIMULATE, _ESTIMATE, _SEARCH = range(3)  # the stages of a split
@@ -195,7 +198,7 @@ class SplitOptimizer:
         return any(map(split.get_generators, split.tp_sizes))
 
     def _search_splits(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
-        """Search the largest trainer that fits, a separate one, and all that may beat them."""
+        """Search the largest trainer that fits, then each split that may beat the best so far."""
         pending = [*self._splits]
         while pending and not self._searched:
             if self._check_generators(split := pending.pop(0)):
@@ -213,7 +216,9 @@ class SplitOptimizer:
         while queue and time.monotonic() < limit.deadline:
             bound, stage, index = heappop(queue)
             best_time = min(candidate.time for candidate in self._searched.values())
-            if bound > _IMPROVEMENT_RATIO * best_time and any(each.gpus for each in self._searched):
+            # A plan that allows staleness is always shown a layout that uses it.
+            may_stop = not self._rollout.max_staleness or any(each.gpus for each in self._searched)
+            if may_stop and bound > _IMPROVEMENT_RATIO * best_time:
                 queue.clear()
                 break
             split, new_bound = pending[index], inf
@@ -266,7 +271,9 @@ class SplitOptimizer:
             training_time = self._scale_training_time(split)
         else:
             scale = min((t.logprob + t.update) / self._estimate(each) for each, t in seen.items())
-            training_time = _ESTIMATE_OPTIMISM * scale * self._estimate(split)
+            is_small = len(self._splits) <= _MAX_SMALL_SPLITS
+            optimism = _SMALL_ESTIMATE_OPTIMISM if is_small else _ESTIMATE_OPTIMISM
+            training_time = optimism * scale * self._estimate(split)
         if training_time == inf:
             return inf
         sync_time = min((t.weight_sync for each, t in seen.items() if each.gpus), default=0.0)

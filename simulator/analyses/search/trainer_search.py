@@ -46,6 +46,8 @@ _MAX_ROUTED_GPUS = 128  # larger trainers are ranked without the contention of a
 class TrainerSpace(SearchSpace):
     """The layouts of the trainer when `generator_gpus` GPUs only generate."""
 
+    neighbour_slack = 1.03  # narrower than usual, because several splits are searched
+
     def __init__(
         self, request: SearchRequest, nodes: int, generator_gpus: int, sample_lengths: Sequence[int]
     ) -> None:
