@@ -1,8 +1,9 @@
-"""Measure the CPU time of one GRPO prediction on 1,024 GPUs, relative to `import numpy, simpy`.
+"""Measure the CPU time of a GRPO prediction and a search on 1,024 GPUs, against an import.
 
-Each prediction has other response lengths than the one before, and includes the JSON report.
+Each prediction has other response lengths than the one before, and includes the JSON report. Each
+search is a new process that ignores cached results.
 
-    python benchmarks/rl_step.py [--repeats 5]
+    python benchmarks/rl_step.py [--repeats 5] [--nodes 128]
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from bench_utils import (
     cpu_times_by_run,
@@ -28,12 +30,15 @@ from rehearsal.simulator.planning.plan import Plan
 
 PLAN = Path(__file__).parent.parent / "plans" / "grpo-qwen3-32b-128gpu.toml"
 BASELINE = "import numpy, simpy"
-LARGE_JOB = {"cluster.nodes": 128, "rollout.prompts": 1024, "batch.global": 4096}
-SCHEMES = {
-    "colocated": {"rollout.gpus": 0, "rollout.max_staleness": 0},
-    "one step off": {"rollout.gpus": 512, "rollout.max_staleness": 1},
-    "staleness 4": {"rollout.gpus": 512, "rollout.max_staleness": 4},
-}
+STALENESS = {"colocated": 0, "one step off": 1, "staleness 4": 4}
+ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1"}
+
+
+def build_plan(nodes: int, staleness: int) -> Plan:
+    """Return the example with 16 samples per GPU; with staleness, half of the GPUs generate."""
+    sizes = {"cluster.nodes": nodes, "rollout.prompts": 8 * nodes, "batch.global": 32 * nodes}
+    scheme = {"rollout.gpus": 4 * nodes if staleness else 0, "rollout.max_staleness": staleness}
+    return Plan.load(PLAN).replace(sizes | scheme)
 
 
 def make_run(plan: Plan) -> Callable[[], float]:
@@ -53,16 +58,28 @@ def main() -> None:
     """Print the CPU time of each scheme, and its ratio to the baseline."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
-    repeats = parser.parse_args().repeats
-    plan = Plan.load(PLAN)
-    runs = {
-        name: partial(time_function, make_run(plan.replace({**LARGE_JOB, **changes})))
-        for name, changes in SCHEMES.items()
-    }
-    command, environment = [sys.executable, "-c", BASELINE], {"OPENBLAS_NUM_THREADS": "1"}
-    runs[BASELINE] = partial(time_process, command, environment=environment)
-    times = cpu_times_by_run(run_interleaved(runs, repeats))
-    print("GRPO of Qwen3 32B on 1,024 GPUs, 16,384 samples per step: CPU seconds, x the import")
+    parser.add_argument("--nodes", type=int, default=128)
+    options = parser.parse_args()
+    plans = {name: build_plan(options.nodes, bound) for name, bound in STALENESS.items()}
+    runs = {name: partial(time_function, make_run(plan)) for name, plan in plans.items()}
+    with TemporaryDirectory() as folder:
+        commands = {BASELINE: ["-c", BASELINE]}
+        for name, plan in plans.items():
+            path = Path(folder, f"{name}.toml")
+            path.write_text(plan.dump(), encoding="utf-8")
+            commands[f"search, {name}"] = [
+                "-m",
+                "rehearsal",
+                "search",
+                str(path),
+                "--fresh",
+            ]
+        for name, arguments in commands.items():
+            runs[name] = partial(
+                time_process, [sys.executable, *arguments], environment=ENVIRONMENT
+            )
+        times = cpu_times_by_run(run_interleaved(runs, options.repeats))
+    print(f"GRPO of Qwen3 32B on {8 * options.nodes:,} GPUs: CPU seconds, x the import")
     for name, values in times.items():
         print(
             f"  {name:<22}{format_median_range(values):<28}{format_ratio(values, times[BASELINE])}"
