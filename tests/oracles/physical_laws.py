@@ -14,7 +14,7 @@ from functools import cached_property
 from random import Random
 
 from rehearsal import Plan, PlanError, simulate
-from tests.oracles import bounds, site_bounds
+from tests.oracles import bounds, rollout_bounds, site_bounds
 from tests.oracles.simulator_access import collective_json, is_collective, load
 
 RTOL = 1e-9
@@ -23,7 +23,8 @@ RTOL = 1e-9
 SAMPLING_RTOL = 2e-3
 FOLDED_OVERLAP_RTOL, FOLDED_ROUTES_RTOL, FOLDED_PLACEMENT_RTOL = 0.02, 0.01, 0.1
 STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
-TRAINING_LAWS, COLLECTIVE_LAWS = [], []
+STALENESS_RTOL = 0.05
+TRAINING_LAWS, COLLECTIVE_LAWS, ROLLOUT_LAWS = [], [], []
 
 
 class PlanCase:
@@ -90,6 +91,8 @@ def find_violations(case):
 def _applicable_laws(case):
     if is_collective(case.plan):
         return COLLECTIVE_LAWS
+    if case.result.rollout:
+        return ROLLOUT_LAWS
     if case.result.run is None:
         return TRAINING_LAWS
     # A multi-step simulation is slow, so it is compared with one other plan only.
@@ -154,7 +157,7 @@ def bytes_over_site_bandwidth(case):
         yield f"it takes {min(times):.6g} s, its bytes between sites need {bound:.6g} s"
 
 
-@law(TRAINING_LAWS)
+@law(TRAINING_LAWS, ROLLOUT_LAWS)
 def breakdown_within_step(case):
     """Check that time and memory components are within their totals and sum to the step."""
     report, step_time = case.json, case.time
@@ -456,7 +459,7 @@ def packed_run_counts_tokens(case):
         yield f"{steps} steps by epochs, {sample_steps} by samples, {filled_steps:.1f} by tokens"
 
 
-@law(TRAINING_LAWS)
+@law(TRAINING_LAWS, ROLLOUT_LAWS)
 def dump_and_load(case):
     """Dumping and loading a plan changes neither the plan nor its prediction."""
     reloaded = Plan.from_mapping(tomllib.loads(case.loaded.dump()))
@@ -467,3 +470,47 @@ def dump_and_load(case):
         before, after = getattr(case.result, name), getattr(result, name)
         if before != after:
             yield f"{name} is {before:.6g}, but {after:.6g} after dump and load"
+
+
+@law(ROLLOUT_LAWS)
+def phases_over_peak(case):
+    """Check that each phase of an RL step takes at least as long as its FLOP or its bytes."""
+    phase_bounds = rollout_bounds.phase_seconds(case.plan, case.settings)
+    phase_bounds["weight_sync_s"] = rollout_bounds.weight_sync_seconds(case.plan)
+    for name, bound in phase_bounds.items():
+        if _is_below(time := case.json["phases"][name], bound):
+            yield f"{name} is {time:.6g} s, but needs {bound:.6g} s"
+
+
+@law(ROLLOUT_LAWS)
+def phases_within_step(case):
+    """Check that an RL step lies between its longer side and the sum of its phases."""
+    phases = case.json["phases"]
+    total = sum(phases.values())
+    longer_side = max(total - phases["generation_s"], phases["generation_s"])
+    shortest = longer_side if case.plan.get("rollout.max_staleness") else total
+    if _is_below(case.time, shortest, 1e-6) or _is_below(total, case.time, 1e-6):
+        yield f"the step takes {case.time:.6g} s, but its phases are {phases}"
+
+
+@law(ROLLOUT_LAWS)
+def staleness_within_bound(case):
+    """Check that every sample has a staleness from 0 to the bound."""
+    shares = case.json["rollout"]["staleness_shares"]
+    if len(shares) > case.plan.get("rollout.max_staleness", 0) + 1 or _differ(sum(shares), 1):
+        yield f"the shares of samples by staleness are {shares}"
+
+
+@law(ROLLOUT_LAWS)
+def staleness_saves_time(case):
+    """Check that generators that run ahead are no slower than in lockstep."""
+    if not case.plan.get("rollout.max_staleness"):
+        return
+    lockstep = case.with_overrides({"rollout.max_staleness": 0})
+    if not _is_below(lockstep.time, case.time):
+        return
+    if _is_below(lockstep.time, case.time, STALENESS_RTOL):
+        yield f"{case.time:.6g} s, but {lockstep.time:.6g} s in lockstep"
+    else:
+        # Exception: the two schemes average over different batches of random lengths.
+        case.exceptions["sampled_batches"] = case.time / lockstep.time

@@ -688,3 +688,27 @@ def sites(rng, plan):
 def site_axis(rng, plan):
     has_choice = "cluster.sites.count" in plan and "parallelism.pipeline" in plan
     return has_choice and {"parallelism.site_axis": rng.choice(["data", "data", "pipeline"])}
+
+
+@feature(0.15)
+def rl_objective(rng, plan):
+    """Make the job GRPO or PPO; separate generators get nodes of their own, or half of each."""
+    if plan.get("model.family") not in {"gpt", "llama"} or "training.objective" in plan:
+        return {}
+    length, bound = plan["model.sequence_length"], rng.choice([0, 1, 1, 3])
+    keys = {
+        "training.objective": rng.choice(["grpo", "grpo", "ppo"]),
+        "batch.mean_length": None,
+        "batch.length_deviation": None,
+        "rollout.prompts": plan["batch.global"],
+        "rollout.samples_per_prompt": rng.choice([1, 2]),
+        "rollout.prompt_length": length // 8,
+        "rollout.response_length": length // rng.choice([4, 8]),
+        "rollout.max_response_length": length - length // 8,
+    }
+    if rng.random() < 0.65:
+        axis = "cluster.devices_per_node" if rng.random() < 0.25 else "cluster.nodes"
+        keys |= {axis: 2 * plan[axis], "rollout.gpus": _num_devices(plan)}
+        keys["rollout.max_staleness"] = bound
+    options = {"tensor": [1, 2], "cuda_graph": [False], "max_sequences": [4], "length_spread": [0]}
+    return keys | _random_keys(rng, "rollout", oversampling=[1.5], **options)
