@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from itertools import takewhile
 from posixpath import normpath
 from typing import NamedTuple
 
@@ -40,6 +41,8 @@ _IN_PLACE_EDITORS = {"sed", "yq", "perl"}
 _SCRIPT_SUFFIXES = (".sh", ".sbatch", ".slurm", ".bash")
 _PASSED_VARIABLE = re.compile(r"(?:^|^--export=|^--env=|,)([A-Z][A-Z0-9_]*)=([^=\s]*?)(?=,[A-Z]|$)")
 _SETS_NUMBER_OR_OPTION = re.compile(r"\w+\+?=(?:[\"']?\d+[\"']?$|.*--(?!resume|load)\w)", re.DOTALL)
+_FUNCTION_CALL = re.compile(r"(?<!\\)\$\((\w+)(?: [^()|;&<>]*)?\)")
+_PLAIN_WORD = re.compile(r"[\w.,/:-]+")
 _COMPARISONS = {"=", "==", "!=", "-eq", "-ne", "-lt", "-le", "-gt", "-ge"}
 _CONSTANT_COMMANDS = {"true", "false", ":"}
 _FILE_TESTS = {"-e", "-f", "-d", "-s"}
@@ -98,7 +101,8 @@ def interpret_script(
     """
     trace = ScriptTrace([], [], dict(variables or {}), [])
     scope = ShellScope(trace.variables, set(trace.variables))
-    _ShellInterpreter(tokenize(text), _Shell(trace, scope, read_script_text, {}, {}, []), 0).run()
+    shell = _Shell(trace, scope, read_script_text, {}, {}, [], [])
+    _ShellInterpreter(tokenize(text), shell, 0).run()
     return trace
 
 
@@ -107,6 +111,7 @@ class _Shell(NamedTuple):
 
     Fields:
         stdout: What each command printed without a redirection; None if that is not known.
+        doubts: The unknown values on which branches depended.
     """
 
     trace: ScriptTrace
@@ -115,6 +120,7 @@ class _Shell(NamedTuple):
     functions: dict[str, Sequence[ShellToken]]
     written_files: dict[str, str | None]
     stdout: list[str | None]
+    doubts: list[str]
 
 
 class _ShellInterpreter:
@@ -161,9 +167,7 @@ class _ShellInterpreter:
             start, outer_operand, self.unknown_operand = self.position, self.unknown_operand, ""
             (self._parse_if if word == "if" else self._parse_case)(execute=execute)
             body = self.script[start : self.position] if self.unknown_operand else ()
-            if any(_SETS_NUMBER_OR_OPTION.match(body_token.text) for body_token in body):
-                reason = "not known, so a branch that sets values may be the wrong one"
-                self.trace.warnings.append((self.unknown_operand, reason))
+            self._warn_of_branch([body_token.text for body_token in body])
             self.unknown_operand = outer_operand
         elif word in {"while", "until"}:
             self._parse_while(execute=execute, expected=word == "while")
@@ -180,6 +184,18 @@ class _ShellInterpreter:
             self.position -= 1
             return self._parse_command(execute=execute)
         return True
+
+    def _warn_of_branch(self, words: Sequence[str]) -> None:
+        """Warn of the numbers and options that are set under an unknown condition."""
+        if words:
+            self.shell.doubts.append(self.unknown_operand)
+        assignments = list(filter(_SETS_NUMBER_OR_OPTION.match, words))
+        if assignments:
+            reason = "not known, so a branch that sets values may be the wrong one"
+            self.trace.warnings.append((self.unknown_operand, reason))
+        for assignment in assignments:
+            for name in re.findall(r"--\w[\w-]*", assignment) or [assignment.partition("=")[0]]:
+                self.trace.warnings.append((name, "set under a condition that is not known"))
 
     def _parse_group(self, *, execute: bool) -> None:
         """Parse the commands up to `}`, whose output may be redirected as a whole."""
@@ -319,6 +335,7 @@ class _ShellInterpreter:
                 raw_words.append(token.text)
         if not (execute and raw_words):
             return True
+        raw_words = [word if "'" in word else self._substitute_calls(word) for word in raw_words]
         num_commands = len(self.trace.commands)
         succeeded = self._execute(raw_words, stdin)
         if len(self.trace.commands) > num_commands:
@@ -326,8 +343,27 @@ class _ShellInterpreter:
         return succeeded
 
     def _read_here_document(self, token: ShellToken) -> str:
-        is_literal = token.kind == "quoted document"
-        return token.text if is_literal else expand_here_document(token.text, self.trace.variables)
+        if token.kind == "quoted document":
+            return token.text
+        return expand_here_document(self._substitute_calls(token.text), self.trace.variables)
+
+    def _substitute_calls(self, raw: str) -> str:
+        """Replace each `$(function …)` by what it prints, if that is one known, plain word."""
+
+        def call(match: re.Match[str]) -> str:
+            if match[1] not in self.shell.functions or self.depth >= _MAX_DEPTH - 2:
+                return match[0]
+            # Its commands and warnings are not those of the script.
+            trace = self.trace._replace(commands=[], contexts=[], warnings=[])
+            shell = self.shell._replace(trace=trace, stdout=[], doubts=[])
+            with self.scope.enter_subshell():
+                _ShellInterpreter(tokenize(match[0][2:-1]), shell, _MAX_DEPTH - 2).run()
+            programs = ("".join(command[:1]) for command in trace.commands[1:])
+            only_prints = list(takewhile(lambda name: name != "return", programs)) == ["echo"]
+            output = shell.stdout[0] if only_prints and shell.stdout and not shell.doubts else None
+            return output if output and _PLAIN_WORD.fullmatch(output) else match[0]
+
+        return _FUNCTION_CALL.sub(call, raw) if self.shell.functions else raw
 
     def _write_output(self, words: list[str], stdin: str | None, mode: str, target: str) -> None:
         """Record the text that a command writes to a file or a pipe."""

@@ -1,0 +1,58 @@
+"""Turn a plan key into a visible guess if a setting that was not read seems to concern it."""
+
+from __future__ import annotations
+
+import re
+
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+
+_BATCH = r"batch_?size|(^|_)(batch|bsz?|mbs|gbs)$|batch_per"
+_PATTERNS = {
+    "model.sequence_length": (
+        r"(seq|sequence|context|ctx|max|input|source|target|text|total|pack|cutoff)_?len(gth)?($|_)"
+        r"|^length$|block_size|max_(seq|tokens)$"
+    ),
+    "batch.micro": rf"^(?!.*(global|total|effective|gbs)).*({_BATCH})",
+    "batch.global": rf"{_BATCH}|accum(?!.*fp32)|grad(ient)?_acc($|_)|(^|_)gas$|update_freq",
+    "training.precision": r"(^|_)(bf16|fp16|fp8|bfloat16|float16|amp|half|precision|dtype)$",
+    "parallelism.recompute": r"(grad|gradient|activation)s?_(checkpoint|ckpt)|recompute$",
+    "parallelism.zero": r"(^|_)(zero\d?|zero_stage|deepspeed|ds_config|fsdp|sharding)$|^strategy$",
+    "training.offload": r"^(?!.*activation).*offload",
+    "model.adapter_rank": r"(^|_)q?lora(_(r|rank|dim|enabled?))?$|(^|_)peft($|_)",
+    "model.quantization": r"quant(ize|ization)?(_bits?)?$|(^|_)([48]_?bit|k?bits|int[48]|qlora)$",
+    "cluster.devices_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",
+}
+"""What the name of a setting looks like, by the plan key that it may concern."""
+_NOT_TRAINING = re.compile(
+    r"(^|_)(eval|val|valid|test|infer|inference|gen|generation|predict|save|vllm|rollout)(_|$)"
+)
+
+
+def guess_doubtful_keys(builder: PlanBuilder) -> None:
+    """Mark the keys that the dropped settings may change, unless the user has set them."""
+    names = {entry.setting: _extract_name(entry.setting) for entry in builder.dropped}
+    settled_keys = builder.user_keys | {entry.key for entry in builder.dropped}
+    for key, pattern in _PATTERNS.items():
+        settings = [
+            setting
+            for setting, name in names.items()
+            if re.search(pattern, name) and not _NOT_TRAINING.search(name)
+        ]
+        if not settings or key in settled_keys or builder.is_guess(key):
+            continue
+        remark = f"see the warning about {' and '.join(settings[:2])}"
+        if key in builder.values:
+            builder.guess(key, builder.values.pop(key), remark)
+        else:
+            # Warnings with one reason are merged, so the reason has to name its key.
+            builder.warn(f"{key} is left at its default", f"{remark}, and set {key}", key)
+
+
+def _extract_name(setting: str) -> str:
+    """Return a setting without its value, in lower case and with underscores.
+
+    >>> _extract_name("--train-BS 4"), _extract_name("data.maxLen = 512")
+    ('train_bs', 'data_maxlen')
+    """
+    name = setting.split(maxsplit=1)[0] if setting.startswith("--") else setting
+    return "_".join(re.findall(r"[a-z\d]+", name.partition("=")[0].lower()))
