@@ -68,6 +68,7 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
         {"tie_word_embeddings": True},
         full_attention_period=4,
     ),
+    "deepseek": LlamaVariant({"label": "llama"}),
     "deepseek_v2": LlamaVariant({"label": "llama"}, {"num_experts_per_tok": 6}),
     "deepseek_v3": LlamaVariant({"label": "llama"}),
     "deepseek_v32": LlamaVariant({"label": "llama"}),
