@@ -24,6 +24,7 @@ from rehearsal.simulator.interop.importing.device_names import (
     drop_unsupported_attention,
     read_device_name,
 )
+from rehearsal.simulator.interop.importing.doubtful_keys import guess_doubtful_keys
 from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import is_rlhf_library_command
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
@@ -157,6 +158,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
             builder.warn(input_file.path.name, "this file is not used with the others")
     if launch:
         read_nccl_environment(launch.environment, builder)
+    guess_doubtful_keys(builder)
 
 
 def _dispatch_reader(
