@@ -170,6 +170,9 @@ def dry_run(name: str, plan: Plan) -> DryRun:
 
 
 def _dry_run_resolved(name: str, plan: Plan, full_plan: ResolvedPlan) -> DryRun:
+    if plan.rollout is not None:
+        problem = "fake tensors cannot generate responses"
+        raise PlanError([PlanIssue("rollout", problem, "use --shrink instead of --dry-run")])
     require_torch()
     short_plan, batch_changes = shorten_step(full_plan)
     changes = (*list_backend_overrides(plan), *batch_changes)

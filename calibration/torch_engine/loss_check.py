@@ -107,6 +107,7 @@ def find_inexact_feature(plan: ResolvedPlan) -> str:
     ) or any(rule.split for rule in parallelism.layers)
     reasons = {
         f"{sync.scheme} is a relaxed scheme": sync.spec.has_independent_workers,
+        "RL samples its own batches": plan.source.rollout is not None,
         "gradients are compressed": sync.compression is not None,
         "fixed point rounds at random": plan.training.precision not in _TOLERANCES,
         "layers are updated after each portion": any(

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import accumulate
-from statistics import harmonic_mean, median
+from statistics import fmean, harmonic_mean, median
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
@@ -21,6 +21,7 @@ from rehearsal.calibration.torch_engine.training_task import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
@@ -37,6 +38,19 @@ class MeasuredBreakdown(NamedTuple):
     compute_s: Seconds
     exposed_communication_s: Seconds
     other_s: Seconds
+
+
+class RolloutMeasurement(NamedTuple):
+    """What a run of an RL plan measures besides its steps.
+
+    Fields:
+        logprob_gap: The largest difference between the trainer's and a generator's log-probability
+            of a token that was sampled from the same weights; None if nothing was sampled.
+    """
+
+    scheme: str
+    phases: Phases
+    logprob_gap: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +75,7 @@ class RunMeasurement:
         failed_workers: Workers that died while the others continued.
         worker_steps_per_s: Throughput of each worker until the first one finishes.
         staleness: Histogram of how many parameter-server updates happen between a worker's pull and
-            its push.
+            its push; in RL, of the steps between a sample's first token and its update.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
         changes: Plan keys that were overridden for this run.
     """
@@ -86,11 +100,17 @@ class RunMeasurement:
     staleness: Mapping[int, int] = field(default_factory=dict)
     dropped_fraction: Ratio = 0.0
     changes: tuple[KeyChange, ...] = ()
+    rollout: RolloutMeasurement | None = None
 
     @property
     def step_time_s(self) -> Seconds:
-        """The median step time [s]."""
-        return median(self.step_times)
+        """The median step time [s]; in RL the mean, because batches can arrive in bursts."""
+        return fmean(self.step_times) if self.rollout else median(self.step_times)
+
+    @property
+    def mean_staleness(self) -> float:
+        """The mean of the `staleness` histogram."""
+        return fmean(self.staleness.keys(), list(self.staleness.values()))
 
     @property
     def interval_s(self) -> tuple[Seconds, Seconds]:
@@ -124,6 +144,10 @@ class RunMeasurement:
             "losses": losses_to_json(self.losses),
             "ledger": [asdict(row) for row in self.comm_table],
         }
+        if self.rollout:
+            scheme, phases, logprob_gap = self.rollout
+            document["phases"] = phases._asdict()
+            document["rollout"] = {"scheme": scheme, "logprob_gap": logprob_gap}
         if self.period > 1:
             document["period"] = self.period
         if self.failed_workers:

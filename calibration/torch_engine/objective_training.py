@@ -106,9 +106,9 @@ class ObjectiveLossFn:
         return self._distillation_loss(logits.float(), reference, targets)
 
     def _preference_loss(self, logits: Tensor, reference: Tensor | None, targets: Tensor) -> Tensor:
-        log_ratios = self._log_probabilities(logits.float(), targets)
+        log_ratios = self.log_probabilities(logits.float(), targets)
         if reference is not None:
-            log_ratios = log_ratios - self._log_probabilities(reference.detach().float(), targets)
+            log_ratios = log_ratios - self.log_probabilities(reference.detach().float(), targets)
         # Summed over the tokens, one update would saturate the loss and blind the loss check.
         log_ratios = log_ratios.mean(-1)
         if self.cp_group is not None:
@@ -121,7 +121,7 @@ class ObjectiveLossFn:
     def _distillation_loss(self, logits: Tensor, teacher: Tensor | None, targets: Tensor) -> Tensor:
         """Return a weighted sum of KL(teacher ‖ student) and the cross-entropy with the labels."""
         if teacher is None:
-            return -self._log_probabilities(logits, targets).mean()
+            return -self.log_probabilities(logits, targets).mean()
         teacher = teacher.detach().float()
         teacher = teacher - self._log_sum_exp(teacher).unsqueeze(-1)
         probabilities = teacher.exp()
@@ -132,7 +132,8 @@ class ObjectiveLossFn:
         cross_entropy = self._log_sum_exp(logits) - _all_reduce(mixed, self.tp_group)
         return (cross_entropy + _TEACHER_WEIGHT * negative_entropy).mean()
 
-    def _log_probabilities(self, logits: Tensor, targets: Tensor) -> Tensor:
+    def log_probabilities(self, logits: Tensor, targets: Tensor) -> Tensor:
+        """Return the log-probability of each target, from this rank's columns of the logits."""
         return _all_reduce(self._select(logits, targets), self.tp_group) - self._log_sum_exp(logits)
 
     def _select(self, logits: Tensor, targets: Tensor) -> Tensor:

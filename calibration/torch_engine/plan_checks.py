@@ -165,6 +165,7 @@ def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     yield from _compression_issues(plan)
     yield from _fixed_point_issues(plan)
     yield from _muon_issues(plan)
+    yield from _rollout_issues(plan)
     yield from _model_issues(plan)
     yield from _sequence_issues(plan)
     yield from _tensor_parallel_issues(plan)
@@ -269,6 +270,40 @@ def _muon_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     for place in (place for place, is_used in conflicts.items() if is_used):
         problem = f"Muon {place} {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("training.optimizer", problem, "choose another optimizer")
+
+
+def _rollout_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
+    """Yield an issue for each setting that real runs cannot combine with generation."""
+    if plan.source.rollout is None:
+        return
+    parallelism, training = plan.parallelism, plan.training
+    has_ep, is_fixed = parallelism.expert > 1, training.precision.startswith("fixed")
+    conflicts = (
+        (training.objective == "ppo", "training.objective", "PPO's critic", 'use "grpo"'),
+        (has_ep and parallelism.zero == 3, "parallelism.zero", "RL with EP and ZeRO-3", "use 1"),
+        (
+            has_ep and training.precision == "fp16",
+            "training.precision",
+            "RL with EP in fp16",
+            "use bf16",
+        ),
+        (is_fixed, "training.precision", "RL in fixed point", "use bf16"),
+        (
+            bool(parallelism.layers),
+            "parallelism.layers",
+            "RL with per-layer settings",
+            "remove them",
+        ),
+        (
+            bool(plan.synchronization.compression),
+            "synchronization.compression",
+            "RL with compression",
+            "remove it",
+        ),
+    )
+    for is_used, key, feature, hint in conflicts:
+        if is_used:
+            yield PlanIssue(key, f"{feature} {UNSUPPORTED_MESSAGE}", hint)
 
 
 def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:

@@ -140,8 +140,11 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     **_assign_handling("batch", "global micro", ExecutedKey()),
     **_assign_handling(
         "batch",
-        "mean_length length_deviation padding",
+        "mean_length length_deviation",
         OverriddenKey(None, "all samples have the full length"),
+    ),
+    "batch.padding": OverriddenKey(
+        lambda plan, _: "max-length" if plan.rollout else None, "all samples have the full length"
     ),
     **_assign_handling(
         "model",
@@ -221,6 +224,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     **_assign_handling("training", "objective reference_model", ExecutedKey()),
     "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "muon", "sgd")),
+    "training.ema": RejectedKey("a moving average of the weights"),
     "training.quantized": RejectedKey("FP8 or FP4 training"),
     "training.loss_parallel": OverriddenKey(_override_if_set(value=True), "logits stay sharded"),
     "training.scale_group": RejectedKey("FP8 scaling"),

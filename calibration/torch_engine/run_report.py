@@ -17,6 +17,24 @@ def format_environment(measured: RunMeasurement) -> list[str]:
     return [f"{'measured on':<24}{description}"] if description else []
 
 
+def format_rollout(measured: RunMeasurement, predicted_staleness: float | None = None) -> list[str]:
+    """Format the phases, the staleness and the weight check of an RL run; empty for other runs."""
+    if measured.rollout is None:
+        return []
+    scheme, phases, logprob_gap = measured.rollout
+    names = ("generation", "log-probabilities", "update", "weight sync")
+    staleness = f"mean {measured.mean_staleness:.2f} steps, at most {max(measured.staleness)}"
+    if predicted_staleness is not None:
+        staleness += f" (predicted mean: {predicted_staleness:.2f})"
+    gap = "" if logprob_gap is None else f"; log-probabilities within {logprob_gap:.1e}"
+    return [
+        f"{'measured RL step':<24}{scheme}",
+        *(f"  {n:<22}{format_quantity(time, 's')}" for n, time in zip(names, phases, strict=True)),
+        f"  {'staleness':<22}{staleness}",
+        f"  {'generators':<22}hold the trainer's weights{gap}",
+    ]
+
+
 def format_comm_row(row: CommTableRow) -> str:
     """Format a collective's name, mesh axis, call count and bytes as one report line."""
     return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
@@ -34,6 +52,7 @@ def format_run_report(measured: RunMeasurement) -> str:
         f"{'samples/s':<24}{measured.samples_per_s:.4g}",
         f"{'ranks':<24}{measured.world_size}",
         *format_environment(measured),
+        *format_rollout(measured),
     ]
     lines += [
         f"  rank {worker.rank} {worker.how}; the other ranks continued"

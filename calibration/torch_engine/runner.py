@@ -30,6 +30,7 @@ from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_t
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement, aggregate_reports
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
     build_process_layout,
+    num_device_ranks,
     num_processes,
 )
 from rehearsal.calibration.torch_engine.plan_checks import (
@@ -65,6 +66,7 @@ from rehearsal.calibration.torch_engine.processes.rank_placement import (
     local_slots,
 )
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.torch_engine.rl.run import aggregate_rollout_reports, build_rollout_task
 from rehearsal.calibration.torch_engine.training_task import (
     DROPOUT,
     DeviceName,
@@ -73,6 +75,7 @@ from rehearsal.calibration.torch_engine.training_task import (
     num_sequences,
     total_num_steps,
 )
+from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -96,7 +99,7 @@ def compute_rank_order(plan: ResolvedPlan, node_by_rank: Sequence[str]) -> list[
     Raises:
         UnrunnableError: The launched processes cannot run the plan.
     """
-    num_required, num_workers = num_processes(plan), plan.world_size
+    num_required, num_workers = num_processes(plan), num_device_ranks(plan)
     if len(node_by_rank) != num_required:
         server_note = ""
         if num_required > num_workers:
@@ -250,7 +253,8 @@ def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
 
 def replays_messages(plan: Plan, options: RunOptions) -> bool:
     """Return whether the run sends the predicted messages instead of training a model."""
-    return options.compute == "timed" and not plan.synchronization.spec.has_independent_workers
+    has_own_loop = plan.synchronization.spec.has_independent_workers or plan.rollout is not None
+    return options.compute == "timed" and not has_own_loop
 
 
 def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
@@ -267,7 +271,37 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
         )
     if replays_messages(user_plan, options):
         return _run_timed(plan, options)
-    return replace(_run_training(plan, options), changes=list_backend_overrides(user_plan))
+    run_plan = _run_training if user_plan.rollout is None else _run_rollout
+    return replace(run_plan(plan, options), changes=list_backend_overrides(user_plan))
+
+
+def _run_rollout(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
+    """Generate and train in the plan's RL scheme, and measure its steps."""
+    if options.module or options.data or options.network == "emulated":
+        raise UnrunnableError(
+            "RL plans run on random prompts and the host's network; remove --module, --data and"
+            " --network"
+        )
+    check_runnable(plan)
+    ranks = PlanRanks(plan, options)
+    record = simulate(plan.source, seed=options.seed).rollout
+    assert record is not None
+    task = build_rollout_task(
+        record,
+        steps=options.steps,
+        warm_up=options.warm_up,
+        is_timed=options.compute == "timed",
+        device=options.device,
+        seed=options.seed,
+        timeout=options.timeout,
+    )
+    check_device_support(task.update, plan, options.backend)
+    backend = ranks.select_backend(record.update.job)
+    reports = ranks.run(partial(call_on_rank, "rl.rank_main", "train_rl", task), backend)
+    if ranks.launched_world is not None:
+        reports = ranks.launched_world.all_gather(reports)[0]
+    assert reports is not None, "rank 0 has the reports"
+    return aggregate_rollout_reports(task, reports, backend)
 
 
 def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
@@ -351,7 +385,7 @@ class PlanRanks:
             num_local_ranks = world.nodes.count(world.launch.node) if world else len(rank_order)
             check_ranks_fit(job, "cpu", MemoryBudget(free_memory(), num_local_ranks))
             return "gloo"
-        gpus = assign_gpus(rank_order[: self._plan.world_size], world)
+        gpus = assign_gpus(rank_order[: num_device_ranks(self._plan)], world)
         backend = select_gpu_backend(gpus, self._options.backend)
         budget = MemoryBudget(min(gpu.free_bytes for gpu in gpus), ranks_per_gpu(gpus))
         check_ranks_fit(job, "cuda", budget)
@@ -360,7 +394,7 @@ class PlanRanks:
     def run(self, rank_fn: RankFn, backend: str) -> list[Any] | None:
         """Run a function on all ranks; return their results, or None on a launched rank above 0."""
         plan = self._plan
-        if len(self._rank_order) > plan.world_size:
+        if len(self._rank_order) > num_device_ranks(plan):
             rank_fn, backend = partial(run_with_servers, plan.world_size, backend, rank_fn), "gloo"
         if self.launched_world is not None:
             return self.launched_world.run(rank_fn, backend, self._rank_order)
@@ -406,10 +440,10 @@ def check_process_count(num_ranks: int) -> None:
 def _check_local_capacity(plan: ResolvedPlan, options: RunOptions) -> None:
     """Raise `UnrunnableError` if the plan has too many ranks for this machine."""
     check_process_count(num_processes(plan))
-    num_cores = os.cpu_count() or 1
-    if options.compute == "real" and plan.world_size > _MAX_RANKS_PER_CORE * num_cores:
+    num_cores, num_ranks = os.cpu_count() or 1, num_device_ranks(plan)
+    if options.compute == "real" and num_ranks > _MAX_RANKS_PER_CORE * num_cores:
         raise UnrunnableError(
-            f"the plan has {plan.world_size} ranks for {num_cores} CPU cores, but the"
+            f"the plan has {num_ranks} ranks for {num_cores} CPU cores, but the"
             f" limit is {_MAX_RANKS_PER_CORE} ranks per core; use a smaller cluster,"
             " launch with torchrun, or use --compute timed"
         )
@@ -422,7 +456,7 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
     if options.network == "host":
         host_label = "server on" if plan.synchronization.has_central_servers else "host of"
         rank_slots = (
-            *local_slots(plan.world_size),
+            *local_slots(num_device_ranks(plan)),
             *host_slots(build_process_layout(plan).num_hosts, host_label),
         )
         resume_hint = partial(_resume_hint, options.checkpoint, plan)

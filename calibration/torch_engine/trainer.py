@@ -141,12 +141,14 @@ class Trainer:
         groups: ProcessGroups,
         transport_group: dist.ProcessGroup | None,
         progress: Callable[[str], None] = lambda _: None,
+        loss_fn: LossFn | None = None,
     ) -> None:
         """Build this rank's part of the model and its optimizer.
 
         Args:
             transport_group: Group for parameter-server messages, if there are servers.
             progress: Heartbeat callback, called while the model is built.
+            loss_fn: Replaces the plan's loss.
         """
         plan = task.plan
         self.task, self.plan, self.groups = task, plan, groups
@@ -155,7 +157,7 @@ class Trainer:
             self.transport = GradientTransport(task.all_reduce_specs, groups)
         self.local_model = build_local_model(task, groups, self.transport, progress)
         self._reference_weights = attach_reference(task, self.local_model, groups, progress)
-        self.loss_fn = build_loss_fn(self.local_model.model, plan, self.groups)
+        self.loss_fn = loss_fn or build_loss_fn(self.local_model.model, plan, self.groups)
         if (plan.model.loss_chunks or 1) > 1:
             head = get_layers(self.local_model.stages[-1].chunk)[-1]
             self.loss_fn = build_chunked_loss(head, plan.model.loss_chunks or 1)

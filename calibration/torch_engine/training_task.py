@@ -189,14 +189,15 @@ def build_task(job: Job, **task_fields: Any) -> TrainingTask:
     return TrainingTask(
         plan=job.resolved,
         schedule=job.schedule,
-        stage_layer_ranges=_layer_ranges(job.stages),
-        reference_layer_ranges=_layer_ranges(reference_stages),
+        stage_layer_ranges=layer_ranges(job.stages),
+        reference_layer_ranges=layer_ranges(reference_stages),
         all_reduce_specs=all_reduce_specs,
         **task_fields,
     )
 
 
-def _layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...]:
+def layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...]:
+    """Return the start and end layer of every stage."""
     return tuple(pairwise(accumulate((len(each.stage.layers) for each in stages), initial=0)))
 
 

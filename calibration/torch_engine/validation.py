@@ -9,7 +9,12 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.torch_engine.loss_check import LossComparison, compare_losses
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
-from rehearsal.calibration.torch_engine.run_report import format_comm_row, format_environment
+from rehearsal.calibration.torch_engine.rl.task import iter_predicted_rows
+from rehearsal.calibration.torch_engine.run_report import (
+    format_comm_row,
+    format_environment,
+    format_rollout,
+)
 from rehearsal.calibration.torch_engine.runner import (
     RunOptions,
     plan_for_backend,
@@ -133,6 +138,11 @@ class RunComparison:
             MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
         ]
 
+    def format_rollout(self) -> list[str]:
+        """Format an RL run's phases and staleness, with the predicted mean; else nothing."""
+        record = self.predicted.rollout
+        return format_rollout(self.measured, record.staleness.mean) if record else []
+
     def to_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-serializable data."""
         predicted = self.predicted.to_json()
@@ -153,6 +163,8 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
     For a period, `ledger` covers one step of one worker, so it is multiplied by the number of steps
     and added to the parameter exchanges.
     """
+    if predicted.rollout is not None:
+        return iter_predicted_rows(predicted.rollout)
     predicted_run = predicted.run
     if predicted_run is None or not predicted_run.plan.synchronization.spec.has_independent_workers:
         return predicted.ledger
@@ -274,6 +286,7 @@ def _format_comparison_table(comparison: RunComparison) -> str:
         f"predicted interval      {interval_texts[0]} ({interval_kind})",
         f"measured interval       {interval_texts[1]} ({num_steps} steps)",
         *format_environment(comparison.measured),
+        *comparison.format_rollout(),
         "",
         *format_key_changes(comparison.measured.changes),
         *comparison.losses.format_lines(),

@@ -62,6 +62,11 @@ def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
     return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
 
 
+def num_device_ranks(plan: ResolvedPlan) -> int:
+    """Return the number of ranks that compute: the workers, and then any separate generators."""
+    return plan.world_size + (plan.source.rollout.gpus if plan.source.rollout else 0)
+
+
 def num_processes(plan: ResolvedPlan) -> int:
     """Return the number of worker, host and server processes of a plan."""
-    return plan.world_size + build_process_layout(plan).num_hosts
+    return num_device_ranks(plan) + build_process_layout(plan).num_hosts

@@ -204,6 +204,7 @@ def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[
     return [
         f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}",
         *format_environment(measured),
+        *result.format_rollout(),
         *format_key_changes(measured.changes),
         *result.losses.format_lines(),
         *format_comm_table(measured.comm_table, result.comm_mismatches),

@@ -138,10 +138,18 @@ def _shrink_layout(
         overrides["parallelism.shard"] = None if is_fully_sharded else min(parallelism.shard, 2)
     if parallelism.pipeline > 1:
         overrides["parallelism.stages"] = None
+    num_ranks = dp_size * ranks_per_replica
+    if rollout := plan.source.rollout:
+        overrides |= {
+            "rollout.gpus": min(rollout.gpus, 2),
+            "rollout.tensor": 1,
+            "rollout.max_staleness": min(rollout.max_staleness, 2),
+        }
+        num_ranks += overrides["rollout.gpus"]
     return overrides | {
         "parallelism.data": dp_size,
         "cluster.nodes": num_nodes,
-        "cluster.devices_per_node": dp_size * ranks_per_replica // num_nodes,
+        "cluster.devices_per_node": num_ranks // num_nodes,
     }
 
 
@@ -362,7 +370,8 @@ def _shrink_training(
     errors: list[PlanError] = []
     for layout_overrides in _iter_layouts(plan, builder.hardware):
         valid_candidates = []
-        for overrides in _iter_candidates(plan, layout_overrides):
+        for candidate in _iter_candidates(plan, layout_overrides):
+            overrides = candidate | _shrink_rollout(plan, candidate)
             try:
                 small_plan, reasons = builder.build(plan.source, overrides)
             except PlanError as error:
@@ -419,6 +428,31 @@ def _iter_candidates(plan: ResolvedPlan, layout: KeyOverrides) -> Iterator[KeyOv
         yield overrides | {f"model.{name}": value for name, value in dimensions.items()}
 
 
+def _shrink_rollout(plan: ResolvedPlan, candidate: KeyOverrides) -> KeyOverrides:
+    """Return overrides for at most two updates per RL step, of samples that fit the candidate."""
+    rollout = plan.source.rollout
+    if rollout is None:
+        return {}
+    num_samples = candidate["batch.global"] * min(rollout.num_samples // plan.batch.global_, 2)
+    group_size = 1 if num_samples % 2 else min(rollout.samples_per_prompt, 2)
+    overrides: KeyOverrides = {
+        "prompts": num_samples // group_size,
+        "samples_per_prompt": group_size,
+    }
+    length = candidate.get("model.sequence_length", rollout.max_sample_length)
+    if length < rollout.max_sample_length:
+        prompt_length = max(int(length * rollout.prompt_length / rollout.max_sample_length), 1)
+        longest = length - prompt_length
+        mean = rollout.response_length or rollout.max_response_length / 2
+        overrides |= {
+            "prompt_length": prompt_length,
+            "response_length": max(round(longest * mean / rollout.max_response_length), 1),
+            "max_response_length": longest,
+            "lengths_file": None,
+        }
+    return {f"rollout.{name}": value for name, value in overrides.items()}
+
+
 def _rules_for_first_block(plan: ResolvedPlan) -> list[KeyOverrides]:
     """Return the `[[parallelism.layers]]` rules, changed to select only the first block."""
     rules = [rule.model_dump(exclude_unset=True) for rule in plan.parallelism.layers]
@@ -432,6 +466,8 @@ def _relative_cost(plan: Plan, hardware: Hardware) -> float:
     forward_flop = (1 + runs_reference_in_step(plan.training)) * model.forward_flop()
     flop = (forward_flop + model.backward_flop()) * plan.batch.global_
     flop *= sequences_per_sample(plan.training)
+    if plan.rollout:  # generation and two scoring passes cost as much as the updates
+        flop *= 2 * plan.rollout.num_samples / plan.batch.global_
     num_units = min(hardware.num_units, plan.world_size)
     if hardware.device == "cuda":
         relative_size = model.parameters * _BYTES_PER_PARAMETER / hardware.free_bytes

@@ -1,0 +1,1 @@
+"""Run GRPO: generation, log-probability passes, updates and weight synchronization."""

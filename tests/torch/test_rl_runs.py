@@ -1,0 +1,90 @@
+"""GRPO runs under each scheme, with the predicted messages and staleness."""
+
+from unittest.mock import patch
+
+import pytest
+
+pytest.importorskip("torch")
+
+from small_plans import GPT, LLAMA, MOE, make_plan
+from test_loss_check import use_ranks  # noqa: F401 - a fixture
+
+from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.rl.generation import Generator
+from rehearsal.calibration.torch_engine.runner import RunOptions, run
+from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
+from rehearsal.simulator.errors import PlanError
+
+ROLLOUT = """
+[rollout]
+prompts = 4
+samples_per_prompt = 4
+prompt_length = 2
+response_length = 4
+max_response_length = 6
+"""
+SEPARATE = {"rollout__gpus": 2, "cluster__devices_per_node": 4}
+ONE_STEP_OFF, ASYNC = (SEPARATE | {"rollout__max_staleness": bound} for bound in (1, 2))
+FOUR, FSDP = {"cluster__devices_per_node": 4}, {"parallelism__zero": 3}
+PP, TP = {"parallelism__pipeline": 2}, {"parallelism__tensor": 2}
+CASES = {
+    "colocated, TP, FSDP": (LLAMA, FOUR | TP | FSDP),
+    "colocated, EP, PP": (MOE, FOUR | PP | {"parallelism__expert": 2}),
+    "lockstep, PP, tied": (GPT, SEPARATE | PP),
+    "lockstep, CP, LoRA": (LLAMA, SEPARATE | {"parallelism__context": 2, "model__adapter_rank": 4}),
+    "one-step-off, DDP": (LLAMA, ONE_STEP_OFF),
+    "asynchronous, ZeRO-2": (LLAMA, ASYNC | {"parallelism__zero": 2, "rollout__max_sequences": 3}),
+}
+SHORT_RUN = RunOptions(steps=2, warm_up=2)
+
+
+def make_rl_plan(plan_toml, **changes):
+    plan_toml = plan_toml.replace("[training]", '[training]\nobjective = "grpo"')
+    return make_plan(plan_toml + ROLLOUT, **changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(case, use_ranks):  # noqa: F811
+    use_ranks()
+    plan = make_rl_plan(CASES[case][0], **CASES[case][1])
+    comparison = predict_and_run(case, plan, SHORT_RUN)
+    measured = comparison.measured
+    assert comparison.comm_mismatches == []
+    assert any(row.axis.startswith("sync-") for row in measured.comm_table)
+    assert case.startswith(measured.to_json()["rollout"]["scheme"])
+    assert max(measured.staleness) <= plan.rollout.max_staleness
+    # Decoding with a KV cache on synced weights agrees with the trainer's parallel forward pass.
+    assert measured.rollout.logprob_gap < 1e-4
+    assert "hold the trainer's weights" in Validation([comparison]).text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [ONE_STEP_OFF, ASYNC, ASYNC | {"rollout__max_sequences": 1}],
+    ids=["one step off", "asynchronous", "slow generators"],
+)
+def test_mean_staleness_is_as_predicted_with_timed_compute(changes, use_ranks):  # noqa: F811
+    use_ranks()
+    plan = make_rl_plan(LLAMA, batch__global=16, **changes)
+    comparison = predict_and_run("timed", plan, RunOptions(steps=6, compute="timed"))
+    assert comparison.comm_mismatches == []
+    predicted = comparison.predicted.rollout.staleness.mean
+    assert comparison.measured.mean_staleness == pytest.approx(predicted, abs=0.3)
+
+
+def without_weight_loading():
+    return patch.object(Generator, "load")
+
+
+@pytest.mark.slow
+def test_a_run_fails_if_the_generators_keep_their_old_weights(use_ranks):  # noqa: F811
+    use_ranks(without_weight_loading)
+    with pytest.raises(RunError, match="differs from the trainer's"):
+        run(make_rl_plan(LLAMA, **SEPARATE), SHORT_RUN)
+
+
+def test_ppo_is_refused_before_any_rank_starts():
+    with pytest.raises(PlanError, match="PPO's critic is not supported in real runs"):
+        run(make_rl_plan(LLAMA, training__objective="ppo"))
