@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -34,6 +33,7 @@ from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.topologies.units import Seconds
 
 _NUM_DDP_WARMUP_STEPS = 2  # it rebuilds its buckets in the second
+_POLL_INTERVAL: Seconds = 0.01
 
 
 def train_rl(task: RolloutTask, rank_context: RankContext) -> RolloutReport:
@@ -53,12 +53,11 @@ class _Rank:
         parallelism = task.update.plan.parallelism
         groups = ProcessGroups(parallelism.parallel_dims, context.rank, task.update.device)
         groups.create_groups(required_axes(parallelism))
-        self._sync_group, self._barrier_group = new_group(), new_group(backend="gloo")
+        self._sync_group = new_group()
         groups.axis_by_group_name[self._sync_group.group_name] = sync_axis("generators")
         self._recorder = Recorder(groups.axis_by_group_name)
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - no public API
         self._store = dist.PrefixStore("rollout", store)
-        self._timeout = timedelta(seconds=task.update.timeout)
         self._policy = self._gatherer = self._generator = None
         if context.rank < task.plan.world_size:
             self._policy = Policy(task, groups, context.report_progress)
@@ -77,7 +76,7 @@ class _Rank:
     def run(self) -> RolloutReport:
         """Run all steps, and record the collectives of the last."""
         task, generator, bound = self._task, self._generator, self._rollout.max_staleness
-        dist.barrier(self._barrier_group)
+        self._barrier("start")
         self._sync_weights()  # the trainer may have initialized them in a wider dtype
         for step in range(bound if generator else 0):
             assert generator is not None
@@ -92,7 +91,7 @@ class _Rank:
                     self._generate(generator, step)
                 if self._policy is not None:
                     self._train(self._policy, step, is_last=is_last)
-                dist.barrier(self._barrier_group)
+                self._barrier(f"step {step}")
                 with self._time("weight_sync"), self._recorder if is_last else nullcontext():
                     self._sync_weights()
         return self._build_report()
@@ -109,7 +108,7 @@ class _Rank:
 
     def _train(self, policy: Policy, step: int, *, is_last: bool) -> None:
         keys = [f"samples/{step}/{index}" for index in range(self._num_generators)]
-        self._store.wait(keys, self._timeout)
+        self._wait_for(keys)
         samples = [Sample(*row) for key in keys for row in json.loads(self._store.get(key))]
         self._staleness.append(Counter(step - sample.version for sample in samples))
         is_timed = self._task.target_times is not None
@@ -130,6 +129,16 @@ class _Rank:
                 policy.update(*batch)
         if self._context.rank == 0:
             self._store.set(f"trained/{step}", "1")
+
+    def _barrier(self, name: str) -> None:
+        self._store.set(f"{name}/{self._context.rank}", "1")
+        self._wait_for([f"{name}/{rank}" for rank in range(self._context.world_size)])
+
+    def _wait_for(self, keys: list[str]) -> None:
+        """Wait for a whole phase of other ranks, which may outlast the timeout of a collective."""
+        while not self._store.check(keys):
+            self._context.report_progress("a wait for other ranks")
+            time.sleep(_POLL_INTERVAL)
 
     def _sync_weights(self) -> None:
         if self._gatherer is not None:

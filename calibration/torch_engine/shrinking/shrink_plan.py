@@ -429,11 +429,11 @@ def _iter_candidates(plan: ResolvedPlan, layout: KeyOverrides) -> Iterator[KeyOv
 
 
 def _shrink_rollout(plan: ResolvedPlan, candidate: KeyOverrides) -> KeyOverrides:
-    """Return overrides for at most two updates per RL step, of samples that fit the candidate."""
+    """Return overrides for one update per RL step, of samples that fit the candidate."""
     rollout = plan.source.rollout
     if rollout is None:
         return {}
-    num_samples = candidate["batch.global"] * min(rollout.num_samples // plan.batch.global_, 2)
+    num_samples = candidate["batch.global"]
     group_size = 1 if num_samples % 2 else min(rollout.samples_per_prompt, 2)
     overrides: KeyOverrides = {
         "prompts": num_samples // group_size,
@@ -466,8 +466,8 @@ def _relative_cost(plan: Plan, hardware: Hardware) -> float:
     forward_flop = (1 + runs_reference_in_step(plan.training)) * model.forward_flop()
     flop = (forward_flop + model.backward_flop()) * plan.batch.global_
     flop *= sequences_per_sample(plan.training)
-    if plan.rollout:  # generation and two scoring passes cost as much as the updates
-        flop *= 2 * plan.rollout.num_samples / plan.batch.global_
+    if plan.rollout:  # generation and two scoring passes cost as much as the update
+        flop *= 2
     num_units = min(hardware.num_units, plan.world_size)
     if hardware.device == "cuda":
         relative_size = model.parameters * _BYTES_PER_PARAMETER / hardware.free_bytes
