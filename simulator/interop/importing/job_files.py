@@ -316,7 +316,7 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
             or _detect_config_format(content, path, is_json=is_json)
         )
         return InputFile(kind, path, text, content)
-    if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
+    if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and not re.search("--|<<", text)):
         hint = (
             "import the job's log instead; torchtitan configs are Python since 2026, and it"
             " logs them with debug.print_config"
