@@ -82,7 +82,7 @@ def read_grpo_rollout(
         reason = "transformers' generate is modelled as vLLM without CUDA graphs, which is faster"
         builder.warn("use_vllm is off", reason)
     num_ranks = _add_server_gpus(builder)
-    update_size, micro_size = builder.get_int("batch.global"), builder.get_int("batch.micro")
+    update_size, micro_size = (max(builder.get_int(f"batch.{n}"), 1) for n in ("global", "micro"))
     num_samples = (
         settings.get_int("generation_batch_size")
         or (settings.get_int("steps_per_generation") or 0) * micro_size * num_ranks
