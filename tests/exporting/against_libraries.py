@@ -6,7 +6,9 @@ checkout is first on the path, as with `make test-export MEGATRON_LM=DIRECTORY`.
 can import only one torchtitan, so the tests with `0.4` in their names run in a second one.
 """
 
+import json
 import math
+import shlex
 from functools import cache
 from importlib.util import find_spec
 
@@ -71,6 +73,35 @@ def test_fine_tuning_arguments_pass_the_parser_of_trl(tmp_path):
     plan = make_plan("hf-fsdp", model, training=training)
 
     validators.check_accelerate(plan, export_plan(plan), tmp_path)
+
+
+TRAINER_CHANGES = [
+    {"training.optimizer": "adam-8bit"},
+    {"training.optimizer": "adafactor", "training.offload": True},
+    {"training.offload_activations": True},
+    {"model.num_labels": 3, "model.adapter_rank": 8},
+    {"model.task": "token-classification", "model.adapter_rank": 8},
+    {"training.objective": "dpo", "training.reference_model": "precomputed"},
+    {"training.objective": "dpo", "model.adapter_rank": 8, "training.offload_activations": True},
+    {"cluster.nodes": 1, "cluster.devices_per_node": 1, "training.offload": True},
+]
+
+
+@pytest.mark.parametrize("changes", TRAINER_CHANGES, ids=str)
+def test_uncommon_trainer_options_pass_the_parsers_of_accelerate(changes, tmp_path):
+    plan = make_plan("hf-fsdp", "llama3-8b").replace(changes)
+
+    validators.check_accelerate(plan, export_plan(plan), tmp_path)
+
+
+@pytest.mark.parametrize("changes", TRAINER_CHANGES, ids=str)
+def test_uncommon_trainer_options_pass_the_parsers_of_deepspeed(changes, tmp_path):
+    plan = make_plan("deepspeed", "llama3-8b", parallelism={"zero": 3}).replace(changes)
+    text = export_plan(plan)
+    (command,) = (line for line in json.loads(text)["_comment"] if "--deepspeed THIS_FILE" in line)
+
+    validators.check_deepspeed(plan, text, tmp_path)
+    validators.check_trl_arguments(plan, shlex.split(command.partition(" train.py")[2]))
 
 
 @pytest.mark.parametrize(

@@ -216,8 +216,6 @@ def check_accelerate(plan, text, folder):
     from accelerate import FullyShardedDataParallelPlugin, ParallelismConfig
     from accelerate.commands import launch
     from accelerate.commands.config import load_config_from_file
-    from transformers import HfArgumentParser
-    from trl import ModelConfig, SFTConfig
 
     path = folder / "accelerate.yaml"
     path.write_text(text)
@@ -241,8 +239,17 @@ def check_accelerate(plan, text, folder):
             dims = ParallelismConfig()
             assert dims.total_size == plan.world_size
             assert dims.dp_replicate_size * dims.dp_shard_size == parallelism.data
-    training_args = HfArgumentParser((SFTConfig, ModelConfig)).parse_args(script_arguments(text))
+    check_trl_arguments(plan, script_arguments(text))
+
+
+def check_trl_arguments(plan, arguments):
+    """Check the arguments of `train.py` with the parser of TRL's script for the objective."""
+    from transformers import HfArgumentParser
+    from trl import DPOConfig, ModelConfig, SFTConfig
+
+    config_class = DPOConfig if plan.training.objective == "dpo" else SFTConfig
+    training_args = HfArgumentParser((config_class, ModelConfig)).parse_args(arguments)
     samples_per_rank = (
         training_args.per_device_train_batch_size * training_args.gradient_accumulation_steps
     )
-    assert samples_per_rank * parallelism.data == plan.batch.global_
+    assert samples_per_rank * plan.parallelism.data == plan.batch.global_
