@@ -8,10 +8,13 @@
   their own, which is reduced before the rest of its block.
 * torchtitan 0.2 does not prefetch the last block's experts. Recomputation all-gathers them as a
   forward pass does, and keeps the buffer.
+* If its experts have only one shard, their reduce-scatter is a division into a temporary and a copy
+  into an output of the full size.
 * Under HSDP, every all-reduced shard lives until the backward pass ends. That is a second copy,
   unless it has become the gradient.
 
-Source: torch 2.13, `_fsdp_param_group.py` (`wait_for_unshard`, `post_backward`, `AllReduceState`).
+Source: torch 2.13, `_fsdp_param_group.py` (`wait_for_unshard`, `post_backward`, `AllReduceState`)
+and `_fsdp_collectives.py` (`foreach_reduce`).
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ def iter_fsdp2_fields(
     gathered = [s.span.unit if s.span and s.is_gathered else _NO_UNIT for s in segments]
     is_cast = get_dtype_bytes(param_storage_precision(plan)) > sharding.grad_dtype_bytes
     regathers_experts = gathers_moe_tokens(plan) and plan.parallelism.recompute != "none"
+    divides_experts = gathers_moe_tokens(plan) and sharding.num_expert_shards == 1
     table_excess = _accumulated_table_excess(plan, sharding)
     kept_bytes, last_reduced, has_grads = 0.0, _NO_UNIT, False
     for index, (layer_range, buffer_bytes, has_separate_wgrads, live) in enumerate(fields):
@@ -64,7 +68,9 @@ def iter_fsdp2_fields(
         else:
             during_reduce = (live.during_reduce if live else buffer_bytes) - reserved_prefetch
             base += kept_bytes - sharding.grad_dtype_bytes * last_reduced.num_expert_params
-            during_reduce += kept_bytes + prefetch
+            num_copies = divides_experts * (1 + (has_grads or is_cast))  # or it is the gradient
+            copy_bytes = num_copies * sharding.grad_dtype_bytes * reduced.num_expert_params
+            during_reduce += kept_bytes + prefetch + copy_bytes
             if not (reduced.reshard_after_forward or reduced.is_root):
                 during_reduce -= sharding.param_dtype_bytes * reduced.num_gathered_params
             during_compute = base + prefetch
