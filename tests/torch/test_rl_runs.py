@@ -35,6 +35,12 @@ CASES = {
     "one-step-off, DDP": (LLAMA, ONE_STEP_OFF),
     "asynchronous, ZeRO-2": (LLAMA, ASYNC | {"parallelism__zero": 2, "rollout__max_sequences": 3}),
 }
+SLOW_GENERATORS = {  # they set the pace, so the mean staleness is below the bound
+    "rollout__max_sequences": 1,
+    "rollout__response_length": 20,
+    "rollout__max_response_length": 30,
+    "model__sequence_length": 32,
+}
 SHORT_RUN = RunOptions(steps=2, warm_up=2)
 
 
@@ -62,7 +68,7 @@ def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
-    [ONE_STEP_OFF, ASYNC, ASYNC | {"rollout__max_sequences": 1}],
+    [ONE_STEP_OFF, ASYNC, ASYNC | SLOW_GENERATORS],
     ids=["one step off", "asynchronous", "slow generators"],
 )
 def test_mean_staleness_is_as_predicted_with_timed_compute(changes, use_ranks):  # noqa: F811
