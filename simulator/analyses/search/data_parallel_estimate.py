@@ -87,7 +87,7 @@ class ShardingEstimate:
         if self._zero_stage == 3:
             self._params_per_collective = self._gathered_block_bytes / self._dtype_bytes
 
-    def _reduces_every_microbatch(self, num_microbatches: int) -> bool:
+    def _reduces_every_microbatch(self, num_microbatches: Count) -> bool:
         is_requested = self._plan.parallelism.reduce_each
         if is_requested is None:
             is_requested = self._plan.parallelism.pipeline == 1

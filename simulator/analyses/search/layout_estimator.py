@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from operator import add
 from typing import NamedTuple
 
@@ -156,10 +157,11 @@ class LayoutEstimator:
         stage_costs, boundary_bytes = layer_costs.stage_costs(blocks_per_stage)
         template_plan = self.space.get_template(layout)
         num_microbatches = self.space.count_timed_microbatches(layout)
-        if num_microbatches not in self._straggler_factors:
+        num_passes = ceil(num_microbatches)
+        if num_passes not in self._straggler_factors:
             plan = self._freeze_layout(layout)
-            self._straggler_factors[num_microbatches] = plan_straggler_factor(
-                plan, self._get_cost_model(plan.source).profile, num_microbatches
+            self._straggler_factors[num_passes] = plan_straggler_factor(
+                plan, self._get_cost_model(plan.source).profile, num_passes
             )
         send_time = site_time = 0.0
         if layout.pipeline > 1:
@@ -175,7 +177,7 @@ class LayoutEstimator:
         slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
         conditions = PipelineConditions(
             num_microbatches,
-            self._straggler_factors[num_microbatches],
+            self._straggler_factors[num_passes],
             send_time,
             slowdown / (1 + slowdown),
             not parallelism.overlaps_sends,

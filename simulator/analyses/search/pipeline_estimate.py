@@ -40,7 +40,7 @@ class PipelineConditions(NamedTuple):
         has_paired_passes: Whether a forward and a backward pass hide each other's communication.
     """
 
-    num_microbatches: int
+    num_microbatches: Count
     straggler_factor: Ratio
     send_time: Seconds
     overlap_slowdown: Ratio
@@ -71,7 +71,7 @@ class PipelineEstimate(NamedTuple):
 
     time: Seconds
     hidden_time: Seconds
-    num_microbatches: int
+    num_microbatches: Count
     forward_time: Seconds
     backward_time: Seconds
     ranks: tuple[RankMemory, ...]
@@ -194,7 +194,7 @@ def _pipeline_time(
 
 
 def _peak_activations(
-    layout: Layout, stage_costs: CostTable, rank_costs: CostTable, num_microbatches: int
+    layout: Layout, stage_costs: CostTable, rank_costs: CostTable, num_microbatches: Count
 ) -> CostTable:
     """Return the peak size of the saved activations on each rank [B]."""
     pp_size = layout.pipeline

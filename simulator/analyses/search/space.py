@@ -48,7 +48,7 @@ from rehearsal.simulator.primitives.schedules.registry import (
     ScheduleConfig,
     can_overlap_passes,
 )
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Count, Ratio
 
 T = TypeVar("T")
 
@@ -422,7 +422,7 @@ class SearchSpace:
         """Return the number of micro-batches per replica and step."""
         return self.batch_size * self._num_workers // (layout.micro * layout.data)
 
-    def count_timed_microbatches(self, layout: Layout) -> int:
+    def count_timed_microbatches(self, layout: Layout) -> Count:
         """Return the number of full micro-batches that a replica's work in a step amounts to."""
         return self.count_microbatches(layout)
 

@@ -232,7 +232,11 @@ class SplitOptimizer:
             elif stage == _SIMULATE and 0 < index <= num_waiting:
                 heappush(queue, (bound, _SIMULATE, index - 1))
             if stage == _SEARCH and new_bound <= bound:  # else other searches have corrected it
+                old_scale = self._find_scale()
                 self._search_trainer(split, limit, on_predict)
+                # The bounds of estimated splits fall at most as much as their scale.
+                ratio = self._find_scale() / old_scale
+                queue = sorted((ratio * t if s == _SEARCH else t, s, i) for t, s, i in queue)
             elif new_bound < inf:
                 heappush(queue, (new_bound, min(stage + 1, _SEARCH), index))
                 continue
@@ -264,16 +268,20 @@ class SplitOptimizer:
             gpu_seconds.append(share * (times.logprob + times.update) * each.trainer_gpus)
         return min(gpu_seconds) / split.trainer_gpus
 
+    def _find_scale(self) -> Ratio:
+        """Return the lowest ratio so far of a trainer's time to its estimate of one update."""
+        seen = {each: self._get_times(each, best.layout) for each, best in self._searched.items()}
+        return min((t.logprob + t.update) / self._estimate(each) for each, t in seen.items())
+
     def _bound_step_time(self, split: _Split, stage: int) -> Seconds:
         """Return an optimistic step time, with a trainer that is scaled or else estimated."""
         seen = {each: self._get_times(each, best.layout) for each, best in self._searched.items()}
         if stage == _SIMULATE:
             training_time = self._scale_training_time(split)
         else:
-            scale = min((t.logprob + t.update) / self._estimate(each) for each, t in seen.items())
             is_small = len(self._splits) <= _MAX_SMALL_SPLITS
             optimism = _SMALL_ESTIMATE_OPTIMISM if is_small else _ESTIMATE_OPTIMISM
-            training_time = optimism * scale * self._estimate(split)
+            training_time = optimism * self._find_scale() * self._estimate(split)
         if training_time == inf:
             return inf
         sync_time = min((t.weight_sync for each, t in seen.items() if each.gpus), default=0.0)

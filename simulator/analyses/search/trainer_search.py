@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_tr
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Count, Ratio
 
 _TYPICAL_SIZES = {"tensor": 8, "context": 4}  # whose ranks divide the length of the estimates
 _CHUNK_COUNTS = (1, 2, 4, 8)
@@ -90,10 +90,9 @@ class TrainerSpace(SearchSpace):
         return (variant for variant in variants if is_pinned or variant.chunks in _CHUNK_COUNTS)
 
     @override
-    def count_timed_microbatches(self, layout: Layout) -> int:
+    def count_timed_microbatches(self, layout: Layout) -> Count:
         count = self.count_microbatches(layout)
-        # Rounding down keeps the estimate optimistic.
-        return max(int(count * self._fill), 1) if self._is_packed else count
+        return max(count * self._fill, 1) if self._is_packed else count
 
 
 class TrainerEvaluator(LayoutEvaluator):
