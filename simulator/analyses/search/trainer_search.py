@@ -92,7 +92,10 @@ class TrainerSpace(SearchSpace):
     @override
     def count_timed_microbatches(self, layout: Layout) -> Count:
         count = self.count_microbatches(layout)
-        return max(count * self._fill, 1) if self._is_packed else count
+        if not self._is_packed:
+            return count
+        # A small update may not fill one micro-batch, but a pipeline's formulas need a whole one.
+        return max(count * self._fill, 1) if layout.pipeline > 1 else count * self._fill
 
 
 class TrainerEvaluator(LayoutEvaluator):
