@@ -36,12 +36,12 @@ def import_(
 ) -> None:
     """Convert a launch script, training config or log to a plan.
 
-    FILE is a launch script; a log of Megatron-LM, Hugging Face Trainer, DeepSpeed or
-    torchtitan; a W&B config.yaml; or a config of DeepSpeed, torchtitan, accelerate,
-    Axolotl, LLaMA-Factory or torchtune. It
-    is parsed, never executed. ARGUMENTS are the script's positional arguments, or more
-    configs of the same job. The plan is printed to stdout. Guesses and ignored settings
-    that may change the job are warnings on stderr.
+    FILE is a launch script; a log of Megatron-LM, Hugging Face Trainer, DeepSpeed,
+    torchtitan or verl; a W&B config.yaml; or a config of DeepSpeed, torchtitan,
+    accelerate, Axolotl, LLaMA-Factory, torchtune, TRL, verl or NeMo-RL. It is parsed,
+    never executed. ARGUMENTS are the script's positional arguments, or more configs of
+    the same job. The plan is printed to stdout. Guesses and ignored settings that may
+    change the job are warnings on stderr, and stay in the plan.
     """
     from rehearsal.simulator.interop.importing import import_plan
 
