@@ -57,7 +57,8 @@ class Layout(NamedTuple):
     @classmethod
     def from_point(cls, point: SweepPoint) -> Layout:
         """Return the parallel layout stored in a sweep point's settings."""
-        return cls(*map(point.settings.get, LAYOUT_KEYS.values()))
+        values: list[Any] = [point.settings.get(key) for key in LAYOUT_KEYS.values()]
+        return cls(*values)
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -259,7 +259,7 @@ class SplitOptimizer:
 
     def _scale_training_time(self, split: _Split) -> Seconds:
         """Return the trainer's time if only compute counted, and scaled perfectly."""
-        gpu_seconds = []
+        gpu_seconds: list[Seconds] = []
         for each, best in self._searched.items():
             times = self._get_times(each, best.layout)
             metrics = each.state.points[_without_generators(best.layout)].measures
