@@ -153,7 +153,9 @@ def _time_probes(plans: Sequence[ResolvedPlan], device: str, context: RankContex
     lone_plan, *parallel_plans = plans
     tasks = [build_task(build_job(plan), device=device, dropout=DROPOUT) for plan in parallel_plans]
     select_device(tasks[0], context, 2)
-    steps = [build_step_fn(lone_plan, device) if context.rank == 0 else list]
+    steps: list[Callable[[], object]] = [
+        build_step_fn(lone_plan, device) if context.rank == 0 else list
+    ]
     steps += [build_trainer(task, context).prepare_step(0) for task in tasks]
     rounds, reference_times = [], []
     for index in range(_WARMUP_ROUNDS + _NUM_ROUNDS):

@@ -29,8 +29,8 @@ def to_any_plan(source: PlanSource | AnyPlan, overrides: Overrides | None = None
         requests = to_overrides(overrides)
         text, content = load_toml(source)
         return _select_plan_class(content).from_text(text, content, source, requests)
-    plan_class = _select_plan_class(source) if isinstance(source, Mapping) else Plan
-    if plan_class is Plan:
+    is_mapping = isinstance(source, Mapping)  # `to_plan` has the message for other types
+    if not is_mapping or (plan_class := _select_plan_class(source)) is Plan:
         return to_plan(source, overrides)
     return plan_class._from_arguments(source, overrides)  # noqa: SLF001 - not public API
 

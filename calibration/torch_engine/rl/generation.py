@@ -142,7 +142,7 @@ class Generator:
         prompt = request.position // self._rollout.samples_per_prompt
         rng = torch.Generator().manual_seed(hash((self._task.update.seed, request.step, prompt)))
         size = (round(self._rollout.prompt_length),)
-        return torch.randint(self._vocabulary, size, generator=rng).tolist()
+        return [int(token) for token in torch.randint(self._vocabulary, size, generator=rng)]
 
     @torch.no_grad()
     def _decode(self, batch: _Batch) -> None:
