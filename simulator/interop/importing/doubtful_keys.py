@@ -26,26 +26,50 @@ _PATTERNS = {
 _NOT_TRAINING = re.compile(
     r"(^|_)(eval|val|valid|test|infer|inference|gen|generation|predict|save|vllm|rollout)(_|$)"
 )
+_LORA_FILE = re.compile(
+    r"^[^#\n]*?\b(?=\w{0,40}(?:sft|train|tun))(\w{0,40}lora\w{0,40}\.(?:py|sh))", re.MULTILINE
+)
+_DEEPSPEED_LAUNCHER = re.compile(r"^[ \t]*(\w+=\S+ +)*deepspeed ", re.MULTILINE)
+_STATED_METHOD = re.compile(r"(lora|peft|enable|_type)\W{1,4}(false|full)|no.lora|full.finetun")
+_DEFAULTS_OF_MISSING_CONFIG = {"training.precision": ("fp32", "tf32"), "parallelism.zero": (0,)}
+"""Values that result from leaving out a setting, which a missing config may hold."""
 
 
 def guess_doubtful_keys(builder: PlanBuilder) -> None:
     """Mark the keys that the dropped settings may change, unless the user has set them."""
     names = {entry.setting: _extract_name(entry.setting) for entry in builder.dropped}
-    settled_keys = builder.user_keys | {entry.key for entry in builder.dropped}
     for key, pattern in _PATTERNS.items():
         settings = [
             setting
             for setting, name in names.items()
             if re.search(pattern, name) and not _NOT_TRAINING.search(name)
         ]
-        if not settings or key in settled_keys or builder.is_guess(key):
-            continue
-        remark = f"see the warning about {' and '.join(settings[:2])}"
-        if key in builder.values:
-            builder.guess(key, builder.values.pop(key), remark)
-        else:
-            # Warnings with one reason are merged, so the reason has to name its key.
-            builder.warn(f"{key} is left at its default", f"{remark}, and set {key}", key)
+        if settings:
+            _flag_key(key, f"see the warning about {' and '.join(settings[:2])}", builder)
+    if any(entry.reason.startswith("this config was not found") for entry in builder.dropped):
+        for key, defaults in _DEFAULTS_OF_MISSING_CONFIG.items():
+            if builder.values.get(key, defaults[0]) in defaults:
+                _flag_key(key, "a config that was not found may change it", builder)
+    text = builder.source_text.lower()
+    # Trainer takes DeepSpeed's config as an option; other programs often build it in their code.
+    is_ddp = str(builder.values.get("training.library")).startswith("hf-ddp")
+    if is_ddp and "per_device_train_batch_size" not in text and _DEEPSPEED_LAUNCHER.search(text):
+        _flag_key("parallelism.zero", "the program may configure DeepSpeed itself", builder)
+    may_hide_lora = "model.adapter_rank" not in builder.values and not _STATED_METHOD.search(text)
+    if may_hide_lora and (match := _LORA_FILE.search(text)):
+        _flag_key("model.adapter_rank", f"{match[1]} is named after LoRA", builder)
+
+
+def _flag_key(key: str, remark: str, builder: PlanBuilder) -> None:
+    """Make a key's value a guess, or warn that it is unset; an earlier warning stays."""
+    warned_keys = {entry.key for entry in builder.dropped}
+    if key in builder.user_keys | warned_keys or builder.is_guess(key):
+        return
+    if key in builder.values:
+        builder.guess(key, builder.values.pop(key), remark)
+    else:
+        # Warnings with one reason are merged, so the reason has to name its key.
+        builder.warn(f"{key} is left at its default", f"{remark}; change with --set {key}=…", key)
 
 
 def _extract_name(setting: str) -> str:

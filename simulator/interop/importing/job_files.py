@@ -172,6 +172,12 @@ class JobFiles:
             candidates += [folder / relative for folder in folders]
             candidates.append(folders[0] / base_name)
         candidates.append(Path(relative))
+        # An absolute path of another machine may end with a config's path in this checkout.
+        is_foreign = name[:1] == "/" and name.endswith(CONFIG_SUFFIXES)
+        parts = Path(name).parts[-_MAX_PARENT_DIRS:] if is_foreign else ()
+        for input_file in self._user_files:
+            folder = input_file.path.absolute().parent
+            candidates += [folder.joinpath(*parts[start:]) for start in range(len(parts) - 1)]
         # Unlike Path.exists, this accepts names that are too long to be paths.
         existing = (path for path in candidates if base_name and os.path.exists(path))  # noqa: PTH110
         return next(existing, None)

@@ -51,6 +51,7 @@ _ENVIRONMENT_LAUNCHERS = {"llamafactory-cli", "lmf", "swift", "megatron"}
 """The launchers that read NNODES and NPROC_PER_NODE."""
 _NPROC_OPTIONS = ("nproc-per-node", "num-gpus", "nproc")
 _KEY_VALUE_OVERRIDE = re.compile(r"\+{0,2}([a-z_][\w.]*)=(.*)", re.DOTALL)
+_CONFIG_OVERRIDE = re.compile(r"(?:config|cfg)(?:_path|_file)?=(.+\.(?:ya?ml|json))")
 _CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"} | {
     *("train-args-file", "train-args-json", "args-file", "train-config", "training-config"),
     *("yaml", "yaml-path", "yaml-file", "recipe"),
@@ -277,6 +278,8 @@ def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
         name, value = previous, word
         if word.startswith("--") and "=" in word:
             name, _, value = word.partition("=")
+        elif match := _CONFIG_OVERRIDE.fullmatch(word):
+            name, value = "--config", match[1]
         is_config_option = name[2:].replace("_", "-") in _CONFIG_OPTIONS
         is_positional = not name.startswith("--") and "=" not in value
         if value.endswith(".json"):  # data files are JSON too

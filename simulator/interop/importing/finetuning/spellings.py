@@ -46,7 +46,8 @@ _SPELLINGS = (
         MODEL_NAME_OPTIONS,
         "model.name",
         r"(pretrain(ed)?|base|llm|hf|init|backbone)(_model)?(_(name|path|id|dir|name_or_path))?"
-        r"|model_(dir|checkpoint|ckpt|name_path|path_or_name)|pre_?train(ed)?_model_path",
+        r"|model_(dir|checkpoint|ckpt|name_path|path_or_name)|pre_?train(ed)?_model_path"
+        r"|name_model",
     ),
     _Spelling(
         LENGTH_OPTIONS,
@@ -88,16 +89,19 @@ _SPELLINGS = (
     ),
     _Spelling(("bf16",), "training.precision", r"(use|enable)_(bf16|bfloat16)"),
     _Spelling(("fp16",), "training.precision", r"(use|enable)_(fp16|float16)"),
-    _Spelling(("mixed_precision",), "training.precision", r"precision|amp_dtype"),
+    _Spelling(("mixed_precision",), "training.precision", r"((model|train)_)?precision|amp_dtype"),
     _Spelling(("lora_r", "lora_rank", "lora_dim"), "model.adapter_rank", r"peft_(lora_)?r(ank)?"),
     _Spelling(
-        ("use_lora", "use_peft"), "model.adapter_rank", r"(enable|do|with|apply|is)_lora|peft"
+        ("use_lora", "use_peft"),
+        "model.adapter_rank",
+        r"(enable|do|with|apply|is)_lora|peft|low_rank_training",
     ),
     _Spelling(
         ("lora_target_modules", "target_modules"),
         "model.adapter_matrices",
         r"lora_(trainable|target_module|module_names?)|peft_lora_target_modules",
     ),
+    _Spelling(("quantization_bit", "bits"), "model.quantization", r"load_(in_)?bits?"),
     _Spelling(("load_in_4bit",), "model.quantization", r"qlora|(use_)?int4|load_4bit"),
     _Spelling(("load_in_8bit",), "model.quantization", r"use_8bit|(use_)?int8|load_8bit"),
 )
@@ -105,6 +109,7 @@ _AMBIGUOUS_BATCH = re.compile(rf"(train(ing)?_)?{_BATCH}|batch_size_training|tra
 _TRAINING_OPTIONS = (
     *("lr", "learning_rate", "epochs", "epoch", "num_epochs", "num_train_epochs", "max_epochs"),
     *("max_steps", "warmup_steps", "warmup_ratio", ACCUMULATION_OPTION, "do_train"),
+    *("save_steps", "weight_decay", "gradient_checkpointing", "n_epochs", "total_steps"),
 )
 _NEGATED_SWITCHES = {
     **{f"no_{name}": name for name in ("gradient_checkpointing", "bf16", "fp16", "packing")},
