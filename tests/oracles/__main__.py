@@ -18,10 +18,10 @@ from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_collective, to_toml
 
 
-def check_seed(seed):
+def check_seed(seed, num_features=None):
     """Generate the random plan of a seed and return a record of the laws that it violates."""
     start_time = time.process_time()
-    plan, features = generate_plan(seed)
+    plan, features = generate_plan(seed, num_features)
     case = PlanCase(plan)
     law_violations = find_violations(case)
     record = {"seed": seed, "features": features, "violations": law_violations}

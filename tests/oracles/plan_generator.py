@@ -38,15 +38,18 @@ def feature(probability, *, collectives=False):
     return register
 
 
-def generate_plan(seed):
-    """Return the random plan of a seed and the names of the features that it enables."""
+def generate_plan(seed, num_features=None):
+    """Return the random plan of a seed and the names of the features that it enables.
+
+    With `num_features`, features that were appended later do not change the plan.
+    """
     rng = Random(seed)
     if seed >= FIRST_CPU_SEED:
         return _random_cpu_plan(rng), []
     is_collective = rng.random() < COLLECTIVE_PROBABILITY
     plan = _random_collective_plan(rng) if is_collective else _random_training_plan(rng)
     feature_names = []
-    for propose, probability, collectives in FEATURES:
+    for propose, probability, collectives in FEATURES[:num_features]:
         # The function's name seeds its stream, so renaming a feature changes the plans.
         rng = Random(f"{seed} {propose.__name__}")
         if rng.random() >= probability or (is_collective and not collectives):
@@ -598,19 +601,19 @@ def grouped_gemm(rng, plan):
     return {"training.grouped_gemm": rng.choice(["transformer-engine", "torch", "triton", "loop"])}
 
 
+@feature(0.6)
+def adapter_precision(rng, plan):
+    if "model.adapter_rank" not in plan:
+        return {}
+    return {"model.adapter_precision": rng.choice(["autocast", "fp32", "base"])}
+
+
 @feature(0.12)
 def objective(rng, plan):
     if plan.get("model.family") not in {"gpt", "llama"}:
         return {}
     keys = {"training.objective": rng.choice(["dpo", "dpo", "distillation"])}
     return keys | _random_keys(rng, "training", reference_model=["precomputed", "copy"])
-
-
-@feature(0.6)
-def adapter_precision(rng, plan):
-    if "model.adapter_rank" not in plan:
-        return {}
-    return {"model.adapter_precision": rng.choice(["autocast", "fp32", "base"])}
 
 
 @feature(0.08)

@@ -14,6 +14,8 @@ from tests.oracles.plan_generator import FEATURES, FIRST_CPU_SEED, generate_plan
 from tests.oracles.simulator_access import is_collective
 
 NUM_SEEDS, SEEDS_PER_TEST = 400, 50
+# The seeds below were found with this many features. Later ones would change their plans.
+NUM_PINNED_FEATURES = 39
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
 REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
 REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
@@ -72,7 +74,7 @@ def test_random_plans_violate_no_physical_bound_or_invariant(first):
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
-    record = check_seed(seed)
+    record = check_seed(seed, NUM_PINNED_FEATURES)
     assert not record["violations"], format_failure(record)
 
 
@@ -87,7 +89,7 @@ def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
     ],
 )
 def test_known_failing_seeds_violate_only_their_expected_invariant(seed, law):
-    record = check_seed(seed)
+    record = check_seed(seed, NUM_PINNED_FEATURES)
     violated = {name for name, _ in record["violations"]}
     if violated - {law}:  # not an AssertionError, so the mark does not hide it
         pytest.fail(format_failure(record))
