@@ -35,12 +35,29 @@ def flagged_keys(folder, script, *overrides):
         ("--selective_activation_ckpt 2", {"parallelism.recompute"}),
         ("--use_zero3 --my_offload", {"parallelism.zero", "training.offload"}),
         ("--text_lora_rank 4", {"model.adapter_rank"}),
+        ("--tuning_mode LoRA", {"model.adapter_rank"}),
+        ("--tuning_mode qlora", {"model.adapter_rank", "model.quantization"}),
+        ("--experiment_name lora", set()),
         ("--weight_bits 4", {"model.quantization"}),
         ("--test_batch_size 4 --gen_max_length 9 --temperature 2", set()),
     ],
 )
 def test_unread_option_flags_the_keys_that_it_resembles(tmp_path, option, keys):
     assert flagged_keys(tmp_path, f"{COMMAND} {option}") - flagged_keys(tmp_path, COMMAND) == keys
+
+
+@pytest.mark.parametrize("option", ["--algorithm=DPO", "--training_stage orpo"])
+def test_method_in_an_option_of_the_program_is_a_guessed_objective(tmp_path, option):
+    script = f"{COMMAND} {option}"
+    plan = tomllib.loads(import_files(tmp_path, {"run.sh": script}).text)
+    assert plan["training"]["objective"] == "dpo"
+    assert "training.objective" in flagged_keys(tmp_path, script)
+
+
+def test_trainer_command_with_only_a_model_type_is_read(tmp_path):
+    script = "python run_clm.py --model_type gpt2 --do_train --output_dir out --fp16"
+    result = import_files(tmp_path, {"run.sh": script}, "model.name=gpt2")
+    assert tomllib.loads(result.text)["training"]["precision"] == "fp16"
 
 
 def test_unknown_megatron_option_flags_its_key(tmp_path):

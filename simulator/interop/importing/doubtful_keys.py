@@ -23,6 +23,8 @@ _PATTERNS = {
     "cluster.devices_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",
 }
 """What the name of a setting looks like, by the plan key that it may concern."""
+_VALUE_PATTERNS = {"model.adapter_rank": r"q?lora|dora", "model.quantization": r"qlora|nf4"}
+"""The values that name a method, as in `--tuning_mode lora`, by the plan key that it concerns."""
 _NOT_TRAINING = re.compile(
     r"(^|_)(eval|val|valid|test|infer|inference|gen|generation|predict|save|vllm|rollout)(_|$)"
 )
@@ -42,7 +44,8 @@ def guess_doubtful_keys(builder: PlanBuilder) -> None:
         settings = [
             setting
             for setting, name in names.items()
-            if re.search(pattern, name) and not _NOT_TRAINING.search(name)
+            if (re.search(pattern, name) or _names_method(setting, key))
+            and not _NOT_TRAINING.search(name)
         ]
         if settings:
             _flag_key(key, f"see the warning about {' and '.join(settings[:2])}", builder)
@@ -70,6 +73,13 @@ def _flag_key(key: str, remark: str, builder: PlanBuilder) -> None:
     else:
         # Warnings with one reason are merged, so the reason has to name its key.
         builder.warn(f"{key} is left at its default", f"{remark}; change with --set {key}=…", key)
+
+
+def _names_method(setting: str, key: str) -> bool:
+    """Return whether a setting's value is a method that concerns a plan key."""
+    pattern = _VALUE_PATTERNS.get(key)
+    is_path = re.search("dir|path|name|project", _extract_name(setting))
+    return bool(pattern and not is_path and re.fullmatch(rf"(?i)\S+[ =]+({pattern})", setting))
 
 
 def _extract_name(setting: str) -> str:

@@ -242,6 +242,7 @@ def _is_finetuning(launch: LaunchCommand) -> bool:
         options.mentions(*TRAINER_MARKER_OPTIONS)
         or looks_like_training([*options.unread_names(), *launch.overrides])
         or is_rlhf_library_command(launch.words)
+        or (options.mentions("do-train") and options.mentions("model-type"))  # from scratch
         or ("swift" in launch.launchers and options.mentions("model", "model-type"))
     )
 

@@ -22,6 +22,10 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 
 _OBJECTIVE, _REFERENCE = "training.objective", "training.reference_model"
 _METHOD_OPTIONS = ("stage", "rl", "rlhf_type")
+_OWN_METHOD_OPTION = re.compile(
+    r"(train(ing)?_)?(alg|algo|algorithm|method|objective)(_name|_type)?"
+    r"|train(ing)?_(stage|type|mode)"
+)
 _SUPERVISED = {"sft", "pt", "false", "none"}
 _WITH_REFERENCE = {"dpo", "ipo", "mpo"}
 _REFERENCE_FREE = {"orpo", "simpo", "cpo"}
@@ -63,7 +67,7 @@ class TrainingMethod(NamedTuple):
     """A post-training method such as `dpo` or `grpo`, and the part of the job that shows it.
 
     Fields:
-        is_guess: Whether only an option that several methods share suggests it.
+        is_guess: Whether only an option that is shared or not standard suggests it.
     """
 
     name: str
@@ -110,11 +114,19 @@ def _iter_implied_methods(
             yield TrainingMethod(name, settings.describe(*options))
     if match := re.search("dpo|simpo|grpo|ppo", str(values.get("loss._component_")).lower()):
         yield TrainingMethod(match[0], settings.describe("loss._component_"))
+    yield from _iter_own_methods(settings)
     match = _METHOD_PATTERN.search(source.lower())
     hints = (*_BETA_OPTIONS, "max_prompt_length") if match else _BETA_OPTIONS
     if not is_named_sft and any(values.get(option) is not None for option in hints):
         evidence = settings.describe(*_BETA_OPTIONS, "max_prompt_length")
         yield TrainingMethod(match[1] if match else "dpo", evidence, is_guess=True)
+
+
+def _iter_own_methods(settings: TrackedSettings) -> Iterator[TrainingMethod]:
+    """Yield the methods on pairs that a program's own options name, as in `--algorithm dpo`."""
+    for option in filter(_OWN_METHOD_OPTION.fullmatch, settings.values):
+        if (name := str(settings.values[option]).lower()) in _WITH_REFERENCE | _REFERENCE_FREE:
+            yield TrainingMethod(name, settings.describe(option), is_guess=True)
 
 
 def read_objective(
