@@ -9,6 +9,7 @@ from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled
 from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement
 from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
@@ -59,7 +60,7 @@ def _has_only_collectives(plan: ResolvedPlan) -> bool:
     return (
         cluster.has_graph
         and not (cluster.node or cluster.background or cluster.shared_cores)
-        and not plan.is_run
+        and not (plan.is_run or is_reinforcement_learning(plan.training))
         and plan.synchronization.scheme == "all-reduce"
     )
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
@@ -35,7 +34,7 @@ class FastEstimate(NamedTuple):
     def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
         """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""
         is_large = plan.cluster.has_graph and plan.world_size > _MAX_GPUS_FOR_FULL_SIMULATION
-        if not is_large or is_reinforcement_learning(plan.training):
+        if not is_large:
             return None
         from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step  # noqa: PLC0415 - NumPy
 
