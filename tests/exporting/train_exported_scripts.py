@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import torch
 from accelerate.state import AcceleratorState, GradientState
 
 
@@ -18,6 +19,7 @@ def train(name):
     job = script.JOB
     if job["optimizer"]:
         job["optimizer"]["lr"] = 0.01
+    torch.manual_seed(0)  # as the script's `main` does
     accelerator = script.create_accelerator(job)
     model, optimizer = script.prepare(job, accelerator, script.build_model(job))
     batches = script.make_batches(job, accelerator)

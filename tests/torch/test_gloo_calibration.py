@@ -83,7 +83,7 @@ def test_fsdp_pays_for_slow_gathers_and_scatters_although_python_takes_longer(tm
     # Without its own fit, an all-gather costs half an all-reduce, and a reduce-scatter a whole one.
     extra_cost = {"all-gather": 0.8 - 0.5, "reduce-scatter": 1.4 - 1}
     extra_time = sum(row.bytes * extra_cost.get(row.op, 0) / 1e9 for row in fsdp.ledger)
-    extra_time += sum(row.calls * 400e-6 / 2 for row in fsdp.ledger if row.op == "all-gather")
+    extra_time += sum(row.count * 400e-6 / 2 for row in fsdp.ledger if row.op == "all-gather")
     # Without CUDA streams, FSDP waits for each of them.
     assert fsdp.step_time_s - plain_fsdp.step_time_s == pytest.approx(extra_time, rel=0.03)
 
