@@ -86,6 +86,8 @@ ifdef TORCH
 	$(PIP) --no-deps '$(TORCH)' 2>/dev/null || $(PIP) --no-deps --index-url $(TORCH_INDEX) '$(TORCH)'
 endif
 	$(PIP) -e '.[dev]'
+# Under PYTHONDONTWRITEBYTECODE, every process that a test starts would compile the source again.
+	$(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 	touch $@ $(VENV)/core.stamp
 
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt

@@ -59,8 +59,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--nodes", type=int, default=128)
+    parser.add_argument("--schemes", nargs="+", choices=STALENESS, default=STALENESS)
     options = parser.parse_args()
-    plans = {name: build_plan(options.nodes, bound) for name, bound in STALENESS.items()}
+    plans = {name: build_plan(options.nodes, STALENESS[name]) for name in options.schemes}
     runs = {name: partial(time_function, make_run(plan)) for name, plan in plans.items()}
     with TemporaryDirectory() as folder:
         commands = {BASELINE: ["-c", BASELINE]}

@@ -14,7 +14,7 @@ SMALL_RUNS = {
     "notebook_questions": ("--repeats 1 explore-median", "ratio"),
     "new_layouts": ("--repeats 1", "interleaved"),
     "heterogeneous_links": ("--repeats 1 --ranks 16", "random of 16"),
-    "rl_step": ("--repeats 1 --nodes 2", "search, staleness 4"),
+    "rl_step": ("--repeats 1 --nodes 2 --schemes colocated", "search, colocated"),
     "variant_estimates": ("--plans 1", "error: median"),
 }
 

@@ -1,6 +1,7 @@
 """Every example plan runs once scaled down to this machine, and obeys NCCL's rules."""
 
 import math
+import os
 from functools import cache
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySear
 from tests.torch.nccl_rules import check_nccl_rules
 
 PLANS = sorted((Path(__file__).parents[2] / "plans").glob("*.toml"))
+# Each takes a minute, and shrinks to a layout like that of llama3-70b-64gpu or gpt-175b-512gpu.
+SIMILAR_PLANS = {"llama3-405b-2048gpu", "gpt-1t-3072gpu"}
 SHORT_RUN = RunOptions(steps=1, warm_up=2, is_profiled=False)
 
 
@@ -34,6 +37,8 @@ def run_and_check(plan):
 @pytest.mark.slow
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
 def test_scaled_down_example_plan_sends_the_predicted_messages(path):
+    if path.stem in SIMILAR_PLANS and not os.environ.get("REHEARSAL_ALL_PLANS"):
+        pytest.skip("similar to another plan, and slow; set REHEARSAL_ALL_PLANS=1")
     plan = shrink_plan(load_plan(str(path), ()), Hardware("cpu", 2)).plan
     if isinstance(plan, SimilaritySearchPlan):
         pytest.importorskip("faiss")
