@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[1]
-LAYERS = ("primitives", "cost_models", "lowering", "pricing", "engines", "prediction")
+LAYERS = ("primitives", "cost_models", "lowering", "pricing", "engines", "memory", "prediction")
 PREDICTION_PATH = ("models", *(f"simulator/{layer}" for layer in LAYERS))
 ARITHMETIC = (ast.Add, ast.Sub, ast.Mult, ast.Div)
 COMPARISONS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE, ast.Eq, ast.NotEq)

@@ -38,13 +38,13 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.process.garbage_collection import gc_disabled

@@ -41,7 +41,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import saved_activati
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 

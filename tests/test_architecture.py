@@ -15,8 +15,8 @@ PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
     *("version", "errors", "process", "primitives", "cost_models", "planning"),
-    *("lowering", "pricing", "engines", "prediction", "output", "api", "analyses"),
-    *("interop", "cli"),
+    *("lowering", "pricing", "engines", "memory", "prediction", "output", "api"),
+    *("analyses", "interop", "cli"),
 ]
 FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -261,7 +261,7 @@ def test_import_scanner_distinguishes_load_time_imports(source, expected, expect
 FREEZE_PLAN_CALLERS = {
     "simulator.prediction.resolve",
     "simulator.prediction.variant_ranking",
-    "simulator.prediction.memory.device_peaks",
+    "simulator.prediction.peak_memory",
     "simulator.prediction.oom_remedies",
     "simulator.analyses.scaling.scaling_summary",
     *(
@@ -289,11 +289,12 @@ def test_only_allowlisted_modules_import_freeze_plan():
 
 
 def test_lowering_cost_model_and_engine_modules_do_not_import_the_unresolved_plan():
-    layers = ("lowering", "cost_models", "pricing", "engines", "prediction.memory")
+    layers = ("lowering", "cost_models", "pricing", "engines", "memory")
     prefixes = tuple(f"simulator.{layer}." for layer in layers)
     importers = importers_of("simulator.planning.plan.Plan")
     # Building the profile is a part of resolving.
     assert {name for name in importers if name.startswith(prefixes)} == {
         "simulator.pricing.profile_layers",
         "simulator.pricing.measured_workloads",
+        "simulator.pricing.scheduled_plan",  # only returns it, as the public `Result.job.plan`
     }

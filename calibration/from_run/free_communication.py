@@ -11,14 +11,10 @@ from rehearsal.simulator.prediction.results.kernel_classes import (
     coarsen_classes,
     kernel_class_times,
 )
-from rehearsal.simulator.prediction.step.job import (
-    ScheduledPlan,
-    add_schedule,
-    lower_and_time,
-    partition_plan,
-)
+from rehearsal.simulator.prediction.step.job import add_schedule, lower_and_time, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.step_components import KernelClass

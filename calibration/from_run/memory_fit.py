@@ -8,8 +8,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_run.stored_runs import MeasuredRun
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.units import Bytes, Ratio, format_memory
 

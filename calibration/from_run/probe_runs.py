@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.step.job import partition_plan
 

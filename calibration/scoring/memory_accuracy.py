@@ -16,8 +16,8 @@ import numpy as np
 from rehearsal.calibration.score_files.records import QUANTITIES
 from rehearsal.calibration.scoring.coverage import get_source
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from rehearsal.calibration.score_files.records import (
     PHASE_QUANTITIES,
     QUANTITIES,
 )
+from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -21,8 +22,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import predict_c
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
-from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
@@ -34,8 +34,9 @@ from rehearsal.simulator.prediction.results.flops_utilization import (
 )
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
 

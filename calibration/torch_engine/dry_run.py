@@ -20,10 +20,10 @@ from rehearsal.calibration.torch_engine.training_task import DROPOUT, build_comm
 from rehearsal.calibration.torch_engine.validation import find_comm_mismatches, format_comm_table
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job

@@ -18,6 +18,9 @@ from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.memory.host_memory import estimate_host_memory
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
+from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
@@ -25,18 +28,16 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.device_peaks import (
-    find_worst_device,
-    iter_plans_by_device,
-)
-from rehearsal.simulator.prediction.memory.host_memory import estimate_host_memory
-from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak, min_required_bytes
 from rehearsal.simulator.prediction.memory_savers import (
     TRAINING_KEYS,
     Change,
     Ladder,
     MemorySavers,
+)
+from rehearsal.simulator.prediction.peak_memory import (
+    find_step_peak,
+    find_worst_device,
+    iter_plans_by_device,
 )
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step

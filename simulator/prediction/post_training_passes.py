@@ -14,14 +14,16 @@ from dataclasses import replace
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.memory.other_models import forward_only_peaks
+from rehearsal.simulator.memory.peak import rank_state_bytes
 from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
-from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
-from rehearsal.simulator.prediction.memory.other_models import forward_only_peaks
-from rehearsal.simulator.prediction.memory.peak import find_step_peak, rank_state_bytes
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.timed_step import run_ops, time_step
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, lower_and_time, partition_plan
+from rehearsal.simulator.prediction.step.job import lower_and_time, partition_plan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Count, Seconds
 
 

@@ -28,14 +28,14 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
-from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_step_peak, min_required_bytes
+from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 from rehearsal.topologies.profile import Profile

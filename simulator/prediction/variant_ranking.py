@@ -22,7 +22,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.units import Ratio, Seconds

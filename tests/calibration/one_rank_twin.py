@@ -18,7 +18,7 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
     describe_job,
     with_layers,
 )
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 

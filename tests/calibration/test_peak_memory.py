@@ -11,10 +11,10 @@ from rehearsal.calibration.scoring.memory_accuracy import (
     peak_ratios,
 )
 from rehearsal.calibration.scoring.score import build_row_plan, score_files
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.step.job import schedule_plan
 
 pytestmark = pytest.mark.timeout(1800)

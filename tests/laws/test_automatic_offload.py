@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.peak_memory import find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 LLAMA = {"model": {"name": "llama3-8b"}, "cluster": {"device": "h100", "devices_per_node": 8}}

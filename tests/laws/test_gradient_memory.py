@@ -8,7 +8,7 @@ import pytest
 from rehearsal import Plan
 from rehearsal.simulator.planning.tables.value_types import Library
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 GIB = 2**30

@@ -13,9 +13,9 @@ from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import build_op_graph
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import build_dense_chunks
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 

@@ -5,8 +5,8 @@ import pytest
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,

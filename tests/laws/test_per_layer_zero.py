@@ -15,9 +15,9 @@ from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule imp
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job, simulate_timeline
 from rehearsal.simulator.prediction.step import steady_state
 from rehearsal.simulator.prediction.step.job import build_job, lower_and_time, schedule_plan

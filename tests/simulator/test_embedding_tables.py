@@ -10,9 +10,9 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
     iter_embedding_update_kernels,
 )
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import comm_totals
 

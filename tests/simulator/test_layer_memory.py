@@ -6,10 +6,10 @@ from rehearsal.models.catalogue import create_model, model_names
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
-from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.step.job import schedule_plan
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,

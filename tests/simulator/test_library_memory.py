@@ -8,7 +8,7 @@ from rehearsal import simulate
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 GIB = 2**30

@@ -13,7 +13,7 @@ from rehearsal.calibration.torch_engine.library_runs.collectives import (
     count_rank_calls,
     small_message_limit,
 )
-from rehearsal.simulator.prediction.memory.peak import find_peak
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 

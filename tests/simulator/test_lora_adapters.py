@@ -6,9 +6,9 @@ from rehearsal import simulate
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import comm_totals
 

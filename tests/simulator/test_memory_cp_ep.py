@@ -8,8 +8,8 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import schedule_plan
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.memory.oom_risk import fit_verdict
+from rehearsal.simulator.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
-from rehearsal.simulator.prediction.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from tests.laws.small_plans import make_small_plan, random_plans, small_plan_sections
 

@@ -14,8 +14,8 @@ from rehearsal.simulator.lowering.dtype_sizes import (
     optimizer_scratch_bytes,
     optimizer_state_bytes,
 )
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import Message

@@ -11,8 +11,8 @@ from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.lowering.layers.checkpoint_policy import iter_recomputed_operators
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import (

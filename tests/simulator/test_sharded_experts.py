@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import (

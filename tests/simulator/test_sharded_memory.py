@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.output.reporting.plan_notes import model_state_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan
 

@@ -11,8 +11,8 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message, flatten_items
 from tests.laws.small_plans import make_small_plan, random_plans, step_time

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.output.reporting.plan_notes import engine_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
 from tests.laws.small_plans import make_small_plan
 
 

@@ -15,9 +15,9 @@ from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E
 from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.local_world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
-from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 MIB = 2**20

@@ -25,10 +25,10 @@ from rehearsal.calibration.torch_engine.library_runs.support import find_version
 from rehearsal.calibration.torch_engine.plan_key_support import KeyChange, format_key_changes
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.interop.exporting import export_plan
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.prediction.step.job import build_job

@@ -24,6 +24,9 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_layer_params,
     frozen_weight_bytes,
 )
+from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
+from rehearsal.simulator.memory.loss_memory import get_loss_setup
+from rehearsal.simulator.memory.tracker import apply_offloading
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,
@@ -32,9 +35,6 @@ from rehearsal.simulator.planning.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
-from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
-from rehearsal.simulator.prediction.memory.tracker import apply_offloading
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes
 

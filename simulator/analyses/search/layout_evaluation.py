@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
-from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.peak_memory import find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.memory import find_trainer_memory
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan

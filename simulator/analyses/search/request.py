@@ -14,12 +14,12 @@ from rehearsal.simulator.analyses.search.training_budget import (
     parse_run_limits,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
-from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "energy"]

@@ -14,7 +14,7 @@ from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.units import Bytes

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 

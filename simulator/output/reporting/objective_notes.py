@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.memory.other_models import reference_weight_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     is_reinforcement_learning,
@@ -14,7 +15,6 @@ from rehearsal.simulator.planning.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.prediction.memory.other_models import reference_weight_bytes
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.units import format_memory
 

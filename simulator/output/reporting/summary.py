@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.memory.oom_risk import peak_interval
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
@@ -46,14 +47,13 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
-from rehearsal.simulator.prediction.memory.oom_risk import peak_interval
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,
     get_resolved_plan,
 )
-from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import default_parameter_values

@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     classify_workload,
     has_workload_category,
 )
-from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds

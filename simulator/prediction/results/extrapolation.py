@@ -17,11 +17,12 @@ from typing_extensions import override
 from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.prediction.results.lazy_fields import new_lazy
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
-from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, lower_and_time
+from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
 from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.simulator.process.garbage_collection import gc_disabled

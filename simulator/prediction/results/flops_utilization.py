@@ -35,7 +35,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
-from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Flop, Ratio, Seconds
 
 

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from typing_extensions import override
 
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown
+from rehearsal.simulator.memory.host_memory import HostMemory, estimate_host_memory
+from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
-from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
-from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction

@@ -8,11 +8,12 @@ from dataclasses import fields, replace
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
-from rehearsal.simulator.prediction.memory.peak import find_peak, find_step_peak
+from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.data_loading import add_data_loader_wait
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import (

@@ -16,13 +16,13 @@ from rehearsal.simulator.prediction.results.extrapolation import (
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
 from rehearsal.simulator.prediction.step.job import (
     Job,
-    ScheduledPlan,
     add_schedule,
     build_job_graph,
     lower_and_time,
 )
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Seconds
 
 

@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.memory.breakdown import PeakMemory
+from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
-from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
 from rehearsal.simulator.prediction.post_training_passes import (
     resident_bytes,
     scoring_peak,

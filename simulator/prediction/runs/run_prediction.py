@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import astuple, fields, replace
 
+from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.node_devices import (
@@ -18,8 +19,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.planning.worker_layout import even_worker_layout, thread_worker_layout
 from rehearsal.simulator.prediction.intervals.published import step_interval
-from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
-from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, find_worst_device
+from rehearsal.simulator.prediction.peak_memory import DevicePeak, find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown

@@ -18,12 +18,10 @@ from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import (
-    LoweredStage,
     build_timing_shard_spec,
     lower_layer,
 )
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
-from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
@@ -36,9 +34,8 @@ from rehearsal.simulator.pricing.measured_step_scaling import (
 )
 from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.price import OpTiming
-from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
-from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
@@ -80,50 +77,6 @@ def _layer_time(passes: LayerPasses, cost_model: CostModel) -> Seconds:
 def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> Seconds:
     """Return the total time of the layers with `role`, such as "embedding" or "head"."""
     return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class ScheduledPlan:
-    """A plan with its pipeline stages and schedule, but without ops or timings.
-
-    Fields:
-        schedule: Empty until `add_schedule` has run.
-    """
-
-    resolved: ResolvedPlan
-    cost_model: CostModel
-    stages: tuple[LoweredStage, ...]
-    schedule: Schedule
-
-    @property
-    def plan(self) -> Plan:
-        """The training plan, with all automatic settings filled in."""
-        return self.resolved.source
-
-    @property
-    def model(self) -> Model:
-        """The model's layers and operators."""
-        return self.resolved.built_model
-
-    @property
-    def cluster(self) -> Cluster:
-        """The GPUs and links that the plan runs on."""
-        return self.resolved.built_cluster
-
-    @property
-    def profile(self) -> Profile:
-        """The calibration profile: measured constants of the hardware and software."""
-        return self.resolved.profile
-
-    def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
-        """Return a `ScheduledPlan` with the same stages and the given pipeline schedule."""
-        return ScheduledPlan(self.resolved, self.cost_model, self.stages, schedule)
-
-    @property
-    def layers_per_stage(self) -> list[int]:
-        """The number of blocks in each virtual stage, not counting embedding and head."""
-        stages = (lowered.stage.layers for lowered in self.stages)
-        return [sum(layer.role == "block" for layer in layers) for layers in stages]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -15,8 +15,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from rehearsal.simulator.lowering.cache import get_workload
-from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan
+from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits, large_message_bandwidth
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,

@@ -32,13 +32,13 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.job import (
     Job,
-    ScheduledPlan,
     add_schedule,
     build_job_graph,
     lower_and_time,
 )
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
 from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import OpLabel, OpTable

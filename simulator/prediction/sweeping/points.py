@@ -7,9 +7,9 @@ from dataclasses import astuple, dataclass, replace
 from math import isclose
 from typing import Any, Literal, NamedTuple
 
+from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
-from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds

@@ -30,18 +30,18 @@ from rehearsal.simulator.lowering.stage_lowering import (
     build_shard_spec,
     distinct_layers,
 )
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
-from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
-from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup
-from rehearsal.simulator.prediction.memory.other_models import objective_bytes_by_stage
-from rehearsal.simulator.prediction.memory.pass_memory import (
+from rehearsal.simulator.memory.layer_memory import LayerMemory, estimate_layer_memory
+from rehearsal.simulator.memory.lazy_gradients import lazy_grad_bytes_by_layer
+from rehearsal.simulator.memory.loss_memory import get_loss_setup
+from rehearsal.simulator.memory.other_models import objective_bytes_by_stage
+from rehearsal.simulator.memory.pass_memory import (
     LayerWithMemory,
     MemorySnapshot,
     PassMemoryChange,
     compute_pass_memory_change,
 )
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.topologies.units import Bytes, Ratio
 
 FitVerdict = Literal["yes", "close", "no"]

@@ -28,8 +28,8 @@ from rehearsal.simulator.lowering.layers.offload import (
 )
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
-from rehearsal.simulator.prediction.memory.other_models import reference_shard_bytes
-from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.simulator.memory.other_models import reference_shard_bytes
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 
 

@@ -45,21 +45,21 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
 from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.layer_memory import (
+from rehearsal.simulator.memory.layer_memory import (
     LayerMemory,
     activation_grad_bytes,
     weight_grad_bytes,
 )
-from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
-from rehearsal.simulator.prediction.memory.loss_memory import (
+from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.memory.loss_memory import (
     LogitsMemory,
     get_loss_setup,
     logits_memory,
 )
-from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
-from rehearsal.simulator.prediction.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
+from rehearsal.simulator.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.topologies.units import Bytes
 

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory
+from rehearsal.simulator.memory.layer_memory import LayerMemory
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
 from rehearsal.topologies.units import Bytes
 

@@ -1,15 +1,18 @@
-"""Find the GPU that is closest to OOM in a cluster with several GPU types.
+"""Find the peak memory of a plan that has no schedule yet, and the GPU that is closest to OOM.
 
-Each GPU type is checked against the pipeline ranks on its nodes, with its own capacity, kernels and
-CUDA context size.
+In a cluster with several GPU types, each is checked against the pipeline ranks on its nodes, with
+its own capacity, kernels and CUDA context size.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from math import inf
 from typing import NamedTuple
 
+from rehearsal.simulator.memory.breakdown import PeakMemory
+from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.node_devices import (
     has_mixed_devices,
     node_device_names,
@@ -17,11 +20,30 @@ from rehearsal.simulator.planning.node_devices import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
-from rehearsal.simulator.prediction.memory.peak import find_step_peak
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
+from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
+from rehearsal.simulator.prediction.step.steady_state import iter_short_steps
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Bytes, Ratio
+
+_MAX_SHORT_STEPS = 2  # a peak that keeps moving is at the end of the step
+
+
+def find_step_peak(
+    partitioned_plan: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+) -> PeakMemory:
+    """Return the peak GPU memory of an unscheduled plan, using few micro-batches if possible.
+
+    It first tries shortened steps that still fill the pipeline. Their peak is returned if it
+    exceeds `limit`, or if it is the same with fewer micro-batches.
+    """
+    partitioned_plan = partitioned_plan.with_schedule(())
+    for shorter_step, short_step, _ in islice(iter_short_steps(partitioned_plan), _MAX_SHORT_STEPS):
+        short_peak = find_peak(short_step, limit, ranks)
+        is_over_limit = short_peak.breakdown.total > limit
+        if is_over_limit or short_peak == find_peak(shorter_step, limit, (short_peak.rank,)):
+            return short_peak
+    return find_peak(add_schedule(partitioned_plan), limit, ranks)
 
 
 class DevicePeak(NamedTuple):

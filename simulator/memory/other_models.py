@@ -26,6 +26,9 @@ from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_sh
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
+from rehearsal.simulator.memory.layer_memory import activation_grad_bytes
+from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
+from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,
@@ -33,9 +36,6 @@ from rehearsal.simulator.planning.objectives import (
     runs_reference_in_step,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.layer_memory import activation_grad_bytes
-from rehearsal.simulator.prediction.memory.loss_memory import get_loss_setup, objective_loss_bytes
-from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.topologies.units import Bytes
 
 _LIVE_HIDDEN_STATES = 4

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from itertools import islice
 from math import inf
 from operator import add
 from typing import NamedTuple
@@ -53,25 +52,23 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_stage_layers,
     has_tied_embedding_copy,
 )
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
-from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
-from rehearsal.simulator.prediction.memory.oom_risk import release_cached_blocks
-from rehearsal.simulator.prediction.memory.other_models import (
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.live_tensors import find_live_peak, supports_live_peak
+from rehearsal.simulator.memory.oom_risk import release_cached_blocks
+from rehearsal.simulator.memory.other_models import (
     reference_weight_bytes,
     uncast_head_bytes,
 )
-from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
-from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, add_schedule
-from rehearsal.simulator.prediction.step.steady_state import iter_short_steps
+from rehearsal.simulator.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.memory.tracker import MemoryTracker, estimate_memory_by_layer
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
-_MAX_SHORT_STEPS = 2  # a peak that keeps moving is at the end of the step
 _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "F": "forward pass",
     "B": "backward pass",
@@ -189,23 +186,6 @@ def find_peak(
         return peak
     released = release_cached_blocks(peak.breakdown, capacity, profile.allocator_share)
     return peak._replace(breakdown=released)
-
-
-def find_step_peak(
-    partitioned_plan: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
-) -> PeakMemory:
-    """Return the peak GPU memory of an unscheduled plan, using few micro-batches if possible.
-
-    It first tries shortened steps that still fill the pipeline. Their peak is returned if it
-    exceeds `limit`, or if it is the same with fewer micro-batches.
-    """
-    partitioned_plan = partitioned_plan.with_schedule(())
-    for shorter_step, short_step, _ in islice(iter_short_steps(partitioned_plan), _MAX_SHORT_STEPS):
-        short_peak = find_peak(short_step, limit, ranks)
-        is_over_limit = short_peak.breakdown.total > limit
-        if is_over_limit or short_peak == find_peak(shorter_step, limit, (short_peak.rank,)):
-            return short_peak
-    return find_peak(add_schedule(partitioned_plan), limit, ranks)
 
 
 @dataclass(frozen=True, slots=True)

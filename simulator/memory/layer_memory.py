@@ -30,7 +30,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
-from rehearsal.simulator.prediction.memory.loss_memory import LossSetup, logits_memory
+from rehearsal.simulator.memory.loss_memory import LossSetup, logits_memory
 from rehearsal.topologies.units import Bytes, Count
 
 
