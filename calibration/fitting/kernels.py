@@ -37,7 +37,7 @@ from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_device, get_link

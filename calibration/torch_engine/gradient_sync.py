@@ -33,7 +33,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, has
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 

@@ -13,7 +13,7 @@ from typing_extensions import override
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, MixedPrecisionOptimizer
 from rehearsal.calibration.torch_engine.muon import MuonWithAdam
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.dtype_sizes import is_mixed_precision
+from rehearsal.simulator.planning.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _LEARNING_RATE = 0.05  # small enough to keep a few steps of any small model stable

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.toml_writer import toml_value

@@ -11,7 +11,6 @@ from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     dense_chunk_deps,
     emit_dense_chunks,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.overlapped_passes import (
     OverlappedPass,
@@ -26,6 +25,7 @@ from rehearsal.simulator.lowering.pass_dependencies import (
 )
 from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan

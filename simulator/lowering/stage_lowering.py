@@ -16,11 +16,6 @@ from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     without_dense_layers,
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import ParamCounts, sum_by_zero_stage
-from rehearsal.simulator.lowering.dtype_sizes import (
-    dispatch_dtype_bytes,
-    get_dtype_bytes,
-    num_cast_reads,
-)
 from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
 from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses, build_layer_passes
@@ -42,6 +37,11 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_expert_params,
     count_layer_params,
     partition_model,
+)
+from rehearsal.simulator.planning.dtype_sizes import (
+    dispatch_dtype_bytes,
+    get_dtype_bytes,
+    num_cast_reads,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS

@@ -21,7 +21,6 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     ema_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
 from rehearsal.simulator.lowering.layers.offload import (
     offloaded_activation_bytes,
     weight_shard_bytes,
@@ -29,6 +28,7 @@ from rehearsal.simulator.lowering.layers.offload import (
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 

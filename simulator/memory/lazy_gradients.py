@@ -16,9 +16,9 @@ from __future__ import annotations
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.model_states import offloads_gradients
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes

@@ -36,7 +36,6 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
     get_unit_spans,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     apply_layer_overrides,
@@ -58,6 +57,7 @@ from rehearsal.simulator.memory.loss_memory import (
 )
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule

@@ -21,7 +21,6 @@ from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
@@ -29,6 +28,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shar
 from rehearsal.simulator.memory.layer_memory import activation_grad_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,

@@ -41,7 +41,6 @@ from rehearsal.simulator.lowering.data_parallel.scheme_selection import (
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import padding_state_bytes
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -61,6 +60,7 @@ from rehearsal.simulator.memory.other_models import (
 )
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.tracker import MemoryTracker, estimate_memory_by_layer
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan

@@ -17,9 +17,9 @@ from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_bytes_accessed
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, lower_layer
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_bytes_accessed
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims

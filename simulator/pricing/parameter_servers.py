@@ -30,8 +30,8 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     compressed_bytes,
     compression_kernels,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import ReduceLocation
 from rehearsal.simulator.pricing.group_placement import group_ranks_per_node

@@ -6,8 +6,8 @@ from rehearsal.models.kernel_work import KernelWork, QuantizationSpec, ShardSpec
 from rehearsal.models.operators import Linear, Split
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed, optimizer_state_bytes
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
+from rehearsal.simulator.planning.dtype_sizes import optimizer_bytes_accessed, optimizer_state_bytes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline

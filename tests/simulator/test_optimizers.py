@@ -9,12 +9,12 @@ from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.data_parallel.model_states import build_cpu_optimizer_step
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
-from rehearsal.simulator.lowering.dtype_sizes import (
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.planning.dtype_sizes import (
     optimizer_bytes_accessed,
     optimizer_scratch_bytes,
     optimizer_state_bytes,
 )
-from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates

@@ -14,8 +14,8 @@ from rehearsal.calibration.torch_engine.parameter_servers.process_layout import 
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
 

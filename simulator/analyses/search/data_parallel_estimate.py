@@ -25,8 +25,8 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern

@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     build_shard_spec,
@@ -27,6 +26,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.memory.tracker import apply_offloading
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,

@@ -38,7 +38,6 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -46,6 +45,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_rank_stages,
     has_tied_embedding_copy,
 )
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem

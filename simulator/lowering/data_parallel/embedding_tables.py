@@ -24,8 +24,8 @@ from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
+from rehearsal.simulator.planning.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 

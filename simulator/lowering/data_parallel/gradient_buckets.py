@@ -22,13 +22,13 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.library_parallelism import (
     first_bucket_bytes,
     has_projection_modules,
 )
 from rehearsal.simulator.lowering.stage_partition import count_expert_params, count_layer_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Count

@@ -35,9 +35,9 @@ from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.simulator.lowering.data_parallel.model_states import optimizer_traffic_per_param
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import (
     first_neuron_split_rule,
     get_dense_linear,

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.lowering.dtype_sizes import (
+from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
+from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
+from rehearsal.simulator.planning.dtype_sizes import (
     get_dtype_bytes,
     is_mixed_precision,
     optimizer_bytes_accessed,
     optimizer_scratch_bytes,
     optimizer_state_bytes,
 )
-from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
-from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask

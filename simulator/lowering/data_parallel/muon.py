@@ -38,9 +38,9 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis, Message, SequenceItem

@@ -21,7 +21,6 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
 )
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
-from rehearsal.simulator.lowering.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -34,6 +33,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_tied_params,
     count_tp_replicated_params,
 )
+from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import (

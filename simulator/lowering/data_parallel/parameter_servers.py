@@ -35,11 +35,11 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     error_buffer_ratio,
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action

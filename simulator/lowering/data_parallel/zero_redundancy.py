@@ -33,7 +33,6 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
     count_optimizer_shard_params,
     sharded_state_bytes,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import (
@@ -42,6 +41,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     has_tied_embedding_copy,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule

@@ -31,7 +31,6 @@ from rehearsal.models.operators.fp8_casts import (
     transpose_kernels,
 )
 from rehearsal.models.state_space_scan import ChunkedScan
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -69,6 +68,7 @@ from rehearsal.simulator.lowering.layers.tensor_parallel import (
     tp_forward,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat, SequenceItem
 

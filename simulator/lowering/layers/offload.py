@@ -17,7 +17,6 @@ from dataclasses import replace
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.lowering.stage_partition import (
@@ -25,6 +24,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_layer_params,
     frozen_weight_bytes,
 )
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask, SequenceItem

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.models.objective_heads import find_tiled_logits
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.memory.other_models import reference_weight_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     is_reinforcement_learning,

@@ -13,7 +13,7 @@ from typing import Any
 
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
 from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import (

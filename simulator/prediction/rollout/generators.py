@@ -12,7 +12,7 @@ from rehearsal.simulator.engines.continuous_batching import (
     BatchingLimits,
     ContinuousBatchingGenerator,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import count_generator_gpus, list_generator_tp_sizes

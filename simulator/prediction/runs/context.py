@@ -15,7 +15,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     compression_kernels,
     error_buffer_ratio,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection

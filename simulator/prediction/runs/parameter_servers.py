@@ -25,7 +25,7 @@ from rehearsal.simulator.cost_models.formulas.parameter_server import (
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
-from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
+from rehearsal.simulator.planning.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages

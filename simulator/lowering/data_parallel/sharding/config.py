@@ -23,7 +23,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes

@@ -26,8 +26,8 @@ from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers,
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.library_parallelism import gathers_moe_tokens
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 

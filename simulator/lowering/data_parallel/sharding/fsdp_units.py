@@ -18,7 +18,6 @@ from typing import NamedTuple
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
 from rehearsal.simulator.lowering.library_parallelism import (
     gathers_moe_tokens,
@@ -32,6 +31,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_operator_params,
     frozen_weight_bytes,
 )
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count

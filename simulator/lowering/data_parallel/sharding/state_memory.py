@@ -47,10 +47,10 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     get_unit_spans,
     has_root_embeddings,
 )
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.topologies.units import Bytes, Count

@@ -26,7 +26,7 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming

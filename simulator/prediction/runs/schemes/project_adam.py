@@ -24,7 +24,7 @@ from typing_extensions import override
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Linear
-from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,

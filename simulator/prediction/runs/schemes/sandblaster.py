@@ -21,7 +21,7 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_reduce_time
-from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed
+from rehearsal.simulator.planning.dtype_sizes import optimizer_bytes_accessed
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,
