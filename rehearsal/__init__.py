@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.errors import PlanError, RehearsalError
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank
-    from rehearsal.simulator.interop.importing import import_plan
+    from rehearsal.simulator.interop.importing.importer import import_plan
     from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
     from rehearsal.simulator.planning.plan import Plan
@@ -62,7 +62,7 @@ else:
         "explore": "rehearsal.simulator.analyses.exploring",
         "export_one_rank": "rehearsal.simulator.interop.exporting.one_rank",
         "export_plan": "rehearsal.simulator.interop.exporting",
-        "import_plan": "rehearsal.simulator.interop.importing",
+        "import_plan": "rehearsal.simulator.interop.importing.importer",
         "learn": "rehearsal.simulator.analyses.learning",
         "plot_breakdown": "rehearsal.simulator.output.plot",
         "plot_timeline": "rehearsal.simulator.output.plot",

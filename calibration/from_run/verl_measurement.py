@@ -21,13 +21,13 @@ from rehearsal.calibration.from_run.measurement import (
     RunMeasurement,
     UnusableMeasurementError,
 )
-from rehearsal.simulator.interop.importing.printed.log_lines import split_log
-from rehearsal.simulator.interop.importing.printed.verl_log import (
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.logs.lines import split_log
+from rehearsal.simulator.interop.logs.verl import (
     StepMetrics,
     VerlLog,
     read_verl_log,
 )
-from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens
 from rehearsal.simulator.prediction.resolve import resolve_plan

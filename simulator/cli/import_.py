@@ -43,7 +43,7 @@ def import_(
     the same job. The plan is printed to stdout. Guesses and ignored settings that may
     change the job are warnings on stderr, and stay in the plan.
     """
-    from rehearsal.simulator.interop.importing import import_plan
+    from rehearsal.simulator.interop.importing.importer import import_plan
 
     imported = import_plan(file, changes, arguments, others=others)
     print_result(imported.text.removesuffix("\n"))

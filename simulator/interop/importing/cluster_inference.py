@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, guess_network
 from rehearsal.simulator.planning.tables.imported import Transport
@@ -183,3 +184,22 @@ def _is_valid_gpu_count(builder: PlanBuilder, num_gpus: int) -> bool:
         return False
     samples_per_micro_step = dp_size * max(1, builder.get_int("batch.micro"))
     return builder.get_int("batch.global", samples_per_micro_step) % samples_per_micro_step == 0
+
+
+def split_printed_gpus(
+    num_gpus: int, stated_size: ClusterSize, printed: PrintedJob, builder: PlanBuilder
+) -> ClusterSize:
+    """Split a job's world size into nodes; a guess if it may have had nodes of another size."""
+    num_nodes = builder.get_int("cluster.nodes", 0)
+    gpus_per_node = (
+        builder.get_int("cluster.devices_per_node", 0)
+        or (num_gpus // num_nodes if num_nodes > 0 else 0)
+        or printed.gpus_per_node
+        or stated_size.gpus_per_node
+        or min(num_gpus, printed.num_node_gpus)
+    )
+    size = ClusterSize.from_gpu_count(num_gpus, gpus_per_node)
+    if num_gpus > DEFAULT_GPUS_PER_NODE and size.gpus_per_node != gpus_per_node:
+        remark = f"the job has {num_gpus} GPUs, and does not say how many a node has"
+        builder.guess("cluster.devices_per_node", size.gpus_per_node, remark)
+    return size

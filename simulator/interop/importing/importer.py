@@ -18,6 +18,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     ClusterSize,
     add_default_network,
     read_nccl_environment,
+    split_printed_gpus,
 )
 from rehearsal.simulator.interop.importing.deepspeed import read_deepspeed
 from rehearsal.simulator.interop.importing.device_names import (
@@ -46,15 +47,14 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
-from rehearsal.simulator.interop.importing.megatron.log_parser import to_options
 from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_swift
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.printed.printed_job import split_printed_gpus
 from rehearsal.simulator.interop.importing.rl.nemo_rl import find_nemo_rl_config, read_nemo_rl
 from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
+from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -21,16 +21,16 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     flatten_sections,
     looks_like_training,
 )
-from rehearsal.simulator.interop.importing.printed.log_file import parse_log
-from rehearsal.simulator.interop.importing.printed.log_lines import read_log_head
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
-from rehearsal.simulator.interop.importing.printed.wandb_config import (
-    is_wandb_config,
-    parse_wandb_config,
-)
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
 from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
 from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
+from rehearsal.simulator.interop.importing.wandb_config import (
+    is_wandb_config,
+    parse_wandb_config,
+)
+from rehearsal.simulator.interop.logs.lines import read_log_head
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.reader import parse_log
 from rehearsal.simulator.interop.option_names import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.planning.text.file_reader import read_text
 from rehearsal.topologies.long_numbers import find_long_number

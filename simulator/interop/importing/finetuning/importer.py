@@ -11,6 +11,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     ClusterSize,
     add_default_network,
     guess_device,
+    split_printed_gpus,
 )
 from rehearsal.simulator.interop.importing.deepspeed import (
     configured_batch_sizes,
@@ -55,7 +56,6 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob, split_printed_gpus
 from rehearsal.simulator.interop.importing.rl.trl_grpo import (
     is_trl_grpo,
     read_grpo_objective,
@@ -64,6 +64,7 @@ from rehearsal.simulator.interop.importing.rl.trl_grpo import (
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 
 _DTYPES = {
     **dict.fromkeys(("bf16", "bfloat16"), "bf16"),

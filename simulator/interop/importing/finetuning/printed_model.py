@@ -11,8 +11,8 @@ from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, gues
 from rehearsal.models.huggingface.config_parser import build_from_config
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.tables.section_registry import ModelSection
 from rehearsal.topologies.units import Ratio

@@ -13,9 +13,9 @@ from math import exp, log
 from statistics import NormalDist, median
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.interop.importing.printed.log_lines import LogLine, parse_value
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.logs.lines import LogLine, parse_value
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 
 CONFIG_START = "{'actor_rollout_ref':"
 

@@ -1,16 +1,10 @@
-"""What a training job printed about itself, and the cluster size that this implies."""
+"""What a training job printed about itself."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
-
-from rehearsal.simulator.interop.importing.cluster_inference import (
-    DEFAULT_GPUS_PER_NODE,
-    ClusterSize,
-)
-from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,22 +54,3 @@ class PrintedJob:
             for item in fields(self)
         }
         return PrintedJob(**values | {"settings": {**other.settings, **self.settings}})
-
-
-def split_printed_gpus(
-    num_gpus: int, stated_size: ClusterSize, printed: PrintedJob, builder: PlanBuilder
-) -> ClusterSize:
-    """Split a job's world size into nodes; a guess if it may have had nodes of another size."""
-    num_nodes = builder.get_int("cluster.nodes", 0)
-    gpus_per_node = (
-        builder.get_int("cluster.devices_per_node", 0)
-        or (num_gpus // num_nodes if num_nodes > 0 else 0)
-        or printed.gpus_per_node
-        or stated_size.gpus_per_node
-        or min(num_gpus, printed.num_node_gpus)
-    )
-    size = ClusterSize.from_gpu_count(num_gpus, gpus_per_node)
-    if num_gpus > DEFAULT_GPUS_PER_NODE and size.gpus_per_node != gpus_per_node:
-        remark = f"the job has {num_gpus} GPUs, and does not say how many a node has"
-        builder.guess("cluster.devices_per_node", size.gpus_per_node, remark)
-    return size

@@ -18,7 +18,8 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     MODEL_NAME_OPTIONS,
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
-from rehearsal.simulator.interop.importing.printed.log_lines import (
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.logs.lines import (
     LogLine,
     find_count,
     find_json,
@@ -26,8 +27,7 @@ from rehearsal.simulator.interop.importing.printed.log_lines import (
     parse_value,
     search_lines,
 )
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 
 _DATACLASS = re.compile(
     r"\b((?!Generat)\w{0,40}(?:Arguments|Args)|Namespace"

@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from math import prod
 from typing import Any
 
-from rehearsal.simulator.interop.importing.printed.log_lines import (
+from rehearsal.simulator.interop.logs.lines import (
     LogLine,
     find_count,
     find_json,
     search_lines,
 )
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 
 _DEGREE_BY_MESH_DIMENSION = {
     "pp": "pipeline_parallel_degree",

@@ -13,16 +13,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.interop.importing.printed.log_file import parse_log
-from rehearsal.simulator.interop.importing.printed.log_lines import parse_value, read_log_head
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
-from rehearsal.simulator.interop.importing.printed.trainer_log import (
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.logs.lines import parse_value, read_log_head
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.reader import parse_log
+from rehearsal.simulator.interop.logs.trainer import (
     read_command,
     resolve_trainer_settings,
     translate_lora_config,
 )
-from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
 _MODEL_CONFIG_KEYS = {
     *("seq_length", "max_seq_len", "max_sequence_length", "context_length", "block_size"),

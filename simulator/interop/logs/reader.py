@@ -6,12 +6,12 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
-from rehearsal.simulator.interop.importing.megatron.log_parser import read_arguments
-from rehearsal.simulator.interop.importing.printed.log_lines import LogLine, search_lines, split_log
-from rehearsal.simulator.interop.importing.printed.printed_job import PrintedJob
-from rehearsal.simulator.interop.importing.printed.torchtitan_log import parse_torchtitan_log
-from rehearsal.simulator.interop.importing.printed.trainer_log import parse_trainer_log
-from rehearsal.simulator.interop.importing.printed.verl_log import CONFIG_START, parse_verl_job
+from rehearsal.simulator.interop.logs.lines import LogLine, search_lines, split_log
+from rehearsal.simulator.interop.logs.megatron import read_arguments
+from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.torchtitan import parse_torchtitan_log
+from rehearsal.simulator.interop.logs.trainer import parse_trainer_log
+from rehearsal.simulator.interop.logs.verl import CONFIG_START, parse_verl_job
 
 _CONFIGURATION_MARKER = re.compile(
     r"micro_batch_size\s\.{3}|DeepSpeedEngine\sconfiguration|print_user_config|device\smesh\swith"
