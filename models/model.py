@@ -19,12 +19,14 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
 from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.renamed_members import keep_old_names
 
 _Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
 
 
 # Layers compare and hash by identity, which keeps `layer_counts` and per-layer caches cheap.
+@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Layer:
     """Consecutive operators that always run on the same pipeline stage.
@@ -97,6 +99,7 @@ class Layer:
         return sum(kernel.flop for kernel in kernels)
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
     """A model and the size of its training samples.

@@ -2,6 +2,7 @@
 
 RehearsalError                 1   base class; otherwise an internal error
 ├── PlanError                  2   the plan or request is invalid
+│   ├── InvalidPlanError       2   from `Plan(...)`; also a `ValueError`
 │   └── TooExpensive           2   it is valid, but would take too long to simulate
 ├── UnrunnableError            2   the plan cannot be executed here (`torch_engine`)
 ├── UnknownFormat              2   unsupported image format (`plot/style.py`)
@@ -27,6 +28,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from rehearsal.renamed_members import keep_old_names
+
 _NON_FILE_SOURCES = ("the request", "the command line")  # sources without line numbers
 
 
@@ -36,6 +39,7 @@ class RehearsalError(Exception):
     exit_code: ClassVar[int] = 1
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True)
 class PlanIssue:
     """One error in a plan.
@@ -100,6 +104,13 @@ class PlanError(RehearsalError):
         )
         lines = [text.rstrip() for text in StackSummary.extract(user_frames).format()]
         return [*lines, f"{type(self).__name__}: {self}"]
+
+
+class InvalidPlanError(PlanError, ValueError):
+    """The `PlanError` of `Plan(...)`, which is a `ValueError` like that of any pydantic model.
+
+    `PlanError` itself must not be one: pydantic would wrap it when a validator raises it.
+    """
 
 
 class TooExpensive(PlanError):  # noqa: N818 - public name

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Device:
     """The data sheet of one accelerator.
@@ -68,6 +70,7 @@ class Device:
         return self.architecture in {"tpu", "gaudi", "trainium"}
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Link:
     """The specification of one link.
@@ -116,6 +119,7 @@ class Link:
     delivers_in_order: bool = True
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     """Identical nodes of identical devices, connected by an ideal non-blocking network.

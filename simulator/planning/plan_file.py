@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, PrivateAttr
 from typing_extensions import override
 
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import InvalidPlanError, PlanError
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
@@ -64,7 +64,7 @@ class PlanFile(SettledSection):
         """Build a plan from tables, or from keys as `replace` takes them.
 
         Raises:
-            PlanError: with every error.
+            PlanError: with every error. It is also a `ValueError`.
 
         >>> Plan(model="llama3-8b", batch={"global": 64}, gpu="h100")  # doctest: +SKIP
         """
@@ -72,9 +72,12 @@ class PlanFile(SettledSection):
         own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}
         own_values = {name: data.pop(name) for name in own_names & data.keys()}
         tables, overrides = split_arguments(data)
-        with ignore_pinned_files(), _describe_errors(tables, overrides):
-            super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
-            self._files = snapshot_files(vars(self))
+        try:
+            with ignore_pinned_files(), _describe_errors(tables, overrides):
+                super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
+                self._files = snapshot_files(vars(self))
+        except PlanError as error:
+            raise InvalidPlanError(error.faults, error.source) from None
 
     # Without this flag, pydantic would call `__init__` to validate a plan inside another model.
     __init__.__pydantic_base_init__ = True  # type: ignore[attr-defined]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rehearsal.models.model import Model
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -14,6 +15,7 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class ScheduledPlan:
     """A plan with its pipeline stages and schedule, but without ops or timings.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
 from rehearsal.simulator.analyses.run_table import (
     build_verdict_columns,
@@ -215,6 +216,7 @@ class RunTotals:
     goodput: Ratio = 0.0
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True)
 class Difference:
     """Plan keys that change together, and their share of the time and memory change.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_rate
@@ -27,6 +28,7 @@ _HEADINGS = (
 )
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class TrainingResult:
     """The loss curves from training under one plan, one per learning rate.

@@ -23,6 +23,7 @@ from dataclasses import dataclass, fields
 from itertools import pairwise
 from math import log
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio, Seconds
@@ -31,6 +32,7 @@ MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5
 TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizeIncrease:
     """The speedup and bottleneck between two device counts of a scaling curve.

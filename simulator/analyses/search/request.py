@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal, get_args
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
 from rehearsal.simulator.analyses.search.training_budget import (
     RUN_METRIC_NAMES,
@@ -26,6 +27,7 @@ Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "e
 OBJECTIVES: tuple[Objective, ...] = get_args(Objective)
 
 
+@keep_old_names
 @dataclass(frozen=True, kw_only=True)
 class SearchRequest:
     """The validated arguments of `search`.

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import NamedTuple
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
@@ -132,6 +133,7 @@ def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
     return {workload.sequences[sequence_index]: count for sequence_index, count in counts.items()}
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class RoutedWorkload:
     """A workload with the network traffic of its messages.

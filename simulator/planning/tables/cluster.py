@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
     EndpointsParser,
@@ -295,6 +296,7 @@ class PauseSection(Section):
     )
 
 
+@keep_old_names
 class ClusterSection(SettledSection):
     """The hardware that the plan runs on."""
 

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
 from rehearsal.simulator.planning.libraries import with_library_defaults
@@ -149,6 +150,7 @@ def _set_nested(values: Any, location: Sequence[int | str], value: object) -> No
     values[last] = value
 
 
+@keep_old_names
 class PlanKind(NamedTuple):
     """The sections that a plan type (training, collective, search) requires and forbids.
 

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
 from rehearsal.simulator.prediction.results.step_breakdown import (
     communication_spans,
@@ -71,6 +72,7 @@ class RankMessageCount:
     count: Count
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True)
 class MessageStats:
     """The count, uncontended time and exposed time of one kind of message in a step.

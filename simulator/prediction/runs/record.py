@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class RunRecord:
     """The outcome of a simulated multi-worker run.

@@ -10,6 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from rehearsal.models.model import Layer, Model
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
@@ -79,6 +80,7 @@ def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> 
     return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, eq=False)
 class Job(ScheduledPlan):
     """A scheduled plan with the ops of one step and their timings.

@@ -7,6 +7,7 @@ from dataclasses import astuple, dataclass, replace
 from math import isclose
 from typing import Any, Literal, NamedTuple
 
+from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
@@ -42,6 +43,7 @@ class RunFigures(NamedTuple):
     run_note: str = ""
 
 
+@keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PointMetrics:
     """The step time, throughput and memory predicted for one configuration in a sweep.
