@@ -24,7 +24,12 @@ from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import (
+    Engine,
+    Prediction,
+    get_link_load,
+    get_resolved_plan,
+)
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
@@ -105,9 +110,10 @@ class Result(Unread, Prediction):
             NoNetwork: the plan has no topology graph.
         """
         from rehearsal.simulator.output.plot import plot_network
-        from rehearsal.simulator.prediction.results.links import utilization
 
-        link_utilization = utilization(self) if self.routed else None
+        link_utilization = (
+            get_link_load(self).utilization(self.step_time_s) if self.routed else None
+        )
         if self.run is not None and self.run.link_usage is not None:
             link_utilization = self.run.link_usage.utilization
         seed = int(self.provenance["seed"])

@@ -14,7 +14,6 @@ from rehearsal.simulator.engines.mapping import ring_planning, workload_routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.engines.network.collective_phases import staggered_time
 from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
-from rehearsal.simulator.prediction.results.links import compute_link_bytes
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.oracles.contended_plans import measure_approximation_errors
@@ -135,7 +134,7 @@ def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch
     assert len(merged.routed.workload.ops) < num_ops / 2
     assert "equal layers" in actual["network"]["approximate"][0]
     assert merged.step_time_s == pytest.approx(unmerged.step_time_s, rel=5e-3)
-    assert compute_link_bytes(merged) == pytest.approx(compute_link_bytes(unmerged))
+    assert merged.link_bytes == pytest.approx(unmerged.link_bytes)
     assert merged.ledger == unmerged.ledger
     for name in ("count", "alone_s"):
         totals = [sum(row[name] for row in report["messages"]) for report in (actual, expected)]

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.results.links import compute_link_bytes
 
 SYNC = "synchronization__"
 
@@ -138,7 +137,7 @@ def test_link_bytes_per_period_equal_one_synchronous_step(simulate_scheme, schem
     local_sgd = simulate_scheme(scheme, **ring, **{SYNC + "period": 4})
     bytes_per_link = 4 * local_sgd.step_time_s * local_sgd.run.link_usage.rates
     synchronous = simulate_scheme("all-reduce", **ring, **{SYNC + "overlap": False})
-    assert bytes_per_link == pytest.approx(compute_link_bytes(synchronous))
+    assert bytes_per_link == pytest.approx(synchronous.link_bytes)
     send_rate = sum(rates.sent_bytes_per_s for rates in local_sgd.run.worker_rates)
     assert local_sgd.run.link_usage.rates.sum() == pytest.approx(send_rate)
 

@@ -10,11 +10,7 @@ from hypothesis import strategies as st
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.prediction.results.links import (
-    busiest_links,
-    compute_link_bytes,
-    utilization,
-)
+from rehearsal.simulator.prediction.results.prediction import get_link_load
 from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import make_networked_plan, random_parallel_options
 
@@ -72,7 +68,7 @@ def test_link_bytes_equal_sum_over_individual_sends(options, topology, is_folded
         topology = "full"
     plan = make_networked_plan(topology, **options)
     result = simulate(plan, engine="analytical", is_folded=is_folded)
-    bytes_per_link = compute_link_bytes(result)
+    bytes_per_link = result.link_bytes
     assert bytes_per_link == pytest.approx(reference_link_bytes(result), rel=TOLERANCE, abs=1e-6)
     assert np.array_equal(bytes_per_link, result.link_bytes)
 
@@ -86,7 +82,7 @@ def test_on_a_star_every_byte_crosses_two_links(data, bucket, overlap):
     (comm_total,) = result.ledger
     wire_bytes = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].wire_bytes(comm_total.bytes, data)
     assert wire_bytes == pytest.approx(2 * (data - 1) * comm_total.bytes, rel=TOLERANCE)
-    assert compute_link_bytes(result).sum() == pytest.approx(2 * wire_bytes, rel=TOLERANCE)
+    assert result.link_bytes.sum() == pytest.approx(2 * wire_bytes, rel=TOLERANCE)
 
 
 @given(random_parallel_options())
@@ -102,16 +98,14 @@ def test_communication_bytes_and_counts_are_independent_of_the_topology(options)
 def test_both_engines_put_the_same_bytes_on_links():
     options = {"data": 3, "pipeline": 2, "overlap": True}
     event = simulate(make_networked_plan("ring", **options))
-    assert np.array_equal(
-        compute_link_bytes(event), compute_link_bytes(simulate_analytically("ring", **options))
-    )
+    assert np.array_equal(event.link_bytes, simulate_analytically("ring", **options).link_bytes)
 
 
 @given(random_parallel_options())
 @property_settings
 def test_link_utilization_never_exceeds_one(options):
     result = simulate(make_networked_plan("ring", **options))
-    assert np.all(utilization(result) <= 1 + 1e-9)
+    assert np.all(get_link_load(result).utilization(result.step_time_s) <= 1 + 1e-9)
 
 
 def test_utilization_is_bytes_over_link_capacity():
@@ -119,7 +113,7 @@ def test_utilization_is_bytes_over_link_capacity():
     result = simulate_analytically("ring", data=4, hidden=512, order="rank")
     (comm_total,) = result.ledger
     expected_bytes = 2 * (4 - 1) / 4 * comm_total.bytes
-    links = busiest_links(result, 100)
+    links = get_link_load(result).busiest(result.step_time_s, 100)
     assert len(links) == 4
     for link in links:
         assert link.bytes == pytest.approx(expected_bytes, rel=TOLERANCE)

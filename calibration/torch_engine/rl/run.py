@@ -20,13 +20,14 @@ from rehearsal.calibration.torch_engine.training_task import (
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.planning.objectives import has_reference
+from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
-from rehearsal.simulator.prediction.rollout.record import Phases, RolloutRecord
+from rehearsal.simulator.prediction.rollout.record import Phases
 
 
 def build_rollout_task(
-    record: RolloutRecord, *, steps: int, warm_up: int, is_timed: bool, **task_fields: Any
+    record: RolloutPrediction, *, steps: int, warm_up: int, is_timed: bool, **task_fields: Any
 ) -> RolloutTask:
     """Build the task of a predicted RL plan; `task_fields` are those of its `TrainingTask`."""
     job, rollout = record.update.job, record.section

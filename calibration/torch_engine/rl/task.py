@@ -10,8 +10,8 @@ from typing import cast
 from rehearsal.calibration.torch_engine.training_task import RankReport, TrainingTask
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.prediction import RolloutPrediction
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Seconds
 
@@ -65,7 +65,7 @@ def sync_axis(group: str) -> Axis:
     return cast("Axis", f"sync-{group}")
 
 
-def iter_predicted_rows(record: RolloutRecord) -> Iterator[CommTableRow]:
+def iter_predicted_rows(record: RolloutPrediction) -> Iterator[CommTableRow]:
     """Yield the collectives of one RL step's updates and weight sync, summed over their groups."""
     for row in record.update.ledger:
         count = record.num_updates

@@ -8,7 +8,6 @@ from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
 from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
-from rehearsal.simulator.prediction.results.links import rank_links_by_utilization
 from rehearsal.topologies.units import format_quantity
 
 
@@ -47,9 +46,7 @@ def format_collective_report(result: CollectiveResult) -> str:
             f" {time_text}, {phase.steps:g} steps, {sent_bytes_text} on the wire{formula_text}"
         )
     if (network := result.network) is not None:
-        builder, approximations = network.builder, list(network.approximations)
-        links = rank_links_by_utilization(builder.router, network.link_bytes, result.time_s, 3)
-        network_description = iter_network_lines(builder, approximations, links)
+        network_description = iter_network_lines(network, result.time_s)
         lines += ["", *(f"  {line}" for line in network_description)]
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]

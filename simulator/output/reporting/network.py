@@ -11,24 +11,20 @@ links are checked.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.results.links import (
-    LinkUsage,
-    busiest_links,
+    LinkLoad,
     compute_link_bytes,
-    get_routed_workload,
-    list_approximations,
 )
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_link_load
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -41,8 +37,7 @@ _TOLERANCE = 1e-7  # a link at exactly its bandwidth must not count
 
 def format_network(result: Prediction) -> str:
     """Format the report's section on the network topology and its busiest links."""
-    builder = get_routed_workload(result).builder
-    lines = iter_network_lines(builder, list_approximations(result), busiest_links(result, 3))
+    lines = iter_network_lines(get_link_load(result), result.step_time_s)
     background = [_describe_background(section) for section in result.job.plan.cluster.background]
     if background:
         lines = chain(lines, [f"  background traffic (not counted above): {'; '.join(background)}"])
@@ -62,13 +57,12 @@ def _describe_background(section: BackgroundSection) -> str:
     return f"{endpoints}, {size} every {period}"
 
 
-def iter_network_lines(
-    builder: TrafficBuilder, approximations: list[str], links: Iterable[LinkUsage]
-) -> Iterator[str]:
+def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
     """Yield report lines on the topology, ring order, busiest links and approximations.
 
-    `links` must be sorted busiest first.
+    `time` is the duration of the step or collective that caused the load.
     """
+    builder, approximations = load.builder, load.approximations
     router = builder.router
     if router.num_endpoints <= _MAX_DESCRIBED_ENDPOINTS:
         first_line, *other_lines = router.describe().splitlines()
@@ -79,7 +73,7 @@ def iter_network_lines(
     orders = list(builder.ring_planner.orders.values())
     if orders:
         yield f"  ring order of nodes: {_format_ring_order(orders[0])}"
-    for link in links:
+    for link in load.busiest(time, 3):
         bytes_text = format_quantity(link.bytes, "B")
         yield f"  {link.name:<25}{bytes_text:>9}{link.utilization:>8.1%} utilization"
     for text in approximations[:_MAX_APPROXIMATION_NOTES]:
@@ -117,7 +111,7 @@ def find_oversubscribed_link(result: Prediction) -> OversubscribedLink | None:
     routed_workload = result.job.routed  # its kernel sequences are the ones in the spans
     assert routed_workload is not None, "only results on a graph have a network"
     router = routed_workload.builder.router
-    bytes_by_link = compute_link_bytes(result)
+    bytes_by_link = compute_link_bytes(result.known_from)
     links = np.argsort(-bytes_by_link, kind="stable")[:_MAX_LINKS]
     links = links[bytes_by_link[links] > 0]
     # Keyed by op, so that a message that several ranks take part in counts once.

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS
 from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.results.message_stats import MessageStats
-from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic, measure_site_traffic
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
+from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _MIN_NAMED_FRACTION: Ratio = 0.01  # of the bytes between sites
@@ -17,7 +17,7 @@ _MIN_EXPOSED_FRACTION: Ratio = 0.1  # of the step, for advice
 
 def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     """Yield the summary's labelled lines on sites; none if the job has one site."""
-    traffic = measure_site_traffic(result)
+    traffic = get_site_traffic(result)
     if traffic is None:
         return
     sites = traffic.sites
@@ -35,7 +35,7 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 
 def crosses_sites(result: Prediction, stats: MessageStats) -> bool:
     """Return whether some messages of a kind travel between sites."""
-    traffic = measure_site_traffic(result)
+    traffic = get_site_traffic(result)
     if traffic is None:
         return False
     if result.run is not None and any(stats is row for row in result.run.messages):

@@ -5,12 +5,12 @@ This module uses NumPy and is imported only for plans with such a topology.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
+from typing_extensions import override
 
 from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,
@@ -42,9 +42,8 @@ from rehearsal.simulator.prediction.collective_benchmark.plan_validation import 
     parse_patterns,
 )
 from rehearsal.simulator.prediction.results.links import (
+    LinkLoad,
     describe_approximation,
-    network_json,
-    rank_links_by_utilization,
 )
 from rehearsal.simulator.prediction.simulation_cost import check_routing_cost
 from rehearsal.simulator.pricing.algorithm_selection import (
@@ -55,7 +54,6 @@ from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, Col
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -67,30 +65,17 @@ class _RoutedPattern(NamedTuple):
     traffic: Traffic
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class CollectiveLinkLoad:
-    """The bytes that a benchmarked collective puts on each link of a network topology.
+class CollectiveLinkLoad(LinkLoad):
+    """The bytes that a benchmarked collective puts on each link of a network topology."""
 
-    Fields:
-        link_bytes: Bytes on every link, in the router's order.
-        approximations: What was not simulated exactly, and why.
-    """
+    __slots__ = ()
 
-    builder: TrafficBuilder
-    link_bytes: FloatArray
-    approximations: tuple[str, ...]
-
-    def utilization(self, time: Seconds) -> FloatArray:
-        """Return bytes / (bandwidth · time) of every link for a collective of `time`."""
-        capacity_bytes = self.builder.router.bandwidth * (time or np.inf)
-        return np.asarray(self.link_bytes / capacity_bytes)
-
+    @override
     def to_json(self, time: Seconds) -> dict[str, Any]:
         """Return the link loads of a collective that took `time`, as JSON data in SI units."""
-        busiest_links = rank_links_by_utilization(self.builder.router, self.link_bytes, time, 8)
         return {
             "link_bytes": float(self.link_bytes.sum()),
-            **network_json(self.builder, list(self.approximations), busiest_links),
+            **super().to_json(time),
             "left_out": [],  # always empty; kept for programs that read it
         }
 

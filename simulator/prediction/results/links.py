@@ -8,22 +8,20 @@ Limits: byte counts exclude background traffic.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
-from rehearsal.simulator.engines.network import Router, Traffic
+from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.engines.network.traffic import total_link_bytes
+from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.results.prediction import Prediction
 
 # As a fraction of the step. Flows differ from their messages only while they share links, so a
 # smaller contention delay cannot hide a significant error.
@@ -38,82 +36,80 @@ class LinkUsage(NamedTuple):
     utilization: Ratio
 
 
-def compute_link_bytes(result: Prediction) -> FloatArray:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class LinkLoad:
+    """The bytes that a step or a collective puts on each link of a network topology.
+
+    Fields:
+        link_bytes: Bytes on every link, in the router's order.
+        approximations: What was not simulated exactly, and why.
+    """
+
+    builder: TrafficBuilder
+    link_bytes: FloatArray
+    approximations: tuple[str, ...]
+
+    def utilization(self, time: Seconds) -> FloatArray:
+        """Return bytes / (bandwidth · time) of every link for traffic that takes `time`."""
+        return self.link_bytes / (self.builder.router.bandwidth * (time or np.inf))
+
+    def busiest(self, time: Seconds, count: int) -> list[LinkUsage]:
+        """Return up to `count` links that carry traffic, busiest first."""
+        router, utilization = self.builder.router, self.utilization(time)
+        return [
+            LinkUsage(
+                router.link_name(link), float(self.link_bytes[link]), float(utilization[link])
+            )
+            for link in np.argsort(-utilization, kind="stable")[:count].tolist()
+            if utilization[link] > 0
+        ]
+
+    def to_json(self, time: Seconds) -> dict[str, Any]:
+        """Return the ring orders, busiest links and approximations as JSON data in SI units."""
+        orders = self.builder.ring_planner.orders
+        return {
+            "ring_orders": [list(order.hosts) for order in orders.values()],
+            "busiest_links": [link._asdict() for link in self.busiest(time, 8)],
+            "approximate": list(self.approximations),
+        }
+
+
+def measure_link_load(step: StepExtrapolation, engine: str, *, is_expanded: bool) -> LinkLoad:
+    """Return the load that a step puts on the links of its network topology."""
+    job, timeline = step.longer
+    builder = get_routed_workload(job).builder
+    approximations = []
+    if not is_expanded:
+        if engine == "event":
+            approximations += _flow_sharing_notes(job, timeline)
+        approximations += [
+            describe_approximation(f"{kind.description}, algorithm {kind.algorithm}", traffic)
+            for kind, traffic in builder.traffic_by_collective.items()
+            if not traffic.is_exact
+        ]
+    link_bytes = compute_link_bytes(step)
+    return LinkLoad(builder=builder, link_bytes=link_bytes, approximations=tuple(approximations))
+
+
+def compute_link_bytes(step: StepExtrapolation) -> FloatArray:
     """Return the bytes that a step sends over every link, in the router's order."""
-    bytes_per_link: FloatArray = result.known_from.extrapolate_totals(_sum_link_bytes)[""]
+    bytes_per_link: FloatArray = step.extrapolate_totals(_sum_link_bytes)[""]
     return bytes_per_link
 
 
 def _sum_link_bytes(job: Job, _: Timeline) -> dict[str, FloatArray]:
     """Return a job's bytes per link, in the one-key dict that `extrapolate_totals` needs."""
-    assert job.routed is not None, "only results on a graph have a network"
-    traffic = job.routed.traffic
+    routed = get_routed_workload(job)
+    traffic = routed.traffic
     calls = Counter(traffic[op.sequence] for op in job.workload.ops if op.sequence in traffic)
     if not calls:
-        return {"": np.zeros(len(job.routed.builder.router.bandwidth))}
+        return {"": np.zeros(len(routed.builder.router.bandwidth))}
     return {"": total_link_bytes(list(calls.items()))}
 
 
-def utilization(result: Prediction) -> FloatArray:
-    """Return bytes ÷ (bandwidth · step time) for every link."""
-    bandwidth = get_routed_workload(result).builder.router.bandwidth
-    return compute_link_bytes(result) / (bandwidth * result.step_time_s)
-
-
-def busiest_links(result: Prediction, count: int) -> list[LinkUsage]:
-    """Return the `count` most utilized links of a prediction, busiest first."""
-    router = get_routed_workload(result).builder.router
-    return rank_links_by_utilization(router, compute_link_bytes(result), result.step_time_s, count)
-
-
-def rank_links_by_utilization(
-    router: Router, bytes_per_link: FloatArray, duration: Seconds, count: int
-) -> list[LinkUsage]:
-    """Return up to `count` links that carry traffic, busiest first."""
-    link_utilization = bytes_per_link / (router.bandwidth * (duration or np.inf))
-    order = np.argsort(-link_utilization, kind="stable")[:count]
-    return [
-        LinkUsage(
-            router.link_name(int(link)), float(bytes_per_link[link]), float(link_utilization[link])
-        )
-        for link in order
-        if link_utilization[link] > 0
-    ]
-
-
-def to_json(result: Prediction) -> dict[str, Any]:
-    """Return the network section of a result's JSON, in SI base units."""
-    builder = get_routed_workload(result).builder
-    return network_json(builder, list_approximations(result), busiest_links(result, 8))
-
-
-def network_json(
-    builder: TrafficBuilder, approximations: list[str], links: Iterable[LinkUsage]
-) -> dict[str, Any]:
-    """Return the ring orders, busiest links and approximations as JSON data."""
-    return {
-        "ring_orders": [list(order.hosts) for order in builder.ring_planner.orders.values()],
-        "busiest_links": [link._asdict() for link in links],
-        "approximate": approximations,
-    }
-
-
-def list_approximations(result: Prediction) -> list[str]:
-    """Describe where a step was not simulated message by message."""
-    if result.is_expanded:
-        return []
-    return _flow_sharing_notes(result) + [
-        describe_approximation(f"{kind.description}, algorithm {kind.algorithm}", traffic)
-        for kind, traffic in get_routed_workload(result).builder.traffic_by_collective.items()
-        if not traffic.is_exact
-    ]
-
-
-def _flow_sharing_notes(result: Prediction) -> list[str]:
+def _flow_sharing_notes(job: Job, timeline: Timeline) -> list[str]:
     """Return a report note if contending collectives were simplified to continuous flows."""
-    if result.engine != "event":
-        return []
-    routed = get_routed_workload(result)
+    routed = get_routed_workload(job)
     traffic = routed.traffic
     hint = "`--expand` simulates every message"
     if any(collective_traffic.form == "whole" for collective_traffic in traffic.values()):
@@ -126,7 +122,6 @@ def _flow_sharing_notes(result: Prediction) -> list[str]:
         for collective_traffic in traffic.values()
     ):
         return []
-    job, timeline = result.known_from.longer
     delays: dict[int, Seconds] = defaultdict(float)
     for span in timeline.spans:
         if span.op.sequence in traffic:
@@ -147,8 +142,7 @@ def describe_approximation(collective: str, traffic: Traffic) -> str:
     return f"{collective}: {num_messages:,} messages, timed with a barrier after each round"
 
 
-def get_routed_workload(result: Prediction) -> RoutedWorkload:
-    """Return the routed messages of a prediction that was made on a network topology."""
-    routed = result.routed
-    assert routed is not None, "only results on a graph have a network"
-    return routed
+def get_routed_workload(job: Job) -> RoutedWorkload:
+    """Return the routed messages of a job that runs on a network topology."""
+    assert job.routed is not None, "only jobs on a graph have a network"
+    return job.routed

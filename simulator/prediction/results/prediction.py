@@ -22,9 +22,10 @@ from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
 )
-from rehearsal.simulator.prediction.results.site_traffic import measure_site_traffic
+from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic, measure_site_traffic
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
@@ -39,7 +40,7 @@ from rehearsal.topologies.units import (
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
-    from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+    from rehearsal.simulator.prediction.results.links import LinkLoad
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -107,7 +108,7 @@ class Prediction:
     rounds: StepExtrapolation | None = None
     run: RunRecord | None = None
     is_expanded: bool = False
-    rollout: RolloutRecord | None = None
+    rollout: RolloutPrediction | None = None
 
     @property
     def plan(self) -> Plan:
@@ -169,7 +170,7 @@ class Prediction:
             return None
         from rehearsal.simulator.prediction.results.links import compute_link_bytes  # noqa: PLC0415 - NumPy
 
-        return compute_link_bytes(self)
+        return compute_link_bytes(self.known_from)
 
     @property
     def known_from(self) -> StepExtrapolation:
@@ -193,9 +194,7 @@ class Prediction:
         network, step = {}, self.rollout.update if self.rollout else self
         messages, slowdown_time = self.messages
         if self.routed is not None:
-            from rehearsal.simulator.prediction.results.links import to_json  # noqa: PLC0415 - NumPy
-
-            network = {"network": to_json(step)}
+            network = {"network": get_link_load(step).to_json(step.step_time_s)}
         return {
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
@@ -230,7 +229,7 @@ class Prediction:
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **network,
-            **({"sites": sites.to_json()} if (sites := measure_site_traffic(step)) else {}),
+            **({"sites": sites.to_json()} if (sites := get_site_traffic(step)) else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **self._rollout_json(),
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
@@ -267,6 +266,17 @@ class Prediction:
         return f"<Result {self.status}: {time} per step, engine {self.engine}>"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class RolloutPrediction(RolloutRecord):
+    """A simulated RL run, with the prediction that its updates are based on.
+
+    Fields:
+        update: The prediction of one optimizer step of the policy, on the trainer's GPUs.
+    """
+
+    update: Prediction
+
+
 # Functions rather than properties, because every member of `Result` is public API.
 def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
@@ -277,3 +287,22 @@ def get_resolved_plan(result: Prediction) -> ResolvedPlan:
 def get_memory_plan(result: Prediction) -> ResolvedPlan:
     """Return the plan that `result.memory` describes, with all automatic defaults filled in."""
     return get_resolved_plan(result) if result.run is None else result.run.resolved_memory_plan
+
+
+def get_link_load(result: Prediction) -> LinkLoad:
+    """Return the link loads of a prediction that was made on a network topology."""
+    from rehearsal.simulator.prediction.results.links import measure_link_load  # noqa: PLC0415 - NumPy
+
+    return measure_link_load(result.known_from, result.engine, is_expanded=result.is_expanded)
+
+
+def get_site_traffic(result: Prediction) -> SiteTraffic | None:
+    """Return a prediction's traffic between sites; None for one site, or if it was not routed."""
+    return measure_site_traffic(result.plan, result.known_from, result.run, result.step_time_s)
+
+
+def count_cross_site_bytes(result: Prediction) -> Bytes | None:
+    """Return a step's bytes between sites; None if they were timed in closed form, not routed."""
+    if traffic := get_site_traffic(result):
+        return traffic.total_bytes
+    return None if result.job.cost_model.sites else 0.0

@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.planning.sites import Sites, locate_sites
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.results.prediction import Prediction
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.results.timeline import Timeline
+    from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.simulator.prediction.step.job import Job
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -48,27 +50,22 @@ def _count_site_bytes(job: Job, _: Timeline) -> dict[tuple[Pattern, Axis], Float
     return site_bytes_by_kind(job)
 
 
-def count_cross_site_bytes(result: Prediction) -> Bytes | None:
-    """Return a step's bytes between sites; None if they were timed in closed form, not routed."""
-    if traffic := measure_site_traffic(result):
-        return traffic.total_bytes
-    return None if result.job.cost_model.sites else 0.0
-
-
-def measure_site_traffic(result: Prediction) -> SiteTraffic | None:
+def measure_site_traffic(
+    plan: Plan, step: StepExtrapolation, run: RunRecord | None, step_time: Seconds
+) -> SiteTraffic | None:
     """Return a step's traffic between sites; None for one site, or if the step was not routed."""
-    sites = locate_sites(result.plan)
+    sites = locate_sites(plan)
     if sites is None:
         return None
     from rehearsal.topologies.graphs.site_network import SiteNetwork  # noqa: PLC0415 - NumPy
 
     by_kind = {}
-    if result.run is not None and (usage := result.run.link_usage) is not None:
+    if run is not None and (usage := run.link_usage) is not None:
         network = usage.links.routed_network
         assert isinstance(network, SiteNetwork)
-        link_bytes = [usage.rates[network.between_sites] * result.step_time_s]
-    elif result.routed is not None:
-        by_kind = result.known_from.extrapolate_totals(_count_site_bytes)
+        link_bytes = [usage.rates[network.between_sites] * step_time]
+    elif step.longer[0].routed is not None:
+        by_kind = step.extrapolate_totals(_count_site_bytes)
         link_bytes = list(by_kind.values())
     else:
         return None
@@ -79,6 +76,6 @@ def measure_site_traffic(result: Prediction) -> SiteTraffic | None:
     return SiteTraffic(
         sites,
         float(totals.sum()),
-        float(totals.max()) / (sites.bandwidth * result.step_time_s),
+        float(totals.max()) / (sites.bandwidth * step_time),
         {kind: float(by_kind[kind].sum()) for kind in kinds},
     )

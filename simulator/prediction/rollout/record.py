@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.prediction.results.staleness import Staleness
-from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, suggest_generator_fix
 from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -14,10 +13,9 @@ if TYPE_CHECKING:
     from rehearsal.simulator.engines.rollout_schemes import SchemeRun
     from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     from rehearsal.simulator.planning.tables.rollout import RolloutSection
-    from rehearsal.simulator.prediction.results.prediction import Prediction
+    from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout
     from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
     from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
-    from rehearsal.simulator.prediction.rollout.trainer import TrainerPhases
     from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
 
 
@@ -36,6 +34,13 @@ class Phases(NamedTuple):
     weight_sync_s: Seconds
 
 
+class TrainerPhases(NamedTuple):
+    """The time of each model's scoring pass and updates in one RL step, by role."""
+
+    scoring: dict[str, Seconds]
+    updates: dict[str, Seconds]
+
+
 class IdleShares(NamedTuple):
     """The fraction of a step in which a GPU waits; equal if colocated."""
 
@@ -49,7 +54,6 @@ class RolloutRecord:
 
     Fields:
         resolved: The whole job's plan.
-        update: The prediction of one optimizer step of the policy, on the trainer's GPUs.
         generator_totals: Sums over the simulated generators, but the highest peak.
         sample_length: Mean tokens of a trained sample, with its prompt.
         sample_flop: Model FLOP of all phases per trained sample.
@@ -63,7 +67,6 @@ class RolloutRecord:
     generators: GeneratorLayout
     generator_totals: GeneratorTotals
     micro_batches: MicroBatches
-    update: Prediction
     trainer: TrainerPhases
     weight_sync: WeightSync
     sample_length: float
@@ -94,6 +97,9 @@ class RolloutRecord:
 
     def find_generator_fix(self) -> tuple[dict[str, Any], Bytes] | None:
         """Return the overrides with which a generator fits, and its memory then, or None."""
+        # Every prediction loads this module, but only RL plans need the generation engine.
+        from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415
+
         return suggest_generator_fix(self.resolved)
 
     def to_json(self) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.post_training_passes import (
     trained_roles,
 )
 from rehearsal.simulator.prediction.results.flops_utilization import forward_flop
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, RolloutPrediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorLayout,
@@ -37,10 +37,9 @@ from rehearsal.simulator.prediction.rollout.micro_batches import (
 from rehearsal.simulator.prediction.rollout.record import (
     IdleShares,
     Phases,
-    RolloutRecord,
+    TrainerPhases,
 )
 from rehearsal.simulator.prediction.rollout.trainer import (
-    TrainerPhases,
     build_update_plan,
     list_sample_lengths,
     time_trainer_phases,
@@ -72,7 +71,7 @@ def predict_rollout(
     trainer_step = predict_trainer(plan, layout, sample_lengths, predict_update, seed)
     micro_batches, update, memory, trainer, sync, times = trainer_step
     run, generator_totals = simulate_rl_steps(plan, layout, steps, times)
-    record = RolloutRecord(
+    record = RolloutPrediction(
         resolved=plan,
         phases=Phases(run.generation_time, *times),
         idle=_find_idle_shares(plan, layout, run, times),
@@ -179,7 +178,7 @@ def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flo
     return num_forwards * forward + num_updates * (forward + backward)
 
 
-def _build_prediction(record: RolloutRecord) -> Prediction:
+def _build_prediction(record: RolloutPrediction) -> Prediction:
     """Turn the prediction of one update into that of the RL step."""
     plan, update, step_time = record.resolved, record.update, record.run.step_time
     device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
@@ -212,7 +211,7 @@ def _build_prediction(record: RolloutRecord) -> Prediction:
     )
 
 
-def _build_breakdown(record: RolloutRecord) -> Breakdown:
+def _build_breakdown(record: RolloutPrediction) -> Breakdown:
     """Return the step's components, averaged over all GPUs. Scoring divides as an update does."""
     plan, phases, layout = record.resolved, record.phases, record.generators
     num_gpus, totals, sync = plan.cluster.num_devices, record.generator_totals, record.weight_sync

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil
-from typing import Any, NamedTuple
+from typing import Any
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
@@ -20,16 +20,10 @@ from rehearsal.simulator.prediction.post_training_passes import (
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches, get_padding
+from rehearsal.simulator.prediction.rollout.record import TrainerPhases
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.topologies.units import Bytes, Seconds
-
-
-class TrainerPhases(NamedTuple):
-    """The time of each model's scoring pass and updates in one RL step, by role."""
-
-    scoring: dict[str, Seconds]
-    updates: dict[str, Seconds]
 
 
 def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> ResolvedPlan:

@@ -6,8 +6,6 @@ This module needs NumPy.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -17,43 +15,12 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import reverse_graph, to_undirected
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, server_messages
+from rehearsal.simulator.prediction.runs.record import RunLinkUsage
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.schemes.gossip import GossipScheme, build_gossip_graph
 from rehearsal.simulator.prediction.runs.schemes.local_sgd import LocalSgdScheme
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import BytesPerSecond, Ratio
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class RunLinkUsage:
-    """The mean traffic on every link of the network [B/s]."""
-
-    links: NodeLinks
-    rates: FloatArray
-
-    @property
-    def utilization(self) -> FloatArray:
-        """The fraction of each link's bandwidth that is used."""
-        return self.rates / self.links.routed_network.bandwidth
-
-    def busiest(self, count: int) -> list[tuple[str, BytesPerSecond, Ratio]]:
-        """Return the name, traffic [B/s] and utilization of the `count` busiest links."""
-        routed_network, utilization = self.links.routed_network, self.utilization
-        order = np.argsort(-utilization, kind="stable")[:count].tolist()
-        return [
-            (routed_network.link_name(link), float(self.rates[link]), float(utilization[link]))
-            for link in order
-        ]
-
-    def to_json(self) -> dict[str, list[Any]]:
-        """Return the links' names, traffic [B/s] and utilization as parallel lists."""
-        routed_network = self.links.routed_network
-        return {
-            "link": [routed_network.link_name(link) for link in range(len(self.rates))],
-            "bytes_per_s": self.rates.tolist(),
-            "utilization": self.utilization.tolist(),
-        }
 
 
 def compute_link_usage(
@@ -94,7 +61,7 @@ def _step_link_bytes(step: Prediction, first_device: int) -> FloatArray:
 
     `step` may belong to an identical worker. Its traffic is shifted to `first_device`.
     """
-    routed = get_routed_workload(step)
+    routed = get_routed_workload(step.known_from.longer[0])
     mesh, router = routed.builder.mesh, routed.builder.router
     bytes_per_link = np.zeros(len(router.bandwidth))
     for op in step.job.workload.ops:

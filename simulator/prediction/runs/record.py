@@ -6,21 +6,66 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
+from typing_extensions import override
+
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
+from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.staleness import Staleness
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, spectral_gap
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
-from rehearsal.simulator.prediction.runs.worker_transfers import WorkerMessageStats
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.hardware import Cluster, Device
-from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
+    from rehearsal.simulator.prediction.runs.node_links import NodeLinks
+    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerMessageStats(MessageStats):
+    """Messages between workers per global step. The count may be fractional."""
+
+    @override
+    def to_json(self) -> dict[str, str | float]:
+        """Return the statistics as a dict, adding the time per message and the steps between."""
+        per_message_stats = {"each_s": self.alone_s / self.count, "every_steps": 1 / self.count}
+        return MessageStats.to_json(self) | per_message_stats
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RunLinkUsage:
+    """The mean traffic on every link of the network [B/s]."""
+
+    links: NodeLinks
+    rates: FloatArray
+
+    @property
+    def utilization(self) -> FloatArray:
+        """The fraction of each link's bandwidth that is used."""
+        return self.rates / self.links.routed_network.bandwidth
+
+    def busiest(self, count: int) -> list[tuple[str, BytesPerSecond, Ratio]]:
+        """Return the name, traffic [B/s] and utilization of the `count` busiest links."""
+        routed_network, utilization = self.links.routed_network, self.utilization
+        order = (-utilization).argsort(kind="stable")[:count].tolist()
+        return [
+            (routed_network.link_name(link), float(self.rates[link]), float(utilization[link]))
+            for link in order
+        ]
+
+    def to_json(self) -> dict[str, list[Any]]:
+        """Return the links' names, traffic [B/s] and utilization as parallel lists."""
+        routed_network = self.links.routed_network
+        return {
+            "link": [routed_network.link_name(link) for link in range(len(self.rates))],
+            "bytes_per_s": self.rates.tolist(),
+            "utilization": self.utilization.tolist(),
+        }
 
 
 @keep_old_names

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import simpy
-from typing_extensions import override
 
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.results.message_stats import (
     MessageKind,
-    MessageStats,
     RankMessageCount,
 )
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.record import WorkerMessageStats
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.pricing.parameter_servers import place_servers
@@ -41,17 +39,6 @@ class WorkerTransfer(NamedTuple):
     size: Bytes
     rate: PerSecond
     time: Seconds
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerMessageStats(MessageStats):
-    """Messages between workers per global step. The count may be fractional."""
-
-    @override
-    def to_json(self) -> dict[str, str | float]:
-        """Return the statistics as a dict, adding the time per message and the steps between."""
-        per_message_stats = {"each_s": self.alone_s / self.count, "every_steps": 1 / self.count}
-        return MessageStats.to_json(self) | per_message_stats
 
 
 def uncontended_time(

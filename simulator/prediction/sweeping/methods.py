@@ -12,8 +12,11 @@ from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
-from rehearsal.simulator.prediction.results.site_traffic import count_cross_site_bytes
+from rehearsal.simulator.prediction.results.prediction import (
+    Engine,
+    Prediction,
+    count_cross_site_bytes,
+)
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio
 
