@@ -130,13 +130,7 @@ def import_graph():
 
 
 def test_files_do_not_import_each_other_in_a_cycle():
-    """The exception: validating a plan loads the plans of its background jobs."""
-    graph = import_graph().copy()
-    graph.remove_edge("simulator.planning.rules.background_traffic", "simulator.planning.plan")
-    graph.remove_edge(
-        "simulator.planning.rules.background_traffic", "simulator.planning.text.parser"
-    )
-    components = nx.strongly_connected_components(graph)
+    components = nx.strongly_connected_components(import_graph())
     assert [sorted(files) for files in components if len(files) > 1] == []
 
 

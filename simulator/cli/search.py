@@ -129,12 +129,13 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.analyses.search.search_input import SearchInput
+    from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.planning.text.overrides import parse_override
-    from rehearsal.simulator.planning.text.parser import TRAINING_PLAN, load_toml
+    from rehearsal.simulator.planning.text.parser import load_toml
 
     overrides = [parse_override(change) for change in changes]
     text, content = load_toml(plan)
-    if content.keys() & set(TRAINING_PLAN.forbidden_tables):
+    if content.keys() & set(Plan.kind.forbidden_tables):
         load_training_plan(plan, changes, "search")  # refuses other kinds of plan
     search_input = SearchInput.from_text(text, content, plan, overrides, keep)
     options: dict[str, Any] = {"nodes": node_counts, "keep": keep, "margin": margin}

@@ -11,14 +11,14 @@ from __future__ import annotations
 import difflib
 from functools import lru_cache
 from math import ceil, isfinite
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.pcie_hosts import on_typical_host
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME, build_host_memory_link
-from rehearsal.simulator.planning.sites import count_sites, locate_sites, one_site
+from rehearsal.simulator.planning.sites import PlacedPlan, count_sites, locate_sites, one_site
 from rehearsal.simulator.planning.tables.cluster import (
     ClusterSection,
     NetworkSection,
@@ -41,9 +41,6 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_pa
 from rehearsal.topologies.graphs.site_network import connect_sites
 from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
 from rehearsal.topologies.units import BytesPerSecond
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _RAIL_OPTIMIZED = "rail-optimized"
 # The multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
@@ -74,7 +71,7 @@ class NodePlacement(NamedTuple):
     num_servers: int = 0
 
     @classmethod
-    def from_plan(cls, plan: ResolvedPlan) -> NodePlacement:
+    def from_plan(cls, plan: PlacedPlan) -> NodePlacement:
         """Return the placement of a training plan's nodes and servers."""
         sites, sync = locate_sites(plan), plan.synchronization
         return cls(

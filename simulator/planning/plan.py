@@ -10,13 +10,14 @@ with their locations and fixes.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from typing import Any, ClassVar, Self
 
 from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.adapter_precision import with_adapter_precision
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
@@ -50,7 +51,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
-from rehearsal.simulator.planning.text.parser import TRAINING_PLAN
+from rehearsal.simulator.planning.text.parser import PlanKind, load_toml
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.hardware import Cluster
 
@@ -78,7 +79,13 @@ class Plan(PlanFile):
         imported: what `simulate import` guessed or dropped, if it wrote the plan.
     """
 
-    kind: ClassVar = TRAINING_PLAN
+    kind: ClassVar = PlanKind(
+        ("model", "batch", "cluster"),
+        ("collective", "similarity_search"),
+        "remove it from this training plan, or remove [model] and [batch]",
+        "a training plan is required here",
+        lambda sections: check_sections(with_rollout_length(with_library_defaults(sections))),
+    )
     model: ModelSection
     batch: BatchSection
     parallelism: ParallelismSection = Field(default_factory=ParallelismSection)
@@ -99,7 +106,7 @@ class Plan(PlanFile):
         object.__setattr__(self, "read_tables", tables)
         sections = with_adapter_precision(with_moe_dispatcher(with_library_defaults(tables)))
         sections = with_rollout_length(sections)
-        issues = validate_sections(sections)
+        issues = check_sections(sections)
         if issues:
             raise PlanError(annotate_library_defaults(issues, sections))
         # Bypassing the frozen model is safe: no caller has seen the instance yet.
@@ -311,3 +318,33 @@ class Plan(PlanFile):
         if (self.training.library or has_default_link) and has_default_nics:
             tables["cluster"].get("network", {}).pop("adapters_per_node", None)
         return self.written(tables)
+
+
+def check_sections(sections: Mapping[str, Any]) -> list[PlanIssue]:
+    """Return the errors between a plan's sections, and those of its background jobs."""
+    return validate_sections(sections, load_background_cluster)
+
+
+def load_background_cluster(path: str) -> ClusterSection:
+    """Return the cluster of a background job, given the path of its plan.
+
+    Raises:
+        PlanError: If the plan is invalid or cannot run as a background job.
+    """
+    _, mapping = load_toml(path)
+    cluster = mapping.get("cluster")
+    # Check before loading, or two plans that name each other would recurse forever.
+    if isinstance(cluster, Mapping) and cluster.get("background"):
+        problem = "a background job cannot have background traffic of its own"
+        hint = "remove it from one of the two plans"
+        raise PlanError([PlanIssue("cluster.background", problem, hint)])
+    plan = Plan.load(path)
+    if plan.is_run:
+        problem = "a background job must be synchronous and run on identical nodes"
+        hint = 'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
+        raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
+    if plan.synchronization.dedicated_servers:
+        problem = "a background job cannot have dedicated parameter servers"
+        key = "synchronization.dedicated_servers"
+        raise PlanError([PlanIssue(key, problem, "set it to false")])
+    return plan.cluster

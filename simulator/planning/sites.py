@@ -37,7 +37,7 @@ class Sites(NamedTuple):
         return device // self.devices_per_block % self.num_sites
 
 
-class _PlacedPlan(Protocol):
+class PlacedPlan(Protocol):
     """The sections of a plan that decide where its ranks are."""
 
     @property
@@ -82,7 +82,7 @@ def count_devices_per_block(
     return max(num_devices // count_sites(cluster), 1)
 
 
-def locate_sites(plan: _PlacedPlan) -> Sites | None:
+def locate_sites(plan: PlacedPlan) -> Sites | None:
     """Return the sites of a training plan, or None if it has only one."""
     section = plan.cluster.sites
     if section is None or section.count == 1:
@@ -92,7 +92,7 @@ def locate_sites(plan: _PlacedPlan) -> Sites | None:
     return Sites(section.count, section.bandwidth, section.latency, block_size)
 
 
-def count_replicas_per_site(plan: _PlacedPlan) -> int | None:
+def count_replicas_per_site(plan: PlacedPlan) -> int | None:
     """Return the DP x CP ranks at each site, if they are split equally over several sites."""
     sites, dims = locate_sites(plan), plan.parallelism.parallel_dims
     if sites is None:

@@ -24,8 +24,7 @@ from rehearsal.simulator.planning.cluster_graph import (
     datasheet_bandwidths,
     find_cable_links,
 )
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.background_traffic import load_background_plan
+from rehearsal.simulator.planning.plan import Plan, load_background_cluster
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.tables.cluster import NetworkSection, NodeSection
 from rehearsal.simulator.planning.tables.network_value_types import (
@@ -299,7 +298,7 @@ def test_background_plan_is_resolved_relative_to_the_plan(tmp_path):
     path.write_text(path.read_text("utf-8") + background_toml, "utf-8")
     plan = Plan.load(path)
     (traffic,) = plan.cluster.background
-    assert load_background_plan(traffic).cluster.nodes == 4
+    assert load_background_cluster(traffic.plan).nodes == 4
     with pytest.raises(PlanError, match=r"13 \+ 4 = 17 hosts, but the network has 16"):
         Plan.load(path, [f"cluster.background=[{{plan='{background_path}', first_node=13}}]"])
 

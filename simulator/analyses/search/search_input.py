@@ -112,7 +112,7 @@ def _with_placeholder_layout(
     for changes in () if issues else attempts:
         with suppress(PlanError):
             # The placeholder is validated with a batch that suits it.
-            sections = parse_sections(content, overrides_from_mapping(changes))
+            sections = parse_sections(content, overrides_from_mapping(changes), Plan.kind)
             parallelism = sections.get("parallelism", ParallelismSection())
             batch, rollout = sections["batch"], sections.get("rollout")
             num_gpus = trainer_cluster(sections["cluster"], rollout).num_devices
@@ -142,7 +142,7 @@ def _iter_placeholder_splits(
         yield {}
         return
     try:
-        sections = parse_sections(content, [])
+        sections = parse_sections(content, [], Plan.kind)
     except PlanError:
         return
     batch, cluster = sections["batch"], sections["cluster"]

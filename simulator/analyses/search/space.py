@@ -153,7 +153,7 @@ class SearchSpace:
     def _worker_sections(self) -> dict[str, Any]:
         """Return one worker's plan sections, on identical nodes and a non-blocking network."""
         overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
-        sections = parse_sections(self._tables, overrides)
+        sections = parse_sections(self._tables, overrides, Plan.kind)
         cluster = self._select_trainer_gpus(sections["cluster"])
         worker_layout, network = even_worker_layout(cluster, self._num_workers), cluster.network
         sections["cluster"] = cluster.with_derived(
@@ -618,9 +618,8 @@ class SearchSpace:
             }
             config_sections = {name: self._sections[name] for name in ("model", "batch", "cluster")}
             config_sections["parallelism"] = self._tables.get("parallelism", {})
-            parallelism = parse_sections(config_sections, overrides_from_mapping(overrides))[
-                "parallelism"
-            ]
+            parsed = parse_sections(config_sections, overrides_from_mapping(overrides), Plan.kind)
+            parallelism = parsed["parallelism"]
             sections = with_library_defaults({**self._sections, "parallelism": parallelism})
             batch = sections["batch"].with_derived(micro=1)
             sections["training"] = resolve_gradient_precision(

@@ -1,12 +1,9 @@
-"""Validate background traffic and load the plans of background jobs."""
-
-# ruff: noqa: PLC0415 - `Plan` imports these rules, so a top-level import would be a cycle
+"""Validate background traffic: single flows, and other jobs on the same network."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.sites import count_sites
@@ -14,8 +11,8 @@ from rehearsal.simulator.planning.tables.cluster import BackgroundSection, Clust
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.units import Seconds, format_quantity
 
-if TYPE_CHECKING:
-    from rehearsal.simulator.planning.plan import Plan
+JobLoader = Callable[[str], ClusterSection]
+"""Returns the cluster of the background job whose plan is at a path, or raises `PlanError`."""
 
 _SECTION_KEY = "cluster.background"
 _FLOW_OR_JOB_HINT = "set from, to and rate for a flow, or plan and first_node for another job"
@@ -26,7 +23,9 @@ _NO_FREE_NODES_HINT = "use a larger network or fewer nodes"
 _PERIODIC_FLOW_EXAMPLES = {"size": "1 GB", "period": "100 ms"}
 
 
-def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterator[PlanIssue]:
+def check_background_traffic(
+    cluster: ClusterSection, num_hosts: int, load_job: JobLoader
+) -> Iterator[PlanIssue]:
     """Yield the validation errors of the `[[cluster.background]]` traffic entries.
 
     Args:
@@ -53,8 +52,24 @@ def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterato
             continue
         if traffic.plan is None:
             yield from _check_flow(key, traffic, num_hosts)
-        else:
-            yield from _check_background_job(key, traffic, cluster, num_hosts, owner_by_node)
+            continue
+        try:
+            job_cluster = load_job(traffic.plan)
+        except PlanError as error:
+            first_issue = error.faults[0]
+            problem = f"{_format_job_name(traffic)}: {first_issue.key}: {first_issue.problem}"
+            yield PlanIssue(f"{key}.plan", problem, first_issue.hint)
+            continue
+        yield from _check_job_nodes(key, traffic, job_cluster.nodes, num_hosts, owner_by_node)
+        job_gpus, own_gpus = job_cluster.devices_per_node, cluster.devices_per_node
+        if job_gpus != own_gpus:
+            problem = f"that job has {job_gpus} GPUs per node, but this one has {own_gpus}"
+            hint = "use the same number of GPUs per node in both plans"
+            yield PlanIssue(f"{key}.plan", problem, hint)
+
+
+def _format_job_name(traffic: BackgroundSection) -> str:
+    return format_value(Path(str(traffic.plan)).name)
 
 
 def _check_flow_or_job(key: str, traffic: BackgroundSection) -> Iterator[PlanIssue]:
@@ -106,24 +121,16 @@ def _check_flow(key: str, traffic: BackgroundSection, num_hosts: int) -> Iterato
         yield PlanIssue(f"{key}.period", problem, f'replace size and period with rate = "{rate}"')
 
 
-def _check_background_job(
+def _check_job_nodes(
     key: str,
     traffic: BackgroundSection,
-    cluster: ClusterSection,
+    num_job_nodes: int,
     num_hosts: int,
     owner_by_node: dict[int, str],
 ) -> Iterator[PlanIssue]:
-    """Check a background job and record its nodes in `owner_by_node`."""
+    """Check that a background job's nodes are free, and record them in `owner_by_node`."""
     key, first_node_key = f"{key}.plan", f"{key}.first_node"
-    name = format_value(Path(str(traffic.plan)).name)
-    try:
-        background_plan = load_background_plan(traffic)
-    except PlanError as error:
-        first_issue = error.faults[0]
-        problem = f"{name}: {first_issue.key}: {first_issue.problem}"
-        yield PlanIssue(key, problem, first_issue.hint)
-        return
-    first_node, num_job_nodes = traffic.first_node, background_plan.cluster.nodes
+    first_node = traffic.first_node
     job_nodes = range(first_node or 0, (first_node or 0) + num_job_nodes)
     if first_node is None:
         hint = _suggest_first_node(num_job_nodes, num_hosts, owner_by_node, "add ")
@@ -138,11 +145,7 @@ def _check_background_job(
         hint = _suggest_first_node(num_job_nodes, num_hosts, owner_by_node)
         yield PlanIssue(first_node_key, problem, hint, related_keys=(key, "cluster.nodes"))
     else:
-        owner_by_node.update(dict.fromkeys(job_nodes, f"used by {name}"))
-    job_gpus, own_gpus = background_plan.cluster.devices_per_node, cluster.devices_per_node
-    if job_gpus != own_gpus:
-        problem = f"that job has {job_gpus} GPUs per node, but this one has {own_gpus}"
-        yield PlanIssue(key, problem, "use the same number of GPUs per node in both plans")
+        owner_by_node.update(dict.fromkeys(job_nodes, f"used by {_format_job_name(traffic)}"))
 
 
 def _describe_overlap(job_nodes: range, owner_by_node: dict[int, str]) -> str:
@@ -165,31 +168,3 @@ def _suggest_first_node(
         if not any(node in owner_by_node for node in range(first_node, first_node + num_job_nodes)):
             return f"{verb}first_node = {first_node}"
     return _NO_FREE_NODES_HINT
-
-
-def load_background_plan(traffic: BackgroundSection) -> Plan:
-    """Load the plan of a background job.
-
-    Raises:
-        PlanError: If the plan is invalid or cannot run as a background job.
-    """
-    from rehearsal.simulator.planning.plan import Plan
-    from rehearsal.simulator.planning.text.parser import load_toml
-
-    assert traffic.plan is not None
-    _, mapping = load_toml(traffic.plan)
-    cluster = mapping.get("cluster")
-    # Check before loading, or two plans that name each other would recurse forever.
-    if isinstance(cluster, Mapping) and cluster.get("background"):
-        problem = "a background job cannot have background traffic of its own"
-        raise PlanError([PlanIssue(_SECTION_KEY, problem, "remove it from one of the two plans")])
-    plan = Plan.load(traffic.plan)
-    if plan.is_run:
-        problem = "a background job must be synchronous and run on identical nodes"
-        hint = 'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
-        raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
-    if plan.synchronization.dedicated_servers:
-        problem = "a background job cannot have dedicated parameter servers"
-        key = "synchronization.dedicated_servers"
-        raise PlanError([PlanIssue(key, problem, "set it to false")])
-    return plan

@@ -6,7 +6,10 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.nvlink_domains import has_nvlink, nodes_per_domain
-from rehearsal.simulator.planning.rules.background_traffic import check_background_traffic
+from rehearsal.simulator.planning.rules.background_traffic import (
+    JobLoader,
+    check_background_traffic,
+)
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
 from rehearsal.simulator.planning.sites import count_sites, one_site
@@ -85,7 +88,7 @@ def check_stragglers(cluster: ClusterSection) -> Iterator[PlanIssue]:
             yield from check_catalogue_name(f"{key}.device", "device", straggler.device)
 
 
-def check_cluster_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
+def check_cluster_topology(cluster: ClusterSection, load_job: JobLoader) -> Iterator[PlanIssue]:
     """Yield the topology errors of a cluster whose devices and links are already valid."""
     num_units = catalogue.get_device(cluster.device).num_units
     if cluster.cores is not None and cluster.cores > num_units:
@@ -97,7 +100,7 @@ def check_cluster_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
     graph_issues += check_node_topology(cluster)
     yield from graph_issues
     if cluster.background and not graph_issues:
-        yield from check_background_traffic(cluster, num_network_nodes(cluster))
+        yield from check_background_traffic(cluster, num_network_nodes(cluster), load_job)
 
 
 def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:

@@ -12,6 +12,7 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.rollout_layout import find_trainer_size, trainer_cluster
+from rehearsal.simulator.planning.rules.background_traffic import JobLoader
 from rehearsal.simulator.planning.rules.cluster import check_cluster, check_cluster_topology
 from rehearsal.simulator.planning.rules.compression import (
     check_compression,
@@ -132,7 +133,9 @@ class ValidSections(NamedTuple):
     rollout: RolloutSection | None = None
 
 
-def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
+def validate_sections(
+    sections: Mapping[str, Section | str], load_job: JobLoader
+) -> list[PlanIssue]:
     """Return the errors of all validation rules that involve several keys of a plan."""
     present_sections = {name: sections[name] for name in ValidSections._fields if name in sections}
     valid_sections = ValidSections(**present_sections)  # type: ignore[arg-type]
@@ -147,10 +150,14 @@ def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
     ):
         issues += [*check_cluster(cluster), *file_issues]
         valid_sections = valid_sections._replace(cluster=None)  # its size is unknown
-    return [*issues, *check_rollout(valid_sections._asdict()), *_check_sections(valid_sections)]
+    return [
+        *issues,
+        *check_rollout(valid_sections._asdict()),
+        *_check_sections(valid_sections, load_job),
+    ]
 
 
-def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
+def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[PlanIssue]:
     model = None
     if sections.model:
         model_issues = list(check_model(sections.model))
@@ -165,7 +172,7 @@ def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
     if sections.cluster:
         cluster_issues = list(check_cluster(sections.cluster))
         # The topology checks look up devices and links, so those must be valid first.
-        cluster_issues = cluster_issues or list(check_cluster_topology(sections.cluster))
+        cluster_issues = cluster_issues or list(check_cluster_topology(sections.cluster, load_job))
         yield from cluster_issues
         if sections.synchronization and not cluster_issues:
             yield from check_server_hosts(sections.synchronization, sections.cluster)

@@ -8,7 +8,7 @@ import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
@@ -17,9 +17,6 @@ from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import update_guesses
-from rehearsal.simulator.planning.libraries import with_library_defaults
-from rehearsal.simulator.planning.rollout_layout import with_rollout_length
-from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, key_and_aliases
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS, table_keys
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -53,10 +50,6 @@ from rehearsal.simulator.planning.text.validation_messages import (
     not_a_table_issue,
 )
 from rehearsal.topologies.name_matching import match_name
-
-if TYPE_CHECKING:
-    from pydantic import ValidationError
-
 
 _TOP_LEVEL_KEYS = frozenset(table_keys(""))
 
@@ -157,35 +150,19 @@ class PlanKind(NamedTuple):
     Fields:
         mixed_tables_hint: Shown if a forbidden table appears with the required ones.
         wrong_kind_hint: Shown if the file is entirely another kind of plan.
+        check_sections: Returns the issues between sections; any of them may be missing.
     """
 
     required_tables: tuple[str, ...]
     forbidden_tables: tuple[str, ...]
     mixed_tables_hint: str
     wrong_kind_hint: str
+    check_sections: Callable[[Mapping[str, Any]], list[PlanIssue]]
 
 
-TRAINING_PLAN = PlanKind(
-    ("model", "batch", "cluster"),
-    ("collective", "similarity_search"),
-    "remove it from this training plan, or remove [model] and [batch]",
-    "a training plan is required here",
-)
-_TRAINING_TABLES = (
+TRAINING_TABLES = (
     *("model", "batch", "parallelism", "training", "synchronization"),
     *("rollout", "stage_times", "device_step", "run", "expect", "imported"),
-)
-COLLECTIVE_PLAN = PlanKind(
-    ("collective", "cluster"),
-    ("similarity_search", *_TRAINING_TABLES),
-    "remove it from this collective benchmark, or remove [collective]",
-    "a collective benchmark plan is required here",
-)
-SIMILARITY_SEARCH_PLAN = PlanKind(
-    ("similarity_search", "cluster"),
-    ("collective", *_TRAINING_TABLES),
-    "remove it from this similarity search, or remove [similarity_search]",
-    "a similarity search plan is required here",
 )
 
 
@@ -213,7 +190,7 @@ def load_toml(path: str | os.PathLike[str]) -> tuple[str, dict[str, Any]]:
 
 
 def parse_sections(
-    mapping: Mapping[str, Any], overrides: Sequence[Override] = (), kind: PlanKind = TRAINING_PLAN
+    mapping: Mapping[str, Any], overrides: Sequence[Override], kind: PlanKind
 ) -> dict[str, Any]:
     """Validate each section on its own and return the arguments of a `Plan`.
 
@@ -254,7 +231,7 @@ def parse_sections(
         ]
     if issues:
         # Report cross-key issues too, so that one run shows every error.
-        issues += validate_sections(with_rollout_length(with_library_defaults(sections)))
+        issues += kind.check_sections(sections)
         raise PlanError(attribute_to_overrides(overrides, issues))
     return sections
 

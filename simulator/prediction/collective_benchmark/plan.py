@@ -15,10 +15,11 @@ from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
-from rehearsal.simulator.planning.text.parser import COLLECTIVE_PLAN
+from rehearsal.simulator.planning.text.parser import TRAINING_TABLES, PlanKind
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     validate_collective_plan,
@@ -42,7 +43,13 @@ class CollectivePlan(PlanFile):
         cluster: The devices and network that it runs on.
     """
 
-    kind: ClassVar = COLLECTIVE_PLAN
+    kind: ClassVar = PlanKind(
+        ("collective", "cluster"),
+        ("similarity_search", *TRAINING_TABLES),
+        "remove it from this collective benchmark, or remove [collective]",
+        "a collective benchmark plan is required here",
+        check_sections,
+    )
     collective: CollectiveSection
     cluster: ClusterSection
 

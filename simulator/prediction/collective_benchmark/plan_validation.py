@@ -10,8 +10,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
-from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
@@ -29,7 +29,7 @@ def validate_collective_plan(sections: Mapping[str, Section | str]) -> list[Plan
     cluster, collective = sections["cluster"], sections["collective"]
     assert isinstance(cluster, ClusterSection)
     assert isinstance(collective, CollectiveSection)
-    issues = validate_sections({"cluster": cluster})
+    issues = check_sections({"cluster": cluster})
     for name in ("stragglers", "jitter", "pauses"):
         if getattr(cluster, name):
             problem = "applies only to training steps, not to a single collective"

@@ -14,12 +14,12 @@ from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
-from rehearsal.simulator.planning.text.parser import SIMILARITY_SEARCH_PLAN
+from rehearsal.simulator.planning.text.parser import TRAINING_TABLES, PlanKind
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.hardware import Cluster
 
@@ -29,7 +29,13 @@ __all__ = ["SimilaritySearchPlan"]
 class SimilaritySearchPlan(PlanFile):
     """A similarity search and the cluster it runs on, in SI base units."""
 
-    kind: ClassVar = SIMILARITY_SEARCH_PLAN
+    kind: ClassVar = PlanKind(
+        ("similarity_search", "cluster"),
+        ("collective", *TRAINING_TABLES),
+        "remove it from this similarity search, or remove [similarity_search]",
+        "a similarity search plan is required here",
+        check_sections,
+    )
     similarity_search: SimilaritySearchSection
     cluster: ClusterSection
 
@@ -67,7 +73,7 @@ def find_search_issues(sections: Mapping[str, Section | str]) -> list[PlanIssue]
     assert isinstance(cluster, ClusterSection)
     assert isinstance(search, SimilaritySearchSection)
     return [
-        *validate_sections({"cluster": cluster}),
+        *check_sections({"cluster": cluster}),
         *_iter_cluster_issues(cluster),
         *_iter_index_issues(search),
         *_iter_shard_issues(search, cluster),
