@@ -14,7 +14,7 @@ import click
 
 from rehearsal.simulator.cli.command_io import (
     load_training_plan,
-    print_json,
+    print_report,
     print_result,
     report_write,
 )
@@ -25,9 +25,6 @@ from rehearsal.simulator.cli.options import (
     debug_option,
     json_option,
 )
-
-_RUN_CALIBRATION_MODULE = "rehearsal.calibration.from_run.calibrate_runs"
-_PROFILE_COMMANDS_MODULE = "rehearsal.calibration.profile_commands"
 
 
 @click.command()
@@ -148,48 +145,34 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     }
     if not runs and (flag := next(filter(run_options.get, run_options), None)):
         raise click.UsageError(f"{flag} requires --from-run")
-    if runs:
-        settings = {"trust_runs": trust_runs, "num_steps": steps}
-        _calibrate_from_runs(runs, target, changes, out or Path("site.toml"), settings, as_json)
-        return
     # Imported by name, because `calibration` is a layer above `simulator`.
-    commands = import_module(_PROFILE_COMMANDS_MODULE)
-    if logs:
+    commands = import_module("rehearsal.calibration.profile_commands")
+    if runs:
+        from rehearsal.simulator.process.progress import Heartbeat
+
+        out = out or Path("site.toml")
+        check_output_paths([name for run in runs for name in run] + [target or ""], out)
+        measured_runs = [
+            (load_training_plan(plan, changes, "calibrate"), measurement)
+            for plan, measurement in runs
+        ]
+        target_plan = load_training_plan(target, (), "calibrate") if target else None
+        with Heartbeat("calibrating"):
+            calibration = import_module("rehearsal.calibration.from_run.calibrate_runs").calibrate(
+                measured_runs, target=target_plan, trust_runs=trust_runs, num_steps=steps
+            )
+        print_report(calibration, as_json=as_json)
+        base_profile = measured_runs[0][0].cluster.profile
+        with report_write(out):
+            commands.save_with_backup(calibration, out, base_profile)
+    elif logs:
         out = out or Path("links.toml")
         check_output_paths(logs, out)
         with report_write(out):
             if calibration := commands.calibrate_links(logs, out, overrides=changes):
                 print_result(calibration.text())
-        return
-    out = out or Path("machine.toml")
-    launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
-    with report_write(out) if launch.is_first_process() else nullcontext():
-        commands.calibrate_machine(out, overrides=changes, **options)
-
-
-def _calibrate_from_runs(  # noqa: PLR0913, PLR0917 - the options of --from-run
-    runs: Sequence[tuple[str, str]],
-    target: str | None,
-    changes: Sequence[str],
-    out: Path,
-    settings: dict[str, Any],
-    as_json: bool,
-) -> None:
-    from rehearsal.simulator.process.progress import Heartbeat
-
-    check_output_paths([name for run in runs for name in run] + [target or ""], out)
-    measured_runs = [
-        (load_training_plan(plan, changes, "calibrate"), measurement) for plan, measurement in runs
-    ]
-    target_plan = load_training_plan(target, (), "calibrate") if target else None
-    with Heartbeat("calibrating"):
-        calibration = import_module(_RUN_CALIBRATION_MODULE).calibrate(
-            measured_runs, target=target_plan, **settings
-        )
-    if as_json:
-        print_json(calibration.to_json())
     else:
-        print_result(calibration.text())
-    base_profile = measured_runs[0][0].cluster.profile
-    with report_write(out):
-        import_module(_PROFILE_COMMANDS_MODULE).save_with_backup(calibration, out, base_profile)
+        out = out or Path("machine.toml")
+        launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
+        with report_write(out) if launch.is_first_process() else nullcontext():
+            commands.calibrate_machine(out, overrides=changes, **options)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.command_io import load_plan, print_json
+from rehearsal.simulator.cli.command_io import load_plan, print_report
 from rehearsal.simulator.cli.options import debug_option, json_option, set_option
 from rehearsal.simulator.errors import PlanError
 
@@ -87,7 +87,4 @@ def list_(kind: str | None, as_json: bool) -> None:
     """
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
 
-    if as_json:
-        print_json(catalog(kind).to_json())
-    else:
-        click.echo(catalog(kind).text())
+    print_report(catalog(kind), as_json=as_json)

@@ -56,6 +56,14 @@ def print_json(content: dict[str, Any]) -> None:
     print_result(json.dumps(versioned, indent=2, allow_nan=False))
 
 
+def print_report(result: Any, *, as_json: bool) -> None:
+    """Print a result's `to_json()` or its `text()`."""
+    if as_json:
+        print_json(result.to_json())
+    else:
+        print_result(result.text())
+
+
 def _to_terminal_line(text: str) -> str:
     """End a line, and replace the control characters that a user's file may have put into it."""
     return _CONTROL_CHARACTER.sub("?", f"{text}\n")

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -13,8 +14,7 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
     output_file,
-    print_json,
-    print_result,
+    print_report,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -97,14 +97,8 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
     as_json: bool,
     schemes: Sequence[str],
     over: Sequence[str],
-    problem: str,
-    target: float | None,
-    rates: Sequence[float],
-    by_staleness: bool,
-    outer_momentum: float,
-    batches: int,
-    seed: int,
     plot: Path | None,
+    **options: Any,
 ) -> None:
     """Compare the convergence of synchronization schemes on a small task.
 
@@ -121,21 +115,8 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
         for plan in vary_scheme(load_training_plan(path, changes, "learn"), schemes, "--scheme")
     ]
     check_plot_path(plot)
-    result = run_learning(
-        loaded_plans,
-        over=sweep_values,
-        problem=problem,
-        target=target,
-        rates=rates,
-        by_staleness=by_staleness,
-        outer_momentum=outer_momentum,
-        batches=batches,
-        seed=seed,
-    )
-    if as_json:
-        print_json(result.to_json())
-    else:
-        print_result(result.text())
+    result = run_learning(loaded_plans, over=sweep_values, **options)
+    print_report(result, as_json=as_json)
     if plot:
         with output_file(plot) as file:
             result.plot(file)

@@ -16,6 +16,7 @@ from rehearsal.simulator.cli.command_io import (
     output_file,
     print_json,
     print_notes,
+    print_report,
     print_result,
 )
 from rehearsal.simulator.cli.default_command_group import DEFAULT_COMMAND
@@ -38,19 +39,19 @@ if TYPE_CHECKING:
 def predict_plan(  # noqa: PLR0913 - one parameter per option
     plan: str,
     *,
-    changes: Sequence[str] = (),
-    engine: Engine = "event",
-    as_json: bool = False,
-    trace: Path | None = None,
-    plot: Path | None = None,
-    html: Path | None = None,
-    plot_network: Path | None = None,
-    explain: bool = False,
-    sources: bool = False,
-    seed: int = 0,
-    trials: int | None = None,
-    expand: bool = False,
-    unfolded: bool = False,
+    changes: Sequence[str],
+    engine: Engine,
+    as_json: bool,
+    trace: Path | None,
+    plot: Path | None,
+    html: Path | None,
+    plot_network: Path | None,
+    explain: bool,
+    sources: bool,
+    seed: int,
+    trials: int | None,
+    expand: bool,
+    unfolded: bool,
 ) -> None:
     """Predict the plan in a file, then print and write the requested outputs."""
     loaded_plan = load_plan(plan, changes)
@@ -139,10 +140,7 @@ def _predict_non_training(
         raise click.UsageError("--plot-network is not supported for similarity search plans")
     result = predict_benchmark(plan, seed)
     print_notes(result.notes)
-    if as_json:
-        print_json(result.to_json())
-    else:
-        print_result(result.text())
+    print_report(result, as_json=as_json)
     if plot_network:
         with output_file(plot_network) as file:
             result.plot_network(file)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rehearsal.simulator.cli.command_io import load_plan, output_file, print_json
+from rehearsal.simulator.cli.command_io import load_plan, output_file, print_report
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
     check_output_paths,
@@ -114,12 +114,8 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     check_output_paths([plan], options["checkpoint"])
     loaded_plan = load_plan(plan, changes)  # before the slow import, to report errors at once
     result = _import_torch_engine("entry_points").run(loaded_plan, **options)
-    if not _is_first_process():
-        return
-    if as_json:
-        print_json(result.to_json())
-    else:
-        click.echo(result.text())
+    if _is_first_process():
+        print_report(result, as_json=as_json)
 
 
 @click.command()
@@ -173,8 +169,15 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     """
     if trace and len(plans) > 1:
         raise click.UsageError("--trace requires exactly one plan")
-    _check_shrink(shrink, profile, options["network"])
-    is_fake = _check_fake_run(["trace", "shrink", *options], dry_run=dry_run, library=library)
+    if profile and not shrink:
+        raise click.UsageError("--profile requires --shrink; else set cluster.device")
+    if shrink and options["network"] == "emulated":
+        raise click.UsageError("--shrink drops the network that --network emulates")
+    is_fake = dry_run or library
+    if library:
+        _reject_with("--library", ["dry_run", "trace", "shrink", *options])
+    elif dry_run:
+        _reject_with("--dry-run", ["trace", "shrink", *options])
     check_output_paths(plans, trace)
     loaded_plans = [load_plan(path, changes) for path in plans]
     if not all(map(_is_training, loaded_plans)) and (is_fake or trace):
@@ -186,42 +189,22 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     result = entry_points.validate(plans, overrides=changes, **modes, **options)
     if not _is_first_process():
         return
-    if as_json:
-        print_json(result.to_json())
-    else:
-        click.echo(result.text())
+    print_report(result, as_json=as_json)
     report = result.details
     if trace:
         with output_file(trace) as file:
             entry_points.save_overlay(report, file)
-    _require_success(
-        report.is_comm_as_predicted,
-        is_finite=not shrink or report.is_finite,
-        are_losses_equal=is_fake or report.are_losses_equal is not False,
-    )
-
-
-def _require_success(
-    is_communication_equal: bool, *, is_finite: bool, are_losses_equal: bool
-) -> None:
-    if not is_communication_equal:
+    if not report.is_comm_as_predicted:
         raise ExpectationFailed("the communication that ran differs from the prediction")
-    if not is_finite:
+    if shrink and not report.is_finite:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
-    if not are_losses_equal:
+    if not is_fake and report.are_losses_equal is False:
         raise ExpectationFailed("the losses differ from those of a single process")
 
 
 def _import_torch_engine(module: str) -> ModuleType:
     """Import a `torch_engine` module by name, as `calibration` is a layer above `simulator`."""
     return import_module(f"{_ENGINE_PACKAGE}.{module}")
-
-
-def _check_shrink(shrink: bool, profile: Path | None, network: str) -> None:
-    if profile and not shrink:
-        raise click.UsageError("--profile requires --shrink; else set cluster.device")
-    if shrink and network == "emulated":
-        raise click.UsageError("--shrink drops the network that --network emulates")
 
 
 def _is_explicit_option(name: str) -> bool:
@@ -233,15 +216,6 @@ def _is_explicit_option(name: str) -> bool:
 def _is_first_process() -> bool:
     """Whether this process prints the results; under torchrun or srun, only rank 0 does."""
     return bool(_import_torch_engine("processes.launch").is_first_process())
-
-
-def _check_fake_run(unused_options: Sequence[str], *, dry_run: bool, library: bool) -> bool:
-    """Return whether the run is on fake tensors; if so, reject the options of real runs."""
-    if library:
-        _reject_with("--library", ["dry_run", *unused_options])
-    elif dry_run:
-        _reject_with("--dry-run", unused_options)
-    return dry_run or library
 
 
 def _reject_with(flag: str, names: Sequence[str]) -> None:
