@@ -25,7 +25,7 @@ _DPO_SCRIPT_NOTE = (
 def refuse_rollout(plan: Plan) -> None:
     """Raise `PlanError` for an RL plan, of which any format would run only the update."""
     if plan.rollout:
-        problem = "an RL job cannot be exported: no format has generation"
+        problem = "an RL job cannot be exported: no export format supports generation"
         hint = "to export a supervised job, remove [rollout] and training.objective"
         raise PlanError([PlanIssue("rollout", problem, hint)])
 
@@ -39,7 +39,10 @@ def check_objective(job: ExportJob) -> None:
         problem = f"the export to {job.target} has no {training.objective} objective"
         hint = "use --to trl, or --to deepspeed"
         if training.objective != "dpo":
-            hint = "no format has; --set training.objective=supervised exports the model and layout"
+            hint = (
+                "no export format supports this objective;"
+                " --set training.objective=supervised exports the model and layout"
+            )
         job.issues.append(PlanIssue("training.objective", problem, hint))
         return
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None

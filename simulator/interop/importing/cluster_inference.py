@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil, gcd, prod
+from math import ceil, gcd
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
@@ -19,14 +19,14 @@ from rehearsal.topologies.device_file import UnknownHardwareError
 DEFAULT_GPUS_PER_NODE = 8
 _MAX_NODES = 4096
 _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4": "fp4"}
-"""The peak rate that a device must have to support a precision."""
+"""For each precision, the dtype for which a GPU must have a peak FLOP/s to support it."""
 
 
 _GPU_FAMILIES = (
     *("gb300", "b300", "gh200", "gb200", "b200", "h200", "h100", "h800", "h20", "a100", "a800"),
     *("v100-32gb", "mi300x", "mi325x", "mi355x", "mi250x-gcd", "l40s", "a6000"),
 )
-"""Catalogue names whose first word, anywhere in a job's files, is taken as the job's GPU."""
+"""Catalogue GPUs. If a job's files mention the first word of one name, that is the job's GPU."""
 
 
 class ClusterSize(NamedTuple):
@@ -66,10 +66,8 @@ def infer_cluster(
             builder.guess(key, count, remark)
         else:
             builder.guess(key, count, "the job does not set it")
-    num_gpus = builder.get_int("cluster.nodes") * builder.get_int("cluster.devices_per_node")
     if "batch.global" not in builder.values:
-        dp_size = max(1, num_gpus // _gpus_per_replica(builder))
-        global_batch_size = dp_size * builder.get_int("batch.micro")
+        global_batch_size = builder.dp_size * builder.get_int("batch.micro")
         builder.guess("batch.global", global_batch_size, "one micro-batch per data-parallel rank")
     add_default_network(builder)
 
@@ -153,18 +151,13 @@ def _candidate_sizes(builder: PlanBuilder, stated_size: ClusterSize) -> Iterator
     gpus_per_node = builder.get_int("cluster.devices_per_node", 0) or stated_size.gpus_per_node
     if num_nodes:
         yield num_nodes, gpus_per_node or DEFAULT_GPUS_PER_NODE
-    min_gpus = _gpus_per_replica(builder) * _min_dp_size(builder)
+    min_gpus = builder.gpus_per_replica * _min_dp_size(builder)
     min_nodes = ceil(min_gpus / (gpus_per_node or DEFAULT_GPUS_PER_NODE))
     for count in range(min_nodes, min(min_nodes + 64, _MAX_NODES)):
         yield count, gpus_per_node or DEFAULT_GPUS_PER_NODE
     # The last resort is smaller nodes, for a batch that no number of full nodes divides.
     for count in (4, 2, 1):
         yield ceil(min_gpus / count), count
-
-
-def _gpus_per_replica(builder: PlanBuilder) -> int:
-    parallel_keys = ("tensor", "pipeline", "context")
-    return prod(max(1, builder.get_int(f"parallelism.{name}")) for name in parallel_keys)
 
 
 def _min_dp_size(builder: PlanBuilder) -> int:
@@ -179,7 +172,7 @@ def _min_dp_size(builder: PlanBuilder) -> int:
 
 def _is_valid_gpu_count(builder: PlanBuilder, num_gpus: int) -> bool:
     """Return whether replicas, experts and samples divide evenly over `num_gpus`."""
-    dp_size, remainder = divmod(num_gpus, _gpus_per_replica(builder))
+    dp_size, remainder = divmod(num_gpus, builder.gpus_per_replica)
     if remainder or not dp_size or dp_size % _min_dp_size(builder):
         return False
     samples_per_micro_step = dp_size * max(1, builder.get_int("batch.micro"))

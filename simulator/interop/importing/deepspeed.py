@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from math import gcd, prod
+from math import gcd
 from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -20,7 +20,7 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_UNRECOGNIZED,
     PlanBuilder,
 )
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import (
     DEEPSPEED_COMMENT_KEY,
@@ -28,7 +28,6 @@ from rehearsal.simulator.interop.option_names import (
     DEEPSPEED_OPTIONS,
     to_plan_value,
 )
-from rehearsal.topologies.units import format_quantity
 
 _BATCH_KEYS = (DEEPSPEED_OPTIONS["batch.global"], DEEPSPEED_OPTIONS["batch.micro"])
 _ACCUMULATION_KEY = "gradient_accumulation_steps"
@@ -101,12 +100,10 @@ def read_deepspeed(config: InputFile, stated_size: ClusterSize, builder: PlanBui
             remark = f'{name}.enabled is "{abbreviate(enabled)}"'
             builder.guess("training.precision", name, remark)
     builder.set_default("training.precision", "fp32", "")
-    used_keys = _read_parallel_sizes(config_json, builder) | _read_recomputation(
-        config_json, builder
-    )
-    _read_engine_settings(
-        config_json, builder, used_keys | _read_batch(config_json, stated_size, builder)
-    )
+    used_keys = _read_parallel_sizes(config_json, builder)
+    used_keys |= _read_recomputation(config_json, builder)
+    used_keys |= _read_batch(config_json, stated_size, builder)
+    _read_engine_settings(config_json, builder, used_keys)
 
 
 def apply_deepspeed_config(config: InputFile, builder: PlanBuilder) -> None:
@@ -202,11 +199,10 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
     used_keys = {DEEPSPEED_OPTIONS["parallelism.zero"]}
     raw_stage = _get_setting(config_json, "parallelism.zero") or 0
     stage = parse_int(raw_stage)
-    if stage not in range(4):
+    if stage is None or stage not in range(4):
         stage = builder.get_int("parallelism.zero", 0)
         reason = f"not a ZeRO stage (0 to 3); stage {stage} is assumed"
         builder.warn(f"zero_optimization.stage = {abbreviate(raw_stage)}", reason)
-    assert stage is not None
     if stage or "parallelism.zero" not in builder.notes:  # keep the BF16 optimizer's stage
         builder.set("parallelism.zero", stage)
     used_keys |= _read_offload(zero_config, stage, builder)
@@ -221,10 +217,7 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
         used_keys.add(DEEPSPEED_OPTIONS["synchronization.overlap"])
     bucket_numel = _positive_int_or_zero(_get_setting(config_json, "synchronization.bucket"))
     if stage in {1, 2} and bucket_numel:
-        # DeepSpeed sizes buckets in elements, and plans in bytes.
-        dtype_bytes = 4 if builder.values.get("training.gradient_precision") == "fp32" else 2
-        bucket = format_quantity(float(dtype_bytes * bucket_numel), "B", 3)
-        builder.set("synchronization.bucket", bucket)
+        builder.set_bucket(bucket_numel)
         used_keys.add(DEEPSPEED_OPTIONS["synchronization.bucket"])
     return used_keys
 
@@ -232,11 +225,10 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
 def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuilder) -> set[str]:
     """Read optimizer and ZeRO-3 parameter offloading; return the config keys used."""
     used_keys = set()
-    # The slice keeps parameter offloading only under ZeRO-3.
-    for key, name, legacy_name in (
-        ("training.offload", "offload_optimizer", "cpu_offload"),
-        ("training.offload_parameters", "offload_param", "cpu_offload_params"),
-    )[: 1 + (stage == 3)]:
+    offloads = [("training.offload", "offload_optimizer", "cpu_offload")]
+    if stage == 3:
+        offloads.append(("training.offload_parameters", "offload_param", "cpu_offload_params"))
+    for key, name, legacy_name in offloads:
         offload_config = _get_section(zero_config, name)
         device = str(offload_config.get("device")).lower()
         setting_text = f"zero_optimization.{name} = {abbreviate(offload_config)}"
@@ -256,8 +248,10 @@ def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuild
 def _read_parallel_sizes(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     """Read AutoTP, AutoEP, Ulysses and the pipeline size; return the keys used."""
     used_keys = {"expert_parallel.enabled"}
-    has_experts = parse_bool(_get_section(config_json, "expert_parallel").get("enabled"))
-    for name in ("tensor", "pipeline", "context", *["expert"] * bool(has_experts)):
+    axes = ["tensor", "pipeline", "context"]
+    if parse_bool(_get_section(config_json, "expert_parallel").get("enabled")):
+        axes.append("expert")
+    for name in axes:
         key = f"parallelism.{name}"
         if size := _positive_int_or_zero(_get_setting(config_json, key)):
             used_keys.add(DEEPSPEED_OPTIONS[key])
@@ -342,8 +336,7 @@ def _read_batch(
             dp_size = gcd(total_microbatches, DEFAULT_GPUS_PER_NODE)
     elif global_batch_size and not micro_batch_size:
         dp_size = gcd(global_batch_size, DEFAULT_GPUS_PER_NODE)
-    sizes = (builder.get_int(f"parallelism.{name}") for name in ("tensor", "pipeline", "context"))
-    gpus_per_replica = max(1, prod(sizes))
+    gpus_per_replica = builder.gpus_per_replica
     likely_size = ClusterSize.from_gpu_count(
         dp_size * gpus_per_replica or max(gpus_per_replica, DEFAULT_GPUS_PER_NODE)
     )
@@ -367,7 +360,7 @@ def _read_batch(
     note = "micro-batch size x accumulation steps x replicas"
     if global_batch_size or (_ACCUMULATION_KEY in config_json and not accumulation_steps):
         builder.guess("batch.global", derived_global_batch, note)
-    # The same value without a warning, when the config determines it.
+    # Otherwise the config determines the value, so it needs no warning.
     builder.set_default("batch.global", derived_global_batch, note)
     infer_cluster(builder, stated_size, [ClusterSize(num_nodes, gpus_per_node)])
     names = (*_BATCH_KEYS, _ACCUMULATION_KEY)

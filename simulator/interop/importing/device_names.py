@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 
@@ -21,7 +21,7 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
     It is a guess if the name fits several devices, as `a100` does.
 
     Args:
-        origin: Who names the GPU, such as "Slurm".
+        origin: The source of the name, such as "Slurm", for the plan's comment.
     """
     text = re.sub(r"(?<=\d00)(?=\d\dgb?\b)", "-", name.lower())  # as in a10080gb
     text = text.replace("80gb hbm3", "sxm 80gb")  # CUDA's name for the H100 SXM
@@ -51,7 +51,7 @@ def _find_device(words: list[str]) -> str | None:
 
 
 def _list_variants(device: str, features: list[str]) -> list[str]:
-    """Return the catalogue's forms of a GPU that have the given interfaces and memory sizes."""
+    """Return the catalogue's variants of a GPU that have the given interfaces and memory sizes."""
     product = re.sub(r"-(sxm|pcie|nvl|\d+gb).*", "", device)
     variants = [
         name

@@ -1,4 +1,4 @@
-"""Turn a plan key into a visible guess if a setting that was not read seems to concern it."""
+"""Mark a plan key as a guess if the name of an unread option suggests that it sets that key."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _PATTERNS = {
     "model.quantization": r"quant(ize|ization)?(_bits?)?$|(^|_)([48]_?bit|k?bits|int[48]|qlora)$",
     "cluster.devices_per_node": r"(^|_)(n|num)_?(gpus?|devices|procs?|processes)($|_)|world_size",
 }
-"""What the name of a setting looks like, by the plan key that it may concern."""
+"""For each plan key, a pattern of the option names that may set it."""
 _VALUE_PATTERNS = {"model.adapter_rank": r"q?lora|dora", "model.quantization": r"qlora|nf4"}
-"""The values that name a method, as in `--tuning_mode lora`, by the plan key that it concerns."""
+"""For each plan key, a pattern of the option values that may set it: `--tuning_mode lora`."""
 _NOT_TRAINING = re.compile(
     r"(^|_)(eval|val|valid|test|infer|inference|gen|generation|predict|save|vllm|rollout)(_|$)"
 )
@@ -34,7 +34,7 @@ _LORA_FILE = re.compile(
 _DEEPSPEED_LAUNCHER = re.compile(r"^[ \t]*(\w+=\S+ +)*deepspeed ", re.MULTILINE)
 _STATED_METHOD = re.compile(r"(lora|peft|enable|_type)\W{1,4}(false|full)|no.lora|full.finetun")
 _DEFAULTS_OF_MISSING_CONFIG = {"training.precision": ("fp32", "tf32"), "parallelism.zero": (0,)}
-"""Values that result from leaving out a setting, which a missing config may hold."""
+"""The values that these keys get by default. A config that was not found may override them."""
 
 
 def guess_doubtful_keys(builder: PlanBuilder) -> None:
@@ -44,39 +44,39 @@ def guess_doubtful_keys(builder: PlanBuilder) -> None:
         settings = [
             setting
             for setting, name in names.items()
-            if (re.search(pattern, name) or _names_method(setting, key))
+            if (re.search(pattern, name) or _value_suggests_key(setting, key))
             and not _NOT_TRAINING.search(name)
         ]
         if settings:
-            _flag_key(key, f"see the warning about {' and '.join(settings[:2])}", builder)
+            _mark_as_guess(key, f"see the warning about {' and '.join(settings[:2])}", builder)
     if any(entry.reason.startswith("this config was not found") for entry in builder.dropped):
         for key, defaults in _DEFAULTS_OF_MISSING_CONFIG.items():
             if builder.values.get(key, defaults[0]) in defaults:
-                _flag_key(key, "a config that was not found may change it", builder)
+                _mark_as_guess(key, "a config that was not found may change it", builder)
     text = builder.source_text.lower()
     # Trainer takes DeepSpeed's config as an option; other programs often build it in their code.
     is_ddp = str(builder.values.get("training.library")).startswith("hf-ddp")
     if is_ddp and "per_device_train_batch_size" not in text and _DEEPSPEED_LAUNCHER.search(text):
-        _flag_key("parallelism.zero", "the program may configure DeepSpeed itself", builder)
+        _mark_as_guess("parallelism.zero", "the program may configure DeepSpeed itself", builder)
     may_hide_lora = "model.adapter_rank" not in builder.values and not _STATED_METHOD.search(text)
     if may_hide_lora and (match := _LORA_FILE.search(text)):
-        _flag_key("model.adapter_rank", f"{match[1]} is named after LoRA", builder)
+        _mark_as_guess("model.adapter_rank", f"{match[1]} is named after LoRA", builder)
 
 
-def _flag_key(key: str, remark: str, builder: PlanBuilder) -> None:
-    """Make a key's value a guess, or warn that it is unset; an earlier warning stays."""
+def _mark_as_guess(key: str, remark: str, builder: PlanBuilder) -> None:
+    """Mark a key's value as a guess, or warn that it is unset, unless it has a warning already."""
     warned_keys = {entry.key for entry in builder.dropped}
     if key in builder.user_keys | warned_keys or builder.is_guess(key):
         return
     if key in builder.values:
-        builder.guess(key, builder.values.pop(key), remark)
+        builder.replace_with_guess(key, builder.values[key], remark)
     else:
         # Warnings with one reason are merged, so the reason has to name its key.
         builder.warn(f"{key} is left at its default", f"{remark}; change with --set {key}=…", key)
 
 
-def _names_method(setting: str, key: str) -> bool:
-    """Return whether a setting's value is a method that concerns a plan key."""
+def _value_suggests_key(setting: str, key: str) -> bool:
+    """Return whether an option's value, such as `lora`, suggests that it sets a plan key."""
     pattern = _VALUE_PATTERNS.get(key)
     is_path = re.search("dir|path|name|project", _extract_name(setting))
     return bool(pattern and not is_path and re.fullmatch(rf"(?i)\S+[ =]+({pattern})", setting))

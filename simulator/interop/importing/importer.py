@@ -51,9 +51,9 @@ from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_s
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl.nemo_rl import find_nemo_rl_config, read_nemo_rl
 from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
@@ -74,16 +74,15 @@ _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
 _MAX_NODE_COUNT_DOUBLINGS = 7
 
 
-def resize_to_fit(builder: PlanBuilder) -> PlanBuilder:
+def _resize_to_fit(builder: PlanBuilder) -> PlanBuilder:
     """Add guessed nodes or shrink a guessed model until the imported plan fits in memory."""
-    return next(
-        filter(_plan_fits_in_memory, (builder, *_iter_lower_memory_variants(builder))), builder
-    )
+    candidates = (builder, *_iter_lower_memory_variants(builder))
+    return next(filter(_plan_fits_in_memory, candidates), builder)
 
 
 def _plan_fits_in_memory(builder: PlanBuilder) -> bool:
     try:
-        # The job's files made the choices: it must fit without automatic recomputation.
+        # The plan is frozen, because the job must fit as written, without automatic recomputation.
         return fits_in_memory(freeze_plan(Plan.from_mapping(builder.to_mapping())))
     except RehearsalError:
         return False
@@ -92,7 +91,7 @@ def _plan_fits_in_memory(builder: PlanBuilder) -> bool:
 def _iter_lower_memory_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
     is_deepspeed = builder.values.get("training.library") == "deepspeed"
     if is_deepspeed and "parallelism.recompute" not in builder.values:
-        # Without keys this is a copy, which leaves the original unchanged.
+        # Work on a copy, so that the original stays unchanged.
         builder = builder.copy_without()
         builder.guess("parallelism.recompute", "full", "the job does not fit without it")
         yield builder
@@ -230,7 +229,7 @@ def _read_pretraining_log(
 def _infer_size(
     world_size: int, files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> ClusterSize:
-    """Return the cluster size of a printed world size, or else the launcher's."""
+    """Return the cluster size from the world size in a log, or else from the launch command."""
     size = infer_launch_size(launch, builder) if launch else ClusterSize()
     return split_printed_gpus(world_size, size, files.printed, builder) if world_size else size
 
@@ -242,7 +241,7 @@ def _is_finetuning(launch: LaunchCommand) -> bool:
         options.mentions(*TRAINER_MARKER_OPTIONS)
         or looks_like_training([*options.unread_names(), *launch.overrides])
         or is_rlhf_library_command(launch.words)
-        or (options.mentions("do-train") and options.mentions("model-type"))  # from scratch
+        or (options.mentions("do-train") and options.mentions("model-type"))  # pretraining
         or ("swift" in launch.launchers and options.mentions("model", "model-type"))
     )
 
@@ -273,7 +272,7 @@ def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]
             missing_configs.append(name)
         elif config in unreferenced_files:
             unreferenced_files.remove(config)
-    # A file that the user passed stands in for one of another name.
+    # If the user passed enough other configs, assume that they are the missing ones, renamed.
     return [] if len(unreferenced_files) >= len(missing_configs) else missing_configs
 
 
@@ -350,7 +349,7 @@ def import_plan(
     builder = builder.copy_without(*removed_keys)
     issues = tuple(builder.issues) or _drop_invalid_keys(builder)
     if not issues and builder.may_resize:
-        builder = resize_to_fit(builder)
+        builder = _resize_to_fit(builder)
     return Imported(builder.to_text(), issues, builder.warnings())
 
 

@@ -1,4 +1,4 @@
-"""Reject a job whose files state a count that no launcher or library accepts."""
+"""Reject a job whose files set a node, GPU or batch count below 1."""
 
 from __future__ import annotations
 
@@ -39,12 +39,13 @@ def check_counts(files: JobFiles, launch: LaunchCommand | None, builder: PlanBui
     for input_file in files:
         values = {} if input_file.printed else dict(flatten_config(input_file.content))
         for key, names in _COUNTS_BY_PLAN_KEY.items():
-            for name in () if key in builder.user_keys else names:
-                is_script = launch and input_file.kind == "script"
-                value = (
-                    _get_stated_count(name, input_file, launch) if is_script else values.get(name)
-                )
-                count = parse_int(value)
+            if key in builder.user_keys:
+                continue
+            for name in names:
+                if launch and input_file.kind == "script":
+                    count = parse_int(_get_stated_count(name, input_file, launch))
+                else:
+                    count = parse_int(values.get(name))
                 is_automatic = count == -1 and name in _AUTOMATIC_AT_MINUS_ONE
                 if count is not None and count < 1 and not is_automatic:
                     problem = f"is {count}, but must be at least 1"
@@ -53,11 +54,9 @@ def check_counts(files: JobFiles, launch: LaunchCommand | None, builder: PlanBui
                     raise PlanError([issue], str(input_file.path))
 
 
-def _get_stated_count(name: str, script: InputFile, launch: LaunchCommand | None) -> str | None:
+def _get_stated_count(name: str, script: InputFile, launch: LaunchCommand) -> str | None:
     if name == "nodes":
         return "".join(_SBATCH_NODES.findall(script.text)[-1:])
-    if launch is None:
-        return None
     is_variable = name in {"nnodes", "nproc_per_node"} and name.upper() in launch.context.exported
     variable = launch.environment.get(name.upper()) if is_variable else None
     return launch.options.peek(name.replace("_", "-")) or launch.overrides.get(name) or variable

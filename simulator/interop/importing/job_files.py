@@ -21,9 +21,12 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     flatten_sections,
     looks_like_training,
 )
-from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    abbreviate,
+    display_text,
+    strip_unknown,
+)
 from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate
 from rehearsal.simulator.interop.importing.wandb_config import (
     is_wandb_config,
     parse_wandb_config,
@@ -92,7 +95,7 @@ _TEMPLATE_PLACEHOLDER = re.compile(r"\{\{ *([\w.]+) *\}\}")
 _MAX_YAML_VALUES = 50_000
 
 CONFIG_SUFFIXES = (".json", ".yaml", ".yml", ".toml")
-_MAX_PARENT_DIRS = 5  # configs name files relative to the root of their repository
+_MAX_PARENT_DIRS = 5  # searched, as paths in configs are relative to the repository's root
 
 
 class JobFiles:
@@ -113,7 +116,9 @@ class JobFiles:
             if first_of_kind is not input_file and input_file.kind not in _REPEATABLE_KINDS:
                 problem = f"has the same format as {first_of_kind.path.name}"
                 raise file_error(input_file.path, problem, "import one job at a time")
-        self.written_files: Mapping[str, str | None] = {}  # the texts that the script writes
+        self.written_files: Mapping[
+            str, str | None
+        ] = {}  # the text of each file that the script writes
         outputs = [file for file in self._user_files if file.printed]
         jobs = (file.printed for file in outputs if file.printed)
         self.printed = reduce(PrintedJob.merge, jobs, PrintedJob())
@@ -220,7 +225,7 @@ def _parse_yaml_template(text: str) -> Any:
     except yaml.MarkedYAMLError:
         if "{{" not in text:
             raise
-    # A template: the importer warns of each unfilled value that it needs.
+    # The file is a template. The importer warns about each placeholder that it needs.
     return _parse_yaml(_TEMPLATE_PLACEHOLDER.sub(r"<\1>", text))
 
 

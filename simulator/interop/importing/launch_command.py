@@ -65,7 +65,7 @@ class LaunchCommand(NamedTuple):
     """The training command of a script, with its environment and Slurm allocation.
 
     Fields:
-        environment: The known variables when it starts, even those that are not exported.
+        environment: The shell variables with known values when it starts, exported or not.
         vllm_server: The options of the script's `trl vllm-serve` command, if it has one.
     """
 
@@ -123,7 +123,6 @@ def parse_launch_script(
         for command, context in zip(trace.commands, trace.contexts, strict=True)
         if _may_train(command) and not context.is_wrapper
     ]
-    commands = [command for command, _ in candidates]
     final_context = CommandContext(trace.variables, frozenset(trace.variables), {})
     training_command, context = max(
         candidates, key=lambda pair: _training_command_score(pair[0]), default=([], final_context)
@@ -134,12 +133,9 @@ def parse_launch_script(
         )
         context = context._replace(variables=trace.variables)
     options = CommandOptions(training_command)
-    for candidate in commands:
-        is_equally_likely = (
-            _training_command_score(candidate)[0]
-            == _training_command_score(training_command)[0]
-            > 0
-        )
+    best_score, _ = _training_command_score(training_command)
+    for candidate, _ in candidates:
+        is_equally_likely = best_score > 0 and _training_command_score(candidate)[0] == best_score
         if is_equally_likely and (
             options.contradicts(CommandOptions(candidate))
             or _use_different_configs(training_command, candidate)
@@ -173,7 +169,7 @@ def parse_launch_script(
 def infer_launch_size(
     launch: LaunchCommand, builder: PlanBuilder, config_size: ClusterSize | None = None
 ) -> ClusterSize:
-    """Return the nodes and GPUs per node of a launch; 0 where the script is silent.
+    """Return the nodes and GPUs per node of a launch; 0 for a count that it does not set.
 
     Args:
         builder: Receives the warnings.
@@ -194,7 +190,7 @@ def infer_launch_size(
     is_launcher_known = not any(map(is_unknown, launcher_words))
     is_torchrun = any(name.startswith("torch") for name in launchers)
     if is_torchrun and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
-        gpus_per_node = 1  # its default
+        gpus_per_node = 1  # torchrun's default
     gpus_per_node = gpus_per_node or _int_after(launch.words, "-npernode", "--npernode", "-ppn")
     has_node_option = options.has(*node_options, "hostfile")
     if config_size is not None:
@@ -206,7 +202,7 @@ def infer_launch_size(
     num_nodes = num_nodes or slurm.num_nodes
     num_visible_gpus = _count_device_ids(options.get_text("gpu-ids") or "")
     num_visible_gpus = num_visible_gpus or count_visible_gpus(launch)
-    _warn_of_unexported(launch, builder, uses_visible_gpus=not (gpus_per_node or world_size))
+    _warn_about_unexported(launch, builder, uses_visible_gpus=not (gpus_per_node or world_size))
     # Without a launcher, each Slurm task is one rank.
     slurm_starts_ranks = not launchers and slurm.tasks_per_node > 1
     available_gpus = (
@@ -226,10 +222,10 @@ def infer_launch_size(
     return ClusterSize(num_nodes, gpus_per_node)
 
 
-def _warn_of_unexported(
+def _warn_about_unexported(
     launch: LaunchCommand, builder: PlanBuilder, *, uses_visible_gpus: bool
 ) -> None:
-    """Warn of variables that set the GPU count only if the user's shell exports them."""
+    """Warn about variables that set the GPU count only if the user's shell exports them."""
     names = ["NNODES", "NPROC_PER_NODE"] if launch.launchers & _ENVIRONMENT_LAUNCHERS else []
     for name in [*names, "CUDA_VISIBLE_DEVICES"] if uses_visible_gpus else names:
         if launch.environment.get(name) and name not in launch.context.exported:
@@ -267,7 +263,8 @@ def _find_launchers(words: Sequence[str]) -> set[str]:
     # The value of `--launcher` is an argument, not a launcher that the script runs.
     names = (word.rpartition("/")[2] for previous, word in pairs if previous != "--launcher")
     launchers = {name for name in names if _LAUNCHER_PATTERN.fullmatch(name)}
-    if not {"sft", "pt", "rlhf"} & {_text_after(words, "megatron")}:  # a common word otherwise
+    # The word is only ms-swift's launcher if one of its subcommands follows.
+    if _text_after(words, "megatron") not in {"sft", "pt", "rlhf"}:
         launchers.discard("megatron")
     return launchers
 

@@ -12,17 +12,18 @@ from typing import NamedTuple
 
 from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name, is_repository_id
-from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.importing.finetuning.model import can_fetch_config
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER, FinetuningTool
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENCE, PlanBuilder
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 
 _OBJECTIVE, _REFERENCE = "training.objective", "training.reference_model"
 _METHOD_OPTIONS = ("stage", "rl", "rlhf_type")
-_OWN_METHOD_OPTION = re.compile(
+_CUSTOM_METHOD_OPTION = re.compile(
     r"(train(ing)?_)?(alg|algo|algorithm|method|objective)(_name|_type)?"
     r"|train(ing)?_(stage|type|mode)"
 )
@@ -45,29 +46,17 @@ _LOSS_OPTIONS = ("pref_loss", "loss_type", "dpo_loss_type")
 _CONVERGENCE_OPTIONS = (
     *_BETA_OPTIONS,
     *("simpo_gamma", "orpo_alpha", "cpo_alpha", "rpo_alpha", "ld_alpha", "loss_weights"),
-    *(
-        "dpo_label_smoothing",
-        "temperature",
-        "kd_temperature",
-        "kd_alpha",
-        "kd_ce_alpha",
-        "kd_ratio",
-    ),
-    *(
-        "truncation_mode",
-        "max_prompt_length",
-        "max_prompt_len",
-        "loss.beta",
-        "loss.label_smoothing",
-    ),
+    *("dpo_label_smoothing", "temperature", "kd_temperature", "kd_alpha", "kd_ce_alpha"),
+    *("kd_ratio", "truncation_mode", "max_prompt_length", "max_prompt_len", "loss.beta"),
+    "loss.label_smoothing",
 )
 
 
 class TrainingMethod(NamedTuple):
-    """A post-training method such as `dpo` or `grpo`, and the part of the job that shows it.
+    """A post-training method such as `dpo` or `grpo`, and the option or program that selects it.
 
     Fields:
-        is_guess: Whether only an option that is shared or not standard suggests it.
+        is_guess: Whether the evidence is an option that other methods have too, or a custom one.
     """
 
     name: str
@@ -114,7 +103,7 @@ def _iter_implied_methods(
             yield TrainingMethod(name, settings.describe(*options))
     if match := re.search("dpo|simpo|grpo|ppo", str(values.get("loss._component_")).lower()):
         yield TrainingMethod(match[0], settings.describe("loss._component_"))
-    yield from _iter_own_methods(settings)
+    yield from _iter_custom_option_methods(settings)
     match = _METHOD_PATTERN.search(source.lower())
     hints = (*_BETA_OPTIONS, "max_prompt_length") if match else _BETA_OPTIONS
     if not is_named_sft and any(values.get(option) is not None for option in hints):
@@ -122,9 +111,9 @@ def _iter_implied_methods(
         yield TrainingMethod(match[1] if match else "dpo", evidence, is_guess=True)
 
 
-def _iter_own_methods(settings: TrackedSettings) -> Iterator[TrainingMethod]:
-    """Yield the methods on pairs that a program's own options name, as in `--algorithm dpo`."""
-    for option in filter(_OWN_METHOD_OPTION.fullmatch, settings.values):
+def _iter_custom_option_methods(settings: TrackedSettings) -> Iterator[TrainingMethod]:
+    """Yield the preference methods that custom options select, as in `--algorithm dpo`."""
+    for option in filter(_CUSTOM_METHOD_OPTION.fullmatch, settings.values):
         if (name := str(settings.values[option]).lower()) in _WITH_REFERENCE | _REFERENCE_FREE:
             yield TrainingMethod(name, settings.describe(option), is_guess=True)
 
@@ -138,7 +127,7 @@ def read_objective(
 ) -> None:
     """Set `training.objective` and its reference model, or record that no plan can express them.
 
-    This follows `read_model`, because the reference depends on LoRA.
+    Call this after `read_model`, because the reference model depends on LoRA.
     """
     method = detect_method(settings, launch, builder.source)
     if method is None or builder.values.get(_OBJECTIVE) in {"supervised", "grpo", "ppo"}:
@@ -152,10 +141,10 @@ def read_objective(
         builder.set(_OBJECTIVE, "distillation", f"from {method.evidence}")
         _read_teacher(method, settings, files, builder)
     elif method.name in _WITH_REFERENCE | _REFERENCE_FREE | _REWARD_MODELS:
-        _read_pairs(method, settings, builder)
+        _read_preference_method(method, settings, builder)
         _read_reference(settings, files, builder)
         if method.name not in _REWARD_MODELS:
-            _read_logits(settings, tool, builder)
+            _read_preference_loss(settings, tool, builder)
     elif _OBJECTIVE not in builder.values:
         builder.issues.append(_describe_unsupported(method))
         return
@@ -175,7 +164,9 @@ def _describe_unsupported(method: TrainingMethod) -> PlanIssue:
     return PlanIssue(_OBJECTIVE, problem, hint)
 
 
-def _read_pairs(method: TrainingMethod, settings: TrackedSettings, builder: PlanBuilder) -> None:
+def _read_preference_method(
+    method: TrainingMethod, settings: TrackedSettings, builder: PlanBuilder
+) -> None:
     if method.is_guess:
         builder.guess(_OBJECTIVE, "dpo", f"the job sets {method.evidence}")
     else:
@@ -204,8 +195,10 @@ def _read_reference(settings: TrackedSettings, files: JobFiles, builder: PlanBui
         builder.set(_REFERENCE, "copy" if is_policy else model)
 
 
-def _read_logits(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
-    """Set whether the loss on pairs is fused, and TRL's default length."""
+def _read_preference_loss(
+    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder
+) -> None:
+    """Set whether the preference loss is fused, and apply TRL's default maximum length."""
     if settings.get_bool("use_liger_loss", "dpo_use_liger_kernel"):
         builder.set("model.fused_loss", True)
     elif tool is not TRAINER:
@@ -215,9 +208,8 @@ def _read_logits(settings: TrackedSettings, tool: FinetuningTool, builder: PlanB
         remark = "TRL holds the logits of both models until 1.14, and is fused since 1.15"
         builder.guess("model.fused_loss", False, remark)
     if tool is TRAINER and builder.is_guess("model.sequence_length"):
-        del builder.values["model.sequence_length"]
         remark = "the job sets no maximum length, and this is TRL's default"
-        builder.guess("model.sequence_length", 1024, remark)
+        builder.replace_with_guess("model.sequence_length", 1024, remark)
 
 
 def _has_teacher(settings: TrackedSettings, builder: PlanBuilder) -> bool:
@@ -237,10 +229,10 @@ def _read_teacher(
         problem = f"the teacher {abbreviate(name)} is not a known model or a checkpoint folder"
         hint = f"add --set {_REFERENCE}=… with a model name or the path of a config.json"
         builder.issues.append(PlanIssue(_REFERENCE, problem, hint))
-    student_share = settings.get_text("lmbda")
-    if student_share not in {"0", "0.0"} and (student_share or method.name == "gkd"):
+    on_policy_fraction = settings.get_text("lmbda")
+    if on_policy_fraction not in {"0", "0.0"} and (on_policy_fraction or method.name == "gkd"):
         reason = "the student's generation of its own samples is not counted"
-        builder.warn(settings.describe("lmbda") if student_share else method.evidence, reason)
+        builder.warn(settings.describe("lmbda") if on_policy_fraction else method.evidence, reason)
 
 
 def _find_model(name: str, files: JobFiles) -> str | None:
@@ -258,10 +250,5 @@ def _find_model(name: str, files: JobFiles) -> str | None:
 
 def _find_repository(name: str) -> str | None:
     """Return `name` if it is a Hugging Face repository whose config.json is available."""
-    if name.startswith(".") or not is_repository_id(name):
-        return None
-    try:
-        fetch_config(name)
-    except ValueError:
-        return None
-    return name
+    is_available = not name.startswith(".") and is_repository_id(name) and can_fetch_config(name)
+    return name if is_available else None

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
+from math import prod
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
+from rehearsal.topologies.units import format_quantity
 
 _SECTION_ORDER = (
     "model",
@@ -39,7 +42,19 @@ REASON_UNRECOGNIZED = "not recognized; may change the model, batch, layout or pr
 REASON_UNKNOWN_VALUE = "the value is only known when the script runs, so it is ignored"
 
 
-@dataclass()
+def find_reason(name: str, patterns_by_reason: Mapping[str, str]) -> str | None:
+    """Return the first reason that has a glob pattern for an option's name.
+
+    >>> find_reason("lr_decay", {"logging": "log* wandb_*", "convergence": "lr lr_*"})
+    'convergence'
+    """
+    for reason, patterns in patterns_by_reason.items():
+        if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+            return reason
+    return None
+
+
+@dataclass
 class PlanBuilder:
     """Collects the values, guesses and warnings of a plan while a job is imported.
 
@@ -88,12 +103,22 @@ class PlanBuilder:
         """Set an unset plan key to a guess, with a warning that the job's files omit it."""
         self.set_default(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {key}=…")
 
+    def replace_with_guess(self, key: str, value: Any, remark: str) -> None:
+        """Set a plan key to a guess in place of its current value."""
+        del self.values[key]
+        self.guess(key, value, remark)
+
+    def set_parallel_size(self, axis: str, size: int | None) -> None:
+        """Set the size of an axis such as `tensor`, unless it is unknown or 1."""
+        if size and size > 1:
+            self.set(f"parallelism.{axis}", size)
+
     def is_guess(self, key: str) -> bool:
         """Return whether the value of a key was guessed."""
         return self.notes.get(key, "").startswith(_GUESS_PREFIX)
 
     def copy_without(self, *keys: str) -> PlanBuilder:
-        """Return a copy without some keys; the ignored settings stay shared."""
+        """Return a copy without some keys. It shares the lists of ignored settings and issues."""
         return replace(
             self,
             values={key: value for key, value in self.values.items() if key not in keys},
@@ -108,7 +133,7 @@ class PlanBuilder:
         """Record an ignored setting that may change the job, with a warning in every report.
 
         Args:
-            key: The plan key, if any, that ends the warning once it is set.
+            key: The plan key, if any, that silences the warning once it is set.
         """
         if key not in self.values:
             self.ignore(line, reason)
@@ -181,6 +206,29 @@ class PlanBuilder:
         value = parse_int(self.values.get(key))
         return default if value is None else value
 
+    @property
+    def num_gpus(self) -> int:
+        """The number of GPUs in the cluster, as far as it is set."""
+        return self.get_int("cluster.nodes") * self.get_int("cluster.devices_per_node")
+
+    @property
+    def gpus_per_replica(self) -> int:
+        """TP x PP x CP, as far as these are set."""
+        axes = ("tensor", "pipeline", "context")
+        return prod(max(1, self.get_int(f"parallelism.{axis}")) for axis in axes)
+
+    @property
+    def dp_size(self) -> int:
+        """The number of data-parallel replicas that the cluster holds."""
+        return max(1, self.num_gpus // self.gpus_per_replica)
+
+    def set_bucket(self, num_elements: int) -> None:
+        """Set the gradient bucket, which libraries size in elements and plans in bytes."""
+        dtype_bytes = 4 if self.values.get("training.gradient_precision") == "fp32" else 2
+        self.set(
+            "synchronization.bucket", format_quantity(float(num_elements * dtype_bytes), "B", 3)
+        )
+
     def to_mapping(self) -> dict[str, Any]:
         """Return the plan's dotted-key values as nested dicts, one per section."""
         sections: dict[str, Any] = {"title": self.title} if self.title else {}
@@ -208,7 +256,7 @@ class PlanBuilder:
 
 
 def _format_inline_table(fields: Mapping[str, Any]) -> str:
-    """Format the non-empty fields of an entry; the job's own text loses its control characters."""
+    """Format an entry as an inline TOML table, without an empty key or control characters."""
     printable = {
         name: toml_comment(value)[2:] if name in {"setting", "reason"} else value
         for name, value in fields.items()

@@ -41,7 +41,12 @@ def partition_blocks(
 def set_end_stages(
     builder: PlanBuilder, num_layers: int, end_layers: tuple[int, int], option_names: str
 ) -> None:
-    """Set the layers per stage when the first or last pipeline rank has its own count."""
+    """Set the layers per stage, given the layer counts of the first and last pipeline rank.
+
+    Args:
+        end_layers: Those two counts; 0 for a rank that has as many as the middle ones.
+        option_names: The job's options that set them, for the warning.
+    """
     first_rank_layers, last_rank_layers = end_layers
     pp_size = builder.get_int("parallelism.pipeline")
     num_virtual_stages = builder.get_int("parallelism.virtual_stages")

@@ -24,13 +24,14 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_UNRECOGNIZED,
     PlanBuilder,
 )
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks
 from rehearsal.simulator.interop.importing.torchtitan_recipe import (
     count_layers,
     is_recipe_config,
     read_recipe_config,
 )
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate, flatten_config
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import (
     TORCH_CP_METHODS,
@@ -49,11 +50,10 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _DEFAULT_VIRTUAL_STAGES = 2  # per rank, in the interleaved schedule
 _IGNORED_REASONS: Mapping[str, str] = {
-    **dict.fromkeys(("optimizer", "lr_scheduler", "training.max_norm"), REASON_CONVERGENCE),
     **dict.fromkeys(
         (
-            *("training.warmup_steps", "training.seed", "training.deterministic"),
-            *("debug", "optimizer.lr"),
+            *("optimizer", "lr_scheduler", "training.max_norm", "training.warmup_steps"),
+            *("training.seed", "training.deterministic", "debug"),
         ),
         REASON_CONVERGENCE,
     ),
@@ -61,6 +61,7 @@ _IGNORED_REASONS: Mapping[str, str] = {
         (
             *("job", "profiling", "metrics", "checkpoint", "validation", "comm"),
             *("experimental.custom_import", "fault_tolerance", "memory_estimation"),
+            *("training.gc_freq", "model.print_after_conversion"),
         ),
         REASON_OUTSIDE_STEP,
     ),
@@ -71,20 +72,19 @@ _IGNORED_REASONS: Mapping[str, str] = {
         ),
         REASON_DATA_LOADING,
     ),
-    "float8": "details of the FP8 recipe are not modelled",
-    "quantize": "details of the FP8 recipe are not modelled",
-    "mx": "details of the FP8 recipe are not modelled",
+    **dict.fromkeys(("float8", "quantize", "mx"), "details of the FP8 recipe are not modelled"),
     "model.norm_type": "the library's default normalization kernel is assumed",
     "compile": "the default torch.compile settings are assumed",
     "activation_checkpoint": (
         "the default options of selective activation checkpointing are assumed"
     ),
     **dict.fromkeys(
-        ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"), REASON_LAUNCHER
+        (
+            *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"),
+            *("tee", "node_rank", "master_addr", "master_port"),
+        ),
+        REASON_LAUNCHER,
     ),
-    **dict.fromkeys(("tee", "node_rank", "master_addr", "master_port"), REASON_LAUNCHER),
-    "training.gc_freq": REASON_OUTSIDE_STEP,
-    "model.print_after_conversion": REASON_OUTSIDE_STEP,
 }
 _STRUCTURAL_SWITCH = re.compile(
     r"disable_loss_parallel|in_backward|^fault_tolerance\.enable$|defer"
@@ -218,7 +218,9 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
         settings.get_by_path("compile.enable", default=False) and "model" in compiled_components
     )
     is_compiled = settings.get_by_name("compile", default=False) or is_compiled
-    builder.set_default("training.library", f"torchtitan{'-compiled' * is_compiled}", "")
+    builder.set_default(
+        "training.library", "torchtitan-compiled" if is_compiled else "torchtitan", ""
+    )
     if is_compiled and "loss" not in compiled_components:
         builder.set("model.fused_loss", False)
     _read_precision(settings, builder)
@@ -267,9 +269,9 @@ def _has_experts(builder: PlanBuilder) -> bool:
 
 def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     for dimension in ("tensor", "pipeline", "context", "expert"):
-        degree = settings.get_for_plan_key(f"parallelism.{dimension}", 1)
-        if degree > 1:
-            builder.set(f"parallelism.{dimension}", degree)
+        builder.set_parallel_size(
+            dimension, settings.get_for_plan_key(f"parallelism.{dimension}", 1)
+        )
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
     if settings.get_for_plan_key("parallelism.expert_tensor", 1) == 1 and has_ep_and_tp:
         builder.set("parallelism.expert_tensor", 1)
@@ -329,9 +331,7 @@ def _read_batch(
     # -1 means that FSDP takes all remaining GPUs.
     dp_shard = settings.get_for_plan_key("parallelism.shard", -1)
     dp_shard = settings.get_by_name("data_parallel_degree", dp_shard)
-    gpus_per_replica = 1
-    for dimension in ("tensor", "pipeline", "context"):
-        gpus_per_replica *= builder.get_int(f"parallelism.{dimension}")
+    gpus_per_replica = builder.gpus_per_replica
     gpu_count_match = _GPU_COUNT_PATTERN.search(builder.source_text)
     num_gpus = int(gpu_count_match[1]) if gpu_count_match else 0
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes)

@@ -19,7 +19,7 @@ _DENSE_KEYS = {
     "head_width": "attention.qkv_linear.head_dim",
     "feed_forward": "feed_forward.w2.in_features",
 }
-"""Where a layer's config has each dimension."""
+"""The dotted path of each dimension in a layer's config."""
 
 
 def is_recipe_config(config: Mapping[str, Any]) -> bool:
@@ -42,10 +42,11 @@ def read_recipe_config(config: Mapping[str, Any], builder: PlanBuilder) -> dict[
     micro_batch_size = max(1, micro_tokens // length)
     has_pipeline = (parse_int(values.get("parallelism.pipeline_parallel_degree")) or 1) > 1
     num_microbatches = parse_int(values.get("parallelism.num_pp_microbatches")) or 1
-    policy = values.get("activation_remat.save_regions")
-    builder.set(
-        "parallelism.recompute", "none" if policy is None else "elementwise" if policy else "full"
-    )
+    saved_regions = values.get("activation_remat.save_regions")
+    if saved_regions is None:
+        builder.set("parallelism.recompute", "none")
+    else:
+        builder.set("parallelism.recompute", "elementwise" if saved_regions else "full")
     builder.set("model.loss_chunks", parse_int(values.get("loss.num_chunks")) or 1)
     if parse_bool(values.get("training.disable_cuda_graphs")):
         builder.set("training.cuda_graph", False)
@@ -76,17 +77,29 @@ def _read_model(values: Mapping[str, Any], builder: PlanBuilder) -> None:
         return
     layer = dict(flatten_config(layers[-1]))
     hidden, vocabulary = values.get("model.dim"), values.get("model.vocab_size")
-    dense = {key: layer.get(path) for key, path in _DENSE_KEYS.items()}
+    layer_dimensions = {key: layer.get(path) for key, path in _DENSE_KEYS.items()}
     for name, shape in catalogue_shapes().items():
-        has_same_mlp = dense["feed_forward"] == (None if shape.experts else shape.feed_forward)
+        has_same_mlp = layer_dimensions["feed_forward"] == (
+            None if shape.experts else shape.feed_forward
+        )
         dimensions = (shape.layers, shape.hidden, shape.vocabulary, shape.heads)
-        if has_same_mlp and dimensions == (len(layers), hidden, vocabulary, dense["heads"]):
+        if has_same_mlp and dimensions == (
+            len(layers),
+            hidden,
+            vocabulary,
+            layer_dimensions["heads"],
+        ):
             builder.set("model.name", name, "from the config that the job printed")
             return
-    if not all(dense.values()):
+    if not all(layer_dimensions.values()):
         builder.report_unknown_model("the printed model is neither dense nor in the catalogue")
         return
-    outer = {"family": "llama", "layers": len(layers), "hidden": hidden, "vocabulary": vocabulary}
-    outer["tied_embeddings"] = values.get("model.enable_weight_tying")
-    for key, value in (outer | dense).items():
+    model_dimensions = {
+        "family": "llama",
+        "layers": len(layers),
+        "hidden": hidden,
+        "vocabulary": vocabulary,
+    }
+    model_dimensions["tied_embeddings"] = values.get("model.enable_weight_tying")
+    for key, value in (model_dimensions | layer_dimensions).items():
         builder.set(f"model.{key}", value)

@@ -7,8 +7,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
 
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
-from rehearsal.simulator.interop.importing.shell.expansion import display_text, is_unknown
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    abbreviate,
+    is_unknown,
+)
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_float, parse_int
 
 _Value = TypeVar("_Value")
 _NULL_VALUES = {"", "none", "null"}
@@ -18,7 +21,7 @@ class TrackedSettings:
     """Settings from YAML or a command line that record which of them have been read.
 
     Args:
-        printed_names: The settings that the job printed, which include its defaults.
+        printed_names: The names that come from a log or a full config, and so may be defaults.
     """
 
     def __init__(self, values: Mapping[str, Any], printed_names: Collection[str] = ()) -> None:
@@ -40,6 +43,10 @@ class TrackedSettings:
         """Return the first named setting as a positive integer, or None if it is not one."""
         number = self._parse(names, parse_int, "an integer")
         return number if number and number > 0 else None
+
+    def get_float(self, *names: str) -> float | None:
+        """Return the first named setting as a finite number, or None."""
+        return self._parse(names, parse_float, "a number")
 
     def get_bool(self, *names: str) -> bool | None:
         """Return the first named setting as a boolean, or None if it is unset or unreadable."""
@@ -80,10 +87,12 @@ class TrackedSettings:
         name = self._find_and_mark_used(names)
         if name is None:
             return None
-        if is_unknown(abbreviate(self.values[name], for_display=False)):
+        stated = self.values[name]
+        words = stated if isinstance(stated, list) else [stated]
+        if any(is_unknown(str(word)) for word in words):
             self._unreadable[name] = REASON_UNKNOWN_VALUE
             return None
-        value = parse(self.values[name])
+        value = parse(stated)
         if value is None:
             self._unreadable[name] = f"not {expected}, so the setting is ignored"
         return value
@@ -96,12 +105,3 @@ def flatten_config(tables: Mapping[str, Any], prefix: str = "") -> Iterator[tupl
             yield from flatten_config(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
-
-
-def abbreviate(value: object, *, for_display: bool = True) -> str:
-    """Format a value in at most 60 characters, or unchanged if `for_display` is false."""
-    text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
-    if not for_display:
-        return text
-    text = " ".join(display_text(text).split())
-    return text if len(text) <= 60 else f"{text[:57]}..."

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from fnmatch import fnmatchcase
 
 from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_CONVERGENCE,
@@ -14,6 +13,7 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_OUTSIDE_STEP,
     REASON_UNRECOGNIZED,
     PlanBuilder,
+    find_reason,
 )
 
 _UNMODELLED_PATTERNS: Mapping[str, str] = {
@@ -81,7 +81,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " use_nested_quant upcast_layernorm"
     ),
 }
-"""Patterns of names, by reason."""
+"""Space-separated glob patterns of option names, by the reason to ignore them."""
 _STRUCTURAL_SWITCH = re.compile(
     r"^(use|enable)_(?!.*(reentrant|rslora|fast|cache)).*(lora|galore|badam|apollo|muon|pro$|moe)"
     r"|offload|^adafactor$|^split_batches$"
@@ -94,23 +94,16 @@ def report_unused_setting(
     """Record a fine-tuning setting that has no plan key, with a warning if it may matter.
 
     Args:
-        is_printed: Whether the job printed it. Most such settings are defaults, and are not listed.
+        is_printed: Whether it comes from a log. A log mostly prints defaults, which are not listed.
     """
-
-    def find_reason(reasons: Mapping[str, str]) -> str | None:
-        for reason, patterns in reasons.items():
-            if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
-                return reason
-        return None
-
     is_off = line.lower().endswith(("= false", "= 0", "= 0.0") if is_printed else "= false")
-    unmodelled_reason = find_reason(_UNMODELLED_PATTERNS)
+    unmodelled_reason = find_reason(name, _UNMODELLED_PATTERNS)
     if unmodelled_reason and not is_off:
         builder.warn(line, unmodelled_reason)
     elif is_printed:
         if line.endswith("= True") and _STRUCTURAL_SWITCH.search(name):
             builder.warn(line, REASON_UNRECOGNIZED)
-    elif harmless_reason := find_reason(_HARMLESS_PATTERNS):
+    elif harmless_reason := find_reason(name, _HARMLESS_PATTERNS):
         builder.ignore(line, harmless_reason)
     elif is_off:
         builder.ignore(line, "switched off")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import ceil, prod
+from math import ceil
 from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -55,7 +55,7 @@ from rehearsal.simulator.interop.importing.launch_command import (
     infer_launch_size,
 )
 from rehearsal.simulator.interop.importing.objective import read_objective
-from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl.trl_grpo import (
     is_trl_grpo,
     read_grpo_objective,
@@ -63,7 +63,7 @@ from rehearsal.simulator.interop.importing.rl.trl_grpo import (
 )
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool, parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 
 _DTYPES = {
@@ -87,14 +87,14 @@ _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s
 _NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
 _DEVICE_MAPS = {"auto", "balanced", "balanced_low_0", "sequential"}
-_SWIFT_GLOBAL_BATCH_SIZE = 16  # which its default accumulation steps reach
+_SWIFT_GLOBAL_BATCH_SIZE = 16  # ms-swift's default accumulation steps aim at this size
 _GROUPED_GEMMS = {"eager": "loop", "grouped_mm": "torch", "scattermoe": "triton"}
 
 
-def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> dict[str, Any]:
+def _merge_settings(files: JobFiles, launch: LaunchCommand | None) -> dict[str, Any]:
     """Merge a job's settings under the names of the `accelerate launch` options.
 
-    What the job printed overrides the command line, which overrides the training config, which
+    The job's log overrides the command line, which overrides the training config, which
     overrides the accelerate config.
     """
     values: dict[str, Any] = {}
@@ -136,13 +136,12 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     """Fill in a plan from the files of a fine-tuning job."""
     # Read the launcher's options first, because merging consumes all unread ones.
     stated_size = _infer_launch_size(files, launch, builder)
-    values = TrackedSettings(merge_settings(files, launch)).values
+    values = TrackedSettings(_merge_settings(files, launch)).values
     tool = detect_tool(values, launch.launchers if launch else ())
     renamed: dict[str, str] = {}
     if tool is TRAINER and not (launch and is_rlhf_library_command(launch.words)):
-        values = TrackedSettings(
-            values if files.printed.settings else flatten_sections(values)
-        ).values
+        if not files.printed.settings:
+            values = TrackedSettings(flatten_sections(values)).values
         renamed = translate_spellings(values)
     settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
@@ -174,9 +173,8 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     if is_grpo:
         read_grpo_rollout(settings, launch, builder)
     settings.report_unused(builder, report_unused_setting)
-    # This comes last, because the readers above collect the unreadable options.
-    for line in launch.options.unreadable + list(launch.options.unknown_words()) if launch else ():
-        builder.warn(line, REASON_UNKNOWN_VALUE)
+    if launch:
+        launch.options.warn_about_unknown(builder)
 
 
 def _infer_launch_size(
@@ -236,8 +234,8 @@ def _read_device_map(
 def _read_printed_size(
     printed: PrintedJob, settings: TrackedSettings, stated_size: ClusterSize, builder: PlanBuilder
 ) -> ClusterSize:
-    """Return the cluster size that a job's output implies, or else the launcher's."""
-    num_gpus = printed.world_size or printed.dp_size * _model_parallel_size(builder)
+    """Return the cluster size from the job's log, or else `stated_size`."""
+    num_gpus = printed.world_size or printed.dp_size * builder.gpus_per_replica
     if (num_local_gpus := settings.get_int("_n_gpu") or 1) > 1:
         reason = (
             "modelled as DDP, although Trainer then uses DataParallel or the model's device_map"
@@ -251,14 +249,14 @@ def _read_printed_size(
 
 
 def _check_printed_job(files: JobFiles, builder: PlanBuilder) -> None:
-    """Read the sample length that a job's metrics imply, and warn of what its output omits."""
+    """Derive the mean sample length from a job's log, and warn if its log omits sharding."""
     printed = files.printed
     mean_length = round(printed.tokens_per_step / max(1, builder.get_int("batch.global")))
     is_padded = builder.values.get("batch.padding") in {"packed", "max-length"}
     if 0 < mean_length <= builder.get_int("model.sequence_length") and not is_padded:
         builder.set("batch.mean_length", mean_length, "from the tokens that the job counted")
     is_ddp = str(builder.values.get("training.library")).startswith("hf-ddp")
-    if printed.settings and is_ddp and _dp_size(builder) > 1 and not files.get("script"):
+    if printed.settings and is_ddp and builder.dp_size > 1 and not files.get("script"):
         reason = "DDP is assumed, but `accelerate launch` can add FSDP or DeepSpeed unseen"
         builder.warn("the job printed no sharding", reason, key="parallelism.zero")
 
@@ -296,7 +294,7 @@ def _read_precision(
         precision = "fp16"
     elif tool is AXOLOTL and has_bf16 is None:
         precision = "bf16"
-    # Weights in fp32 say nothing about autocast.
+    # Weights loaded in fp32 may still run under autocast, so they do not set the precision.
     precision = precision or deepspeed_dtype or (dtype if dtype != "fp32" else None)
     if precision is None and (tool is TORCHTUNE or has_bf16 is False):
         precision = launcher_dtype or "fp32"
@@ -310,8 +308,7 @@ def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
     name = settings.get_text("optim", "optimizer")
     if not name:
         return
-    matches = (value for pattern, value in _OPTIMIZERS.items() if re.search(pattern, name))
-    optimizer = next(matches, None)
+    optimizer = match_first(_OPTIMIZERS, name)
     if optimizer is None:
         reason = "unsupported optimizer, modelled as Adam"
         builder.warn(settings.describe("optim", "optimizer"), reason)
@@ -345,7 +342,7 @@ def _infer_cluster(
     settings: TrackedSettings, stated_size: ClusterSize, tool: FinetuningTool, builder: PlanBuilder
 ) -> None:
     """Set the node and GPU counts from the launcher, or guess them from the parallel sizes."""
-    gpus_per_replica = _model_parallel_size(builder)
+    gpus_per_replica = builder.gpus_per_replica
     dp_shard_size = settings.get_int("dp_shard_size", "parallelism_config_dp_shard_size")
     dp_replicate_size = settings.get_int(
         "dp_replicate_size", "parallelism_config_dp_replicate_size"
@@ -370,7 +367,7 @@ def _infer_cluster(
     )
     remark = "the job sets no GPU count"
     if tool is TORCHTUNE:
-        # Its configs begin with the command that launches them.
+        # torchtune's configs begin with a comment that holds their launch command.
         if match := re.search(r"--nproc.per.node[ =](\d{1,3})\b", builder.source_text):
             default_gpus_per_node = int(match[1])
             remark = "from the command in the config's comments"
@@ -382,19 +379,8 @@ def _infer_cluster(
     builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
     add_default_network(builder)
     if dp_replicate_size and dp_replicate_size > 1 and is_sharded:
-        num_ranks = _dp_size(builder) * builder.get_int("parallelism.context")
+        num_ranks = builder.dp_size * builder.get_int("parallelism.context")
         builder.set("parallelism.shard", max(1, num_ranks // dp_replicate_size))
-
-
-def _model_parallel_size(builder: PlanBuilder) -> int:
-    return prod(
-        builder.get_int(f"parallelism.{name}") for name in ("tensor", "pipeline", "context")
-    )
-
-
-def _dp_size(builder: PlanBuilder) -> int:
-    num_gpus = builder.get_int("cluster.nodes") * builder.get_int("cluster.devices_per_node")
-    return max(1, num_gpus // _model_parallel_size(builder))
 
 
 def _read_batch(
@@ -409,7 +395,7 @@ def _read_batch(
     builder.guess("batch.micro", tool.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
     accumulation_steps = settings.get_int(ACCUMULATION_OPTION) or deepspeed_accumulation
-    global_batch_size, dp_size = settings.get_int(*GLOBAL_BATCH_OPTIONS), _dp_size(builder)
+    global_batch_size, dp_size = settings.get_int(*GLOBAL_BATCH_OPTIONS), builder.dp_size
     if global_batch_size and not accumulation_steps:
         accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
     if tool is AXOLOTL and not accumulation_steps:
@@ -432,15 +418,13 @@ def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
     expression = display_text(launch.options.get_raw(ACCUMULATION_OPTION.replace("_", "-")))
     match = _BATCH_DIVISION_PATTERN.search(expression)
     global_batch_size = parse_int(launch.environment.get(match[1])) if match else None
-    samples_per_micro_step = max(1, builder.get_int("batch.micro") * _dp_size(builder))
+    samples_per_micro_step = max(1, builder.get_int("batch.micro") * builder.dp_size)
     if (
         match
         and global_batch_size
         and global_batch_size >= samples_per_micro_step
         and "batch.global" not in builder.user_keys
     ):
-        # `guess` does not replace an existing value.
-        del builder.values["batch.global"]
         remark = f"the script derives the accumulation steps from {match[1]} = {global_batch_size}"
         rounded_size = global_batch_size // samples_per_micro_step * samples_per_micro_step
-        builder.guess("batch.global", rounded_size, remark)
+        builder.replace_with_guess("batch.global", rounded_size, remark)

@@ -27,9 +27,9 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.packing import read_packing
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.shell.expansion import strip_unknown
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate, strip_unknown
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool
 
 _METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
 _LORA_TARGET_OPTIONS = (
@@ -41,7 +41,7 @@ _GPT2_MODULE_NAMES = {
     **dict.fromkeys(("dense_h_to_4h", "fc_in", "fc1"), "c_fc"),
     **dict.fromkeys(("dense", "out_proj", "dense_4h_to_h", "fc_out", "fc2"), "c_proj"),
 }
-"""The plain GPT family's names for the modules of BLOOM, GPT-NeoX, GPT-J and OPT."""
+"""GPT-2's name for each LoRA target module of BLOOM, GPT-NeoX, GPT-J and OPT."""
 _REPOSITORY = re.compile(r"\w[\w.-]*/[\w.-]+")
 _LOCAL_FOLDER_PREFIX = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
 _MULTIMODAL = re.compile(r"(?<![a-z])(vl|omni)(?![a-z])")
@@ -66,7 +66,7 @@ def read_model(
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
-    if "rollout.max_response_length" not in builder.values:  # which implies the length
+    if "rollout.max_response_length" not in builder.values:  # an RL plan derives its length
         _read_sequence_length(settings, builder)
     guess_lora_from_count(settings, files.printed, builder)
     _read_lora(settings, tool, builder)
@@ -103,7 +103,7 @@ def _read_hub_model(name: str, builder: PlanBuilder) -> None:
     """Set the model to a Hugging Face Hub repository, or a built-in one of a similar name."""
     is_repository = _REPOSITORY.fullmatch(name) and not _LOCAL_FOLDER_PREFIX.match(name)
     similar_name = guess_catalogue_name(strip_unknown(name))
-    if is_repository and (not similar_name or _can_fetch(name)):
+    if is_repository and (not similar_name or can_fetch_config(name)):
         builder.set("model.name", name)  # validation explains a failed download
     elif similar_name:
         remark = f"from the name {abbreviate(name)}, whose config.json was not found"
@@ -116,7 +116,8 @@ def _read_hub_model(name: str, builder: PlanBuilder) -> None:
         builder.report_unknown_model(problem)
 
 
-def _can_fetch(repository: str) -> bool:
+def can_fetch_config(repository: str) -> bool:
+    """Return whether the config.json of a Hugging Face repository is available."""
     try:
         fetch_config(repository)
     except ValueError:
@@ -129,17 +130,17 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
     model_name = str(builder.values.get("model.name")).lower()
     source_length = settings.get_int("max_source_length", "source_max_len")
     target_length = settings.get_int("max_target_length", "target_max_len")
-    if not length and (target_length := target_length or settings.get_int("max_completion_length")):
-        source_length = source_length or settings.get_int("max_prompt_length")
+    if not length:
+        target_length = target_length or settings.get_int("max_completion_length")
+        if target_length:
+            source_length = source_length or settings.get_int("max_prompt_length")
     if re.search(r"t5|bart|pegasus", model_name):
         length = source_length or length
         builder.set("model.decoder_length", target_length)
     elif source_length and not length:
         length = source_length + (target_length or 0)
     builder.set("model.sequence_length", length)
-    default_length = (
-        512 if re.search("bert|t5|bart", model_name) else 1024 if "gpt2" in model_name else 2048
-    )
+    default_length = match_first({"bert|t5|bart": 512, "gpt2": 1024}, model_name) or 2048
     builder.guess("model.sequence_length", default_length, "the job sets no maximum length")
     read_packing(settings, builder)
 

@@ -1,4 +1,4 @@
-"""Import the model whose `config.json` and trainable parameters a job printed."""
+"""Import a model from the `config.json` and the trainable parameter count in a job's log."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, gues
 from rehearsal.models.huggingface.config_parser import build_from_config
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.tables.section_registry import ModelSection
 from rehearsal.topologies.units import Ratio
 
 _PARAMETER_TOLERANCE: Ratio = 0.001
-_MIN_FULL_TRAINING_SHARE: Ratio = 0.9  # of the parameters; tied tables are counted differently
+_MIN_TRAINABLE_FRACTION: Ratio = 0.9  # not 1, as logs count tied embeddings differently
 _PROBE_LENGTH = 8
 _NOTE = "from the config that the job printed"
 _DIMENSION_KEYS = ("family", "layers", "hidden", "heads", "kv_heads", "feed_forward", "vocabulary")
@@ -37,7 +38,7 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
     """Set the plan's model from a printed config; return False if a plan cannot express it.
 
     Args:
-        name: The checkpoint's id or path, which chooses among catalogue models of one shape.
+        name: The checkpoint's id or path. It breaks ties between catalogue models of equal shape.
     """
     try:
         model = build_from_config(
@@ -63,7 +64,7 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
         dimensions["shared_experts"] = experts.shared_ffn_hidden // experts.expert_feed_forward
     for key, value in dimensions.items():
         builder.set(f"model.{key}", value, _NOTE if key == "family" else "")
-    _, num_parameters = _describe_model(builder, shape.positions) or (None, 0)
+    _, num_parameters = _build_shape_and_count(builder, shape.positions) or (None, 0)
     if abs(num_parameters / model.parameters - 1) > _PARAMETER_TOLERANCE or shape.window:
         reason = f"modelled as a plain {shape.family} model; use --set model.file=config.json"
         builder.warn(f"model_type = {abbreviate(config.get('model_type'))}", reason)
@@ -71,7 +72,7 @@ def read_printed_model(config: Mapping[str, Any], name: str, builder: PlanBuilde
 
 
 def _set_catalogue_model(shape: TransformerShape, name: str, builder: PlanBuilder) -> bool:
-    """Set the catalogue model that has a shape's dimensions; return whether there is one."""
+    """Set the plan's model to a catalogue model of this shape; return whether one was found."""
     shapes = catalogue_shapes()
     preferred_names = list(filter(None, (catalogue_name(name), guess_catalogue_name(name))))
     for candidate in (*preferred_names, *shapes):
@@ -104,15 +105,15 @@ def guess_lora_from_count(
 ) -> None:
     """Infer LoRA, its rank and its targets from the number of trainable parameters."""
     count, values = printed.trainable_parameters, settings.values
-    if not count or builder.has_user_model or (sizes := _describe_model(builder)) is None:
+    if not count or builder.has_user_model or (sizes := _build_shape_and_count(builder)) is None:
         return
     shape, num_parameters = sizes
-    if count >= _MIN_FULL_TRAINING_SHARE * num_parameters:
+    if count >= _MIN_TRAINABLE_FRACTION * num_parameters:
         values.setdefault("use_lora", False)
         return
     if settings.get_int("lora_r", "lora_rank", "lora_dim"):
         return
-    widths = _adapter_widths(shape)
+    widths = _count_lora_parameters_per_rank(shape)
     stated_targets = tuple(
         settings.get_list("lora_target_modules", "target_modules", "lora_target")
     )
@@ -123,18 +124,21 @@ def guess_lora_from_count(
         for targets in ((stated_targets,) if has_targets else _COMMON_LORA_TARGETS)
         if count % (size := shape.layers * sum(widths[name] for name in targets)) == 0
     ]
-    # Ranks are mostly powers of two.
-    for rank, targets in sorted(solutions, key=lambda pair: pair[0].bit_count() > 1)[:1]:
+    if solutions:
+        # Prefer a rank that is a power of two, as most are.
+        rank, targets = min(solutions, key=lambda pair: pair[0].bit_count() > 1)
         (builder.set if has_targets else builder.guess)("model.adapter_rank", rank, remark)
         builder.guess("model.adapter_matrices", list(targets), remark)
         values["use_lora"] = True
-    if not solutions:
+    else:
         reason = "no common LoRA setting gives that number; set model.adapter_rank if it is LoRA"
         line = f"the job trains {count:,} of {num_parameters:,} parameters"
         builder.warn(line, reason, key="model.adapter_rank")
 
 
-def _describe_model(builder: PlanBuilder, length: int = 0) -> tuple[TransformerShape, int] | None:
+def _build_shape_and_count(
+    builder: PlanBuilder, length: int = 0
+) -> tuple[TransformerShape, int] | None:
     """Return the shape and parameter count of the plan's model so far, if it is a transformer."""
     section = builder.to_mapping().get("model", {})
     keys = ("name", "file", *_DIMENSION_KEYS, *_EXPERT_KEYS, *_OPTIONAL_KEYS)
@@ -144,7 +148,7 @@ def _describe_model(builder: PlanBuilder, length: int = 0) -> tuple[TransformerS
     try:
         source = resolve_model_source(ModelSection(**dimensions))
         overrides = {k: v for k, v in dimensions.items() if k not in {"name", "file"}}
-        # GPT and BERT have a row of parameters for each position.
+        # The length changes the parameter count of GPT and BERT, which learn position embeddings.
         overrides["sequence_length"] = length or _PROBE_LENGTH
         if source.config is None:
             model = catalogue.create_model(source.name, overrides)
@@ -155,7 +159,7 @@ def _describe_model(builder: PlanBuilder, length: int = 0) -> tuple[TransformerS
     return (model.shape, model.parameters) if model.shape else None
 
 
-def _adapter_widths(shape: TransformerShape) -> dict[str, int]:
+def _count_lora_parameters_per_rank(shape: TransformerShape) -> dict[str, int]:
     """Return the parameters that each unit of LoRA rank adds to each matrix."""
     query, key = (shape.hidden + heads * shape.head_dim for heads in (shape.heads, shape.kv_heads))
     mlp = dict.fromkeys(("gate_proj", "up_proj", "down_proj"), shape.hidden + shape.feed_forward)

@@ -74,11 +74,11 @@ def is_rlhf_library_command(words: Sequence[str]) -> bool:
 
 
 def translate_rlhf_library(values: Mapping[str, Any], words: Sequence[str]) -> dict[str, Any]:
-    """Return a command's settings by Trainer's names; those of other programs are unchanged."""
+    """Rename the options of an OpenRLHF or verl command to Trainer's; leave others unchanged."""
     if stage := _find_openrlhf_stage(words):
         return _translate_openrlhf(values, stage)
     if program := _VERL_PROGRAM.search(" ".join(words)):
-        return _translate_verl(values, is_engine=not program[1])
+        return _translate_verl(values, is_engine_trainer=not program[1])
     return dict(values)
 
 
@@ -104,16 +104,16 @@ def _translate_openrlhf(values: Mapping[str, Any], stage: str) -> dict[str, Any]
     return settings | {"stage": stage, "use_lora": _has_lora(settings)}
 
 
-def _translate_verl(values: Mapping[str, Any], *, is_engine: bool) -> dict[str, Any]:
+def _translate_verl(values: Mapping[str, Any], *, is_engine_trainer: bool) -> dict[str, Any]:
     settings = _VERL_DEFAULTS | {_VERL_NAMES.get(name, name): values[name] for name in values}
-    strategy = settings.pop("engine.strategy" if is_engine else "model.strategy", None)
-    strategy = strategy or ("fsdp" if is_engine else "fsdp2")
+    strategy = settings.pop("engine.strategy" if is_engine_trainer else "model.strategy", None)
+    strategy = strategy or ("fsdp" if is_engine_trainer else "fsdp2")
     if strategy in {"fsdp", "fsdp2"}:
         settings["fsdp_version"] = 1 if strategy == "fsdp" else 2
     else:
         settings["strategy"] = strategy
-    if is_engine:
-        # Neither is the default of the older trainer. Dynamic micro-batches get a warning.
+    if is_engine_trainer:
+        # Only the newer trainer enables these by default. The first one leads to a warning.
         settings.setdefault("data.use_dynamic_bsz", True)
         settings.setdefault("use_remove_padding", True)
         if settings.get("engine") == "fsdp":
@@ -124,5 +124,5 @@ def _translate_verl(values: Mapping[str, Any], *, is_engine: bool) -> dict[str, 
 
 
 def _has_lora(settings: Mapping[str, Any]) -> bool:
-    """Return whether the LoRA rank is not 0; an unknown one counts as set."""
+    """Return whether LoRA is on: the rank is nonzero, or only known when the script runs."""
     return parse_int(settings.get("lora_rank", 0)) != 0

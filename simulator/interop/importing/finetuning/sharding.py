@@ -17,7 +17,8 @@ from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
 )
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS, to_plan_value
 
@@ -44,10 +45,8 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
         "sequence_parallel_size", "sp_size", "parallelism_config_sp_size"
     )
     method = settings.get_text("parallelism_config_cp_comm_strategy")
-    if (ep_size := settings.get_int("expert_parallel_size", "ep_size") or 1) > 1:
-        builder.set("parallelism.expert", ep_size)
-    if tp_size and tp_size > 1:
-        builder.set("parallelism.tensor", tp_size)
+    builder.set_parallel_size("expert", settings.get_int("expert_parallel_size", "ep_size"))
+    builder.set_parallel_size("tensor", tp_size)
     if ulysses_size and ulysses_size > 1:
         builder.set("parallelism.context", ulysses_size)
         builder.set("parallelism.context_method", "ulysses")

@@ -1,4 +1,4 @@
-"""Translate the option names that users' own training programs commonly have."""
+"""Recognize the options of custom training scripts by their likely names."""
 
 from __future__ import annotations
 
@@ -28,11 +28,12 @@ DEEPSPEED_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "
 
 
 class _Spelling(NamedTuple):
-    """Other names of a setting.
+    """A setting, and the names that custom scripts may give it.
 
     Fields:
         known_names: The names that the importer reads; the first receives the value.
-        plan_key: The key whose comment says which option it comes from.
+        plan_key: The plan key that the setting determines.
+        pattern: A regular expression for the other names.
     """
 
     known_names: tuple[str, ...]
@@ -166,7 +167,7 @@ def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
     renamed = {}
     _translate_indirect_settings(values)
     for known_names, plan_key, pattern in _SPELLINGS:
-        # A bare `--deepspeed` only switches it on.
+        # A bare `--deepspeed` flag names no config, so another option may.
         stated = [name for name in known_names if name in values]
         if stated and (stated, values[stated[0]]) != (["deepspeed"], True):
             continue
@@ -187,7 +188,7 @@ def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
 
 
 def _translate_indirect_settings(values: dict[str, Any]) -> None:
-    """Replace the options that state a setting in another form than by its name."""
+    """Rewrite negated flags, a ZeRO stage within `strategy`, and a `model` that is no path."""
     for negation, switch in _NEGATED_SWITCHES.items():
         if parse_bool(values.get(negation)):
             del values[negation]
@@ -201,14 +202,14 @@ def _translate_indirect_settings(values: dict[str, Any]) -> None:
 
 
 def note_spellings(renamed: Mapping[str, str], builder: PlanBuilder) -> None:
-    """Say in the plan which values come from options of the user's own program."""
+    """Add a comment to each plan value that comes from a renamed option of a custom script."""
     for key, name in renamed.items():
         if key not in builder.values or key in builder.user_keys or builder.is_guess(key):
             continue
         value, note = builder.values[key], builder.notes.get(key)
         if _AMBIGUOUS_BATCH.fullmatch(name):
             meaning = "per GPU" if key == "batch.micro" else "over all GPUs"
-            del builder.values[key]
-            builder.guess(key, value, f"the program's {name} is read as the batch size {meaning}")
+            remark = f"the program's {name} is read as the batch size {meaning}"
+            builder.replace_with_guess(key, value, remark)
         else:
             builder.set(key, value, "; ".join(filter(None, [note, f"from the program's {name}"])))

@@ -1,4 +1,4 @@
-"""Import a fine-tuning job's classification head, weight average, Adam dtypes and Unsloth.
+"""Import a fine-tuning job's classification head, EMA, Adam dtypes and use of Unsloth.
 
 Source: the example programs of transformers 5.27 and diffusers 0.43; the options of TRL, Axolotl,
 LLaMA-Factory and ms-swift.
@@ -13,6 +13,7 @@ from rehearsal.models.transformer_shape import Task
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.value_parsing import match_first
 
 _HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
     r"seq_cls|sequenceclassification|run_(glue|xnli|classification)": (
@@ -29,7 +30,7 @@ _GLUE_LABELS = {"mnli": 3, "stsb": 1}
 def read_variants(
     settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> None:
-    """Set the keys of these variants; the library must have been chosen."""
+    """Read the task head, Unsloth, EMA and Adam's dtypes. Call this after setting the library."""
     _read_classifier(settings, launch, builder)
     _read_unsloth(settings, builder)
     has_ema = settings.get_bool("use_ema", "model_ema", "ema")
@@ -47,8 +48,7 @@ def _read_classifier(
     names = [settings.get_text("lora_task_type", "task_type"), settings.values.get("model_type")]
     names += [*launch.options.programs, *launch.words[:3]] if launch else []
     text = " ".join(map(str, names)).lower()
-    heads = (head for pattern, head in _HEAD_BY_PATTERN.items() if re.search(pattern, text))
-    task, fixed_labels = next(heads, (None, None))
+    task, fixed_labels = match_first(_HEAD_BY_PATTERN, text) or (None, None)
     if re.search(r"t5|bart|pegasus", str(builder.values.get("model.name")).lower()):
         if task:
             builder.warn(task, "an encoder-decoder is modelled with its language-modelling head")
@@ -57,7 +57,7 @@ def _read_classifier(
     num_labels = fixed_labels or settings.get_int("num_labels")
     if task and not num_labels:
         num_labels = _GLUE_LABELS.get(settings.get_text("task_name"))
-    # A printed model config has this key whatever its head.
+    # A model config in a log always has `num_labels`, even without a classification head.
     if task or "num_labels" not in settings.printed_names:
         builder.set("model.num_labels", num_labels)
 

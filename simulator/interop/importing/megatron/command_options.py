@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
+from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import (
     display_text,
     is_unknown,
@@ -36,7 +37,7 @@ class CommandOptions:
         self.programs: list[str] = []
         self._values_by_name: dict[str, list[str]] = {}
         self._used: set[str] = set()
-        self.unreadable: list[str] = []
+        self._unreadable: list[str] = []
         name = ""
         for previous, word in pairwise(["", *words]):
             if previous in _MODULE_OPTIONS and _MODULE_NAME.fullmatch(word):
@@ -83,7 +84,7 @@ class CommandOptions:
             value = self._values_by_name[name][0].strip("'\"")
             if not is_unknown(value):
                 return value
-            self.unreadable.append(self.describe(name))
+            self._unreadable.append(self.describe(name))
         return None
 
     def get_int(self, *names: str) -> int | None:
@@ -94,7 +95,7 @@ class CommandOptions:
         number = parse_int(value)
         if number is not None and number >= 0:  # -1 defers to the checkpoint
             return number
-        self.unreadable.append(self.describe(next(filter(self.has, names))))
+        self._unreadable.append(self.describe(next(filter(self.has, names))))
         return None
 
     def get_float(self, name: str) -> float | None:
@@ -103,7 +104,7 @@ class CommandOptions:
         try:
             return None if value is None else float(value)
         except ValueError:
-            self.unreadable.append(self.describe(name))
+            self._unreadable.append(self.describe(name))
             return None
 
     def get_raw(self, *names: str) -> str:
@@ -136,16 +137,19 @@ class CommandOptions:
             self._read_as_value.add(name)
         return unread_values
 
-    def unknown_words(self) -> Iterator[str]:
-        """Yield unresolved shell words, such as `$EXTRA`, that could expand to more options."""
+    def warn_about_unknown(self, builder: PlanBuilder) -> None:
+        """Warn about the values and words, such as `$EXTRA`, that only the running script knows.
+
+        Call this after all readers, because they collect the unreadable options.
+        """
         words = list(self._positional_words)
         for name, values in self._values_by_name.items():
             # A flag takes no value, so even the first word after it could be an option.
             is_flag = name in self._used - self._read_as_value
             words += values[0 if is_flag else 1 :]
-        return (
-            display_text(word) for word in words if is_unknown(word) and not strip_unknown(word)
-        )
+        unknown_words = [word for word in words if is_unknown(word) and not strip_unknown(word)]
+        for line in (*self._unreadable, *map(display_text, unknown_words)):
+            builder.warn(line, REASON_UNKNOWN_VALUE)
 
     def contradicts(self, other: CommandOptions) -> bool:
         """Return whether another command sets one of these options to a different integer."""

@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_parallel_sizes,
     read_parallelism,
 )
-from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.option_names import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_MOMENT_OPTIONS,
@@ -21,7 +21,6 @@ from rehearsal.simulator.interop.option_names import (
     MEGATRON_OPTIONS,
     to_plan_value,
 )
-from rehearsal.topologies.units import format_quantity
 
 # Options that Megatron-LM has removed, or that only forks of old versions have.
 _LEGACY_OPTIONS = (
@@ -30,10 +29,9 @@ _LEGACY_OPTIONS = (
     *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
 )
 _KERNEL_BY_BACKEND = {"flash": "flash-2", "fused": "cudnn"}
-_GRADIENT_DTYPES = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
 
 
-def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
+def _read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the plan's batch sizes and run length from Megatron-LM's options."""
     micro_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.micro"])
     builder.set("batch.micro", micro_batch_size)
@@ -53,7 +51,7 @@ def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.warn(options.describe("rampup-batch-size"), reason)
 
 
-def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
+def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in precision, optimizer, kernels and gradient sync from Megatron-LM's options."""
     is_legacy = options.has(*_LEGACY_OPTIONS) and not options.has("use-mcore-models")
     # The library's defaults are those of Megatron-Core, which older forks do not have.
@@ -80,14 +78,10 @@ def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     elif builder.values.get("model.family") == "llama":
         builder.set("model.attention", "materialized")
     builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
-    _read_grouped_gemm(options, builder)
-    _read_gradient_sync(options, builder, is_legacy=is_legacy)
-
-
-def _read_grouped_gemm(options: CommandOptions, builder: PlanBuilder) -> None:
     if not options.has("moe-grouped-gemm") and "model.experts" in builder.values:
         note = "without --moe-grouped-gemm, the experts run one after another"
         builder.set("training.grouped_gemm", "loop", note)
+    _read_gradient_sync(options, builder, is_legacy=is_legacy)
 
 
 def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
@@ -116,7 +110,8 @@ def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.has("grad-reduce-in-bf16"):
         gradient_dtype = "bf16"
     main_grads_dtype = options.get_text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
-    gradient_dtype = _GRADIENT_DTYPES.get(main_grads_dtype or "", gradient_dtype)
+    if main_grads_dtype in {"fp32", "bf16", "fp16"}:
+        gradient_dtype = main_grads_dtype
     # Mark their values as read; only the presence of these options matters.
     options.get_raw("fp8-format", "fp4-format")
     if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
@@ -139,11 +134,8 @@ def _read_gradient_sync(options: CommandOptions, builder: PlanBuilder, *, is_leg
         or options.get_text("DDP-impl") == "torch"
     )
     builder.set("synchronization.overlap", is_overlapped)
-    bucket_numel = options.get_int(*MEGATRON_OPTIONS["synchronization.bucket"])
-    if bucket_numel:
-        dtype_bytes = 4 if builder.values["training.gradient_precision"] == "fp32" else 2
-        bucket = format_quantity(float(bucket_numel * dtype_bytes), "B", 3)
-        builder.set("synchronization.bucket", bucket)
+    if bucket_numel := options.get_int(*MEGATRON_OPTIONS["synchronization.bucket"]):
+        builder.set_bucket(bucket_numel)
     if is_legacy and options.has("deepspeed") and builder.get_int("parallelism.zero", 0) == 1:
         builder.set("training.gradient_copies", True)
 
@@ -162,9 +154,9 @@ def read_megatron_job(
     options: CommandOptions, stated_size: ClusterSize, files: JobFiles, builder: PlanBuilder
 ) -> None:
     """Fill in the rest of a plan that has its model and parallel sizes."""
-    read_batch(options, builder)
+    _read_batch(options, builder)
     read_parallelism(options, builder)
-    read_training(options, builder)
+    _read_training(options, builder)
     if options.has("deepspeed") or files.get("deepspeed"):
         config = files.add(options.get_raw("deepspeed-config"), "deepspeed")
         if config:
@@ -177,7 +169,6 @@ def read_megatron_job(
             )
     infer_cluster(builder, stated_size)
     read_group_sizes(options, builder)
-    for line in (*options.unreadable, *options.unknown_words()):
-        builder.warn(line, REASON_UNKNOWN_VALUE)
+    options.warn_about_unknown(builder)
     for name in options.unread_names():
         report_unused_option(name, options, builder)

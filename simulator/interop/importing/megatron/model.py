@@ -11,7 +11,7 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_DENSE_LAYERS_FIRST,
     PlanBuilder,
 )
-from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_int
 from rehearsal.simulator.interop.option_names import MEGATRON_OPTIONS
 
 _VOCAB_SIZE_BY_TOKENIZER = {
@@ -57,7 +57,7 @@ def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
     _read_sequence_length(options, builder)
     builder.set("model.adapter_rank", options.get_int("lora-r", "lora-rank"))
     builder.set("model.mtp_layers", options.get_int(*MEGATRON_OPTIONS["model.mtp_layers"]) or None)
-    # With the user's own model, the options are read only so that none is reported.
+    # If the user named a model, read the options into a copy, so that none is reported as unused.
     _read_architecture(options, builder.copy_without() if builder.has_user_model else builder)
 
 
@@ -68,7 +68,7 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     num_experts = num_experts or options.get_int("moe-num-experts")
     is_bert = "bert" in program or options.get_raw("tokenizer-type").startswith("Bert")
     family = "bert" if is_bert and "t5" not in program else "gpt"
-    # Of the families, only llama has gated MLPs and experts.
+    # Only the llama family has gated MLPs and experts.
     if is_gated or (num_experts or 1) > 1:
         family = "llama"
     builder.set("model.family", family)
@@ -249,12 +249,6 @@ def _count_leading_dense_layers(pattern: str) -> int | None:
     return int(match[1] or 1) if text.startswith("[0]") else 0
 
 
-def _guess_vocab_size(text: str) -> int | None:
-    """Return the vocabulary size of the model that a text mentions, if any."""
-    sizes = (size for pattern, size in _VOCAB_SIZE_BY_MODEL.items() if re.search(pattern, text))
-    return next(sizes, None)
-
-
 def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str) -> None:
     """Set the vocabulary size, padded as Megatron-LM pads it."""
     padded_size = options.get_int("padded-vocab-size", "pad-vocab-size-to")
@@ -269,9 +263,11 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
     tokenizer_text = " ".join([tokenizer_type, *map(options.describe, present_options)]).lower()
     if vocab_size is None:
         vocab_size = _VOCAB_SIZE_BY_TOKENIZER.get(tokenizer_type)
-        vocab_size = vocab_size or _guess_vocab_size(tokenizer_text)
+        vocab_size = vocab_size or match_first(_VOCAB_SIZE_BY_MODEL, tokenizer_text)
         note = "the usual size for this tokenizer, whose files are not read"
-    if vocab_size is None and (vocab_size := _guess_vocab_size(builder.source.lower())):
+    if vocab_size is None and (
+        vocab_size := match_first(_VOCAB_SIZE_BY_MODEL, builder.source.lower())
+    ):
         note = "the tokenizer's size is unknown; this fits the model in the file's name"
     if vocab_size is None:
         default_tokenizer = "bertwordpiecelowercase" if "bert" in program else "gpt2bpetokenizer"
@@ -281,4 +277,7 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
     # Each TP rank's shard of the vocabulary is padded, so the size depends on TP.
     divisor *= builder.get_int("parallelism.tensor")
     padded_vocab_size = ceil(vocab_size / max(1, divisor)) * divisor
-    (builder.guess if note else builder.set)("model.vocabulary", padded_vocab_size, note)
+    if note:
+        builder.guess("model.vocabulary", padded_vocab_size, note)
+    else:
+        builder.set("model.vocabulary", padded_vocab_size)

@@ -23,9 +23,7 @@ from rehearsal.simulator.interop.option_names import (
 def read_parallel_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the TP, PP, CP and EP sizes."""
     for name in ("tensor", "pipeline", "context", "expert"):
-        size = options.get_int(*MEGATRON_OPTIONS[f"parallelism.{name}"])
-        if size and size > 1:
-            builder.set(f"parallelism.{name}", size)
+        builder.set_parallel_size(name, options.get_int(*MEGATRON_OPTIONS[f"parallelism.{name}"]))
     if options.has("no-pipeline-parallel"):
         builder.values.pop("parallelism.pipeline", None)
     ulysses_size = options.get_int("ds-sequence-parallel-size")
@@ -75,9 +73,8 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     # Return only now: reading the options above keeps them from being reported as unused.
     if pp_size <= 1:
         return
-    num_effective_layers = num_layers + sum(
-        counts_embedding_and_loss
-    )  # the embedding and the loss may count as layers
+    # The embedding and the loss may count as layers.
+    num_effective_layers = num_layers + sum(counts_embedding_and_loss)
     if (
         layers_per_virtual_stage
         and num_effective_layers % (pp_size * layers_per_virtual_stage) == 0
@@ -108,7 +105,7 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     if first_rank_layers or last_rank_layers:
         end_layers = (first_rank_layers or 0, last_rank_layers or 0)
         names = "--decoder-first/last-pipeline-num-layers"
-        set_end_stages(builder, builder.get_int("model.layers"), end_layers, names)
+        set_end_stages(builder, num_layers, end_layers, names)
     if "embedding" in (options.get_text("pp-partition-method") or ""):
         counts_embedding_and_loss = (True, True)
     partition_blocks(builder, num_layers, counts_embedding_and_loss)
@@ -134,8 +131,11 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
 def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the ZeRO shard and DeepEP group sizes, which need the cluster size."""
     gpus_per_node = builder.get_int("cluster.devices_per_node")
-    num_replicas = builder.get_int("cluster.nodes") * gpus_per_node
-    num_replicas //= builder.get_int("parallelism.tensor") * builder.get_int("parallelism.pipeline")
+    tp_size, pp_size = (
+        builder.get_int("parallelism.tensor"),
+        builder.get_int("parallelism.pipeline"),
+    )
+    num_replicas = builder.num_gpus // (tp_size * pp_size)
     if builder.get_int("parallelism.zero", 0):
         num_optimizer_instances = options.get_int(*MEGATRON_OPTIONS["parallelism.shard"]) or 1
         if num_optimizer_instances > 1 and num_replicas % num_optimizer_instances == 0:
@@ -164,7 +164,6 @@ def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
         strategy_stage = to_plan_value(MEGATRON_SHARDING_BY_ZERO_STAGE, strategy or "")
         stage = 3 if strategy_stage is None else strategy_stage
     if not stage and options.has("deepspeed") and options.has("bf16"):
-        stage = 1
         note = "DeepSpeed's BF16 optimizer shards its state even at ZeRO stage 0"
         builder.set("parallelism.zero", 1, note)
         return

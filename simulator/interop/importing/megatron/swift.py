@@ -20,7 +20,7 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
 from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
 from rehearsal.simulator.interop.importing.objective import read_objective
-from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 
 _DEFAULTS = {
@@ -62,20 +62,18 @@ def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBui
     builder.may_resize = False
     read_megatron_job(options, stated_size, files, builder)
     settings.report_unused(builder, report_unused_setting)
-    for line in (*launch.options.unreadable, *launch.options.unknown_words()):
-        builder.warn(line, REASON_UNKNOWN_VALUE)
+    launch.options.warn_about_unknown(builder)
 
 
 def _iter_megatron_words(values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield Megatron-LM's form of the options, whose switches take no value."""
+    """Yield the options as a Megatron-LM command line, in which boolean flags have no value."""
     for name, value in values.items():
         if _SWIFT_OPTION.fullmatch(name) or value is None:
             continue
         if str(value).lower() != "false":
             yield f"--{_OPTION_BY_NAME.get(name, name)}"
-            yield from (
-                () if _is_on(value) else map(str, value if isinstance(value, list) else [value])
-            )
+            if not _is_on(value):
+                yield from map(str, value if isinstance(value, list) else [value])
         elif name in _NEGATED_OPTIONS:
             yield f"--{_NEGATED_OPTIONS[name]}"
 

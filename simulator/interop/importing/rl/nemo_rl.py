@@ -23,18 +23,20 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl import plan_keys
 from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaConfSettings
-from rehearsal.simulator.interop.importing.tracked_settings import abbreviate, flatten_config
+from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.option_names import MEGATRON_FP8_RECIPES, to_plan_value
 
 _DTENSOR, _MEGATRON, _GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
 )
 _PROGRAM = re.compile(r"examples/run_(grpo|ppo)(_math)?\.py$")
-_MAX_CONFIGS = 32  # of one job, which ends cycles
+_MAX_CONFIGS = 32  # per job, so that cyclic inheritance terminates
 _REPLACE_KEY = "_override_"
 
 
 def find_nemo_rl_config(files: JobFiles, launch: LaunchCommand | None) -> InputFile | None:
-    """Return a job's NeMo-RL config, which is the example's if the command names none."""
+    """Return a job's NeMo-RL config. Without `--config`, the example scripts load their own."""
     for word in launch.words if launch and not launch.configs else ():
         if program := _PROGRAM.search(word):
             files.add(f"examples/configs/{program[1]}_math_1B.yaml", "nemo-rl")
@@ -59,22 +61,25 @@ def read_nemo_rl(
     _read_samples(settings, objective, builder)
     _read_reference(settings, builder)
     is_megatron = bool(settings.get_bool(f"{_MEGATRON}enabled"))
-    settings.get_bool(f"{_DTENSOR}enabled")
+    settings.get_bool(f"{_DTENSOR}enabled")  # mark as read: DTensor is the only other backend
     _read_model(
         settings, f"{_MEGATRON}peft." if is_megatron else f"{_DTENSOR}lora_cfg.", files, builder
     )
     builder.set(
         "training.precision", plan_keys.PRECISIONS.get(settings.get_text("policy.precision"))
     )
-    (_read_megatron if is_megatron else _read_dtensor)(settings, builder)
+    if is_megatron:
+        _read_megatron(settings, builder)
+    else:
+        _read_dtensor(settings, builder)
     _read_micro_batches(settings, builder)
     _read_generators(settings, builder)
-    _read_scheme(settings, objective, builder)
+    _read_placement(settings, objective, builder)
     settings.report(builder)
 
 
 def _merge_parents(config: InputFile, files: JobFiles, visited: list[Path]) -> dict[str, Any]:
-    """Return a config's content on top of that of its `defaults`, of which later ones win."""
+    """Merge a config with the parents in its `defaults`. It overrides them; later parents win."""
     visited.append(config.path)
     if len(visited) > _MAX_CONFIGS:
         problem = f"inherits from itself, or from more than {_MAX_CONFIGS} configs"
@@ -82,8 +87,8 @@ def _merge_parents(config: InputFile, files: JobFiles, visited: list[Path]) -> d
     content, merged = dict(config.content), dict[str, Any]()
     names = content.pop("defaults", None) or []
     for name in map(str, names if isinstance(names, list) else [names]):
-        beside = config.path.parent / name
-        path = beside if os.path.isfile(beside) else files.find(name)  # noqa: PTH113 - Path raises on long names
+        sibling = config.path.parent / name
+        path = sibling if os.path.isfile(sibling) else files.find(name)  # noqa: PTH113 - Path raises on long names
         if path is None:
             problem = f"inherits from {abbreviate(name)}, which was not found"
             raise file_error(config.path, problem, "pass it with --with FILE")
@@ -109,24 +114,26 @@ def _read_samples(settings: OmegaConfSettings, table: str, builder: PlanBuilder)
         ("batch.global", "policy.train_global_batch_size"),
     ):
         builder.set(key, settings.get_count(name, None, builder))
-    total = settings.get_count("policy.max_total_sequence_length", None, builder)
-    max_prompt_length = settings.get_int("data.max_input_seq_length") or total
+    max_length = settings.get_count("policy.max_total_sequence_length", None, builder)
+    max_prompt_length = settings.get_int("data.max_input_seq_length") or max_length
     prompt_length = plan_keys.guess_prompt_length(
-        max_prompt_length if max_prompt_length < total or total < 512 else None, builder
+        max_prompt_length if max_prompt_length < max_length or max_length < 512 else None, builder
     )
-    limit = min(settings.get_int(f"{_GENERATION}max_new_tokens") or total, total - prompt_length)
-    builder.set("rollout.max_response_length", limit, f"a sample has at most {total} tokens")
+    limit = min(
+        settings.get_int(f"{_GENERATION}max_new_tokens") or max_length, max_length - prompt_length
+    )
+    builder.set("rollout.max_response_length", limit, f"a sample has at most {max_length} tokens")
     plan_keys.guess_response_length(builder)
-    # The examples set limits that are never reached, and end after some epochs.
+    # Use only a limit from the command line: the example configs stop by epochs long before theirs.
     if f"{table}.max_num_steps" not in settings.printed_names:
         builder.set("run.steps", settings.get_int(f"{table}.max_num_steps"))
     if settings.get_bool(f"{table}.use_dynamic_sampling"):
         multiplier = settings.get_float(f"{table}.batch_multiplier") or 1.0
         remark = "one generation batch per step; dynamic sampling may need several"
         builder.guess("rollout.oversampling", multiplier, remark)
-    plan_keys.warn_of_counts(settings, ("ppo.ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
+    plan_keys.warn_if_above_one(settings, ("ppo.ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
     turns = (f"{table}.max_rollout_turns",)
-    plan_keys.warn_of_counts(settings, turns, "each sample is modelled as one turn", builder)
+    plan_keys.warn_if_above_one(settings, turns, "each sample is modelled as one turn", builder)
 
 
 def _read_reference(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
@@ -137,20 +144,19 @@ def _read_reference(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 
 
 def _read_model(
-    settings: OmegaConfSettings, lora: str, files: JobFiles, builder: PlanBuilder
+    settings: OmegaConfSettings, lora_prefix: str, files: JobFiles, builder: PlanBuilder
 ) -> None:
     options = {"model_name_or_path": settings.get_raw("policy.model_name")}
-    if settings.get_bool(f"{lora}enabled"):
-        options["lora_rank"] = settings.get_int(f"{lora}dim")
-        options["target_modules"] = settings.get_raw(f"{lora}target_modules") or "all-linear"
+    if settings.get_bool(f"{lora_prefix}enabled"):
+        options["lora_rank"] = settings.get_int(f"{lora_prefix}dim")
+        options["target_modules"] = settings.get_raw(f"{lora_prefix}target_modules") or "all-linear"
     plan_keys.read_policy(options, files, builder)
 
 
 def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     plan_keys.set_fsdp_trainer(2, builder, has_fp32_weights=True)
     for key in ("tensor", "context", "expert"):
-        if (size := settings.get_int(f"{_DTENSOR}{key}_parallel_size") or 1) > 1:
-            builder.set(f"parallelism.{key}", size)
+        builder.set_parallel_size(key, settings.get_int(f"{_DTENSOR}{key}_parallel_size"))
     has_sequence_parallelism = settings.get_bool(f"{_DTENSOR}sequence_parallel")
     if builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.sequence", has_sequence_parallelism)
@@ -174,9 +180,7 @@ def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("training.gradient_precision", "fp32" if is_fp32 else "bf16")
     if settings.get_bool(f"{_MEGATRON}fp8_cfg.enabled"):
         recipe = settings.get_text(f"{_MEGATRON}fp8_cfg.fp8_recipe")
-        builder.set(
-            "training.precision", {"blockwise": "fp8-block", "mxfp8": "mxfp8"}.get(recipe, "fp8")
-        )
+        builder.set("training.precision", to_plan_value(MEGATRON_FP8_RECIPES, recipe) or "fp8")
     for name, key, value in (
         ("optimizer.optimizer_cpu_offload", "training.offload", True),
         ("moe_enable_deepep", "training.moe_dispatcher", "deepep"),
@@ -209,13 +213,13 @@ def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("rollout.cuda_graph", not settings.get_bool(f"{prefix}enforce_eager"))
     builder.set("rollout.max_sequences", settings.get_int(f"{_GENERATION}vllm_kwargs.max_num_seqs"))
     names = (f"{prefix}expert_parallel_size", f"{prefix}pipeline_parallel_size")
-    plan_keys.warn_of_counts(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
+    plan_keys.warn_if_above_one(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
     for name in (f"{prefix}precision", f"{prefix}kv_cache_dtype"):
         if "fp8" in settings.get_text(name):
             builder.warn(settings.describe(name), "generation is modelled in 16 bits")
 
 
-def _read_scheme(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
+def _read_placement(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
     counts = (
         settings.get_count(f"cluster.{n}", None, builder) for n in ("num_nodes", "gpus_per_node")
     )

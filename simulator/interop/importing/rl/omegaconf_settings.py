@@ -1,12 +1,9 @@
-"""Read the settings of an OmegaConf tree: its interpolations, defaults and unused overrides."""
+"""Read an OmegaConf config: resolve its interpolations, and report its unused settings."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
-from fnmatch import fnmatchcase
-from math import isfinite
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
@@ -18,12 +15,13 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_OUTSIDE_STEP,
     REASON_UNRECOGNIZED,
     PlanBuilder,
+    find_reason,
 )
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
-from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.interop.importing.value_parsing import parse_float, parse_int
 
 _INNERMOST_INTERPOLATION = re.compile(r"\$\{(?:([\w.]+):)?([^${}]*)\}")
-_MAX_SUBSTITUTIONS = 32  # per value, which ends cycles
+_MAX_SUBSTITUTIONS = 32  # per value, so that cyclic references terminate
 _MAX_VALUE_LENGTH = 1000
 
 _UNMODELLED_PATTERNS: Mapping[str, str] = {
@@ -67,7 +65,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " *moe_token_dispatcher_type *multi_turn.*"
     ),
 }
-"""Patterns of names, by reason."""
+"""Space-separated glob patterns of option names, by the reason to ignore them."""
 
 
 class OmegaConfSettings(TrackedSettings):
@@ -83,12 +81,11 @@ class OmegaConfSettings(TrackedSettings):
         resolved = {name: _resolve(name, values) for name in values}
         super().__init__(resolved, config.keys() - overrides.keys())
 
-    def get_float(self, *names: str) -> float | None:
-        """Return the first named setting as a finite number, or None."""
-        return self._parse(names, parse_float, "a number")
-
     def get_count(self, name: str, default: int | None, builder: PlanBuilder) -> int:
-        """Return a positive integer; one below 1, or none without a default, is a plan error."""
+        """Return a setting as a positive integer.
+
+        Records a plan error if the value is below 1, or if it is missing and has no default.
+        """
         count, stated = self.get_int(name), parse_int(self.values.get(name))
         if count is None and (stated is not None or default is None):
             problem = "is missing or unknown" if stated is None else f"is {stated}"
@@ -98,13 +95,6 @@ class OmegaConfSettings(TrackedSettings):
     def report(self, builder: PlanBuilder) -> None:
         """Record the settings that were not read, with a warning for those that may matter."""
         self.report_unused(builder, _report_setting)
-
-
-def parse_float(value: object) -> float | None:
-    """Return the finite number that a value represents, or None."""
-    with suppress(ValueError):
-        return number if isfinite(number := float(str(value))) else None
-    return None
 
 
 def _resolve(name: str, values: Mapping[str, Any]) -> Any:
@@ -123,7 +113,7 @@ def _resolve(name: str, values: Mapping[str, Any]) -> Any:
 
 
 def _make_references_absolute(text: str, name: str) -> str:
-    """Rewrite `${.sibling}` and `${..uncle}` in the value of `name`."""
+    """Rewrite relative references, such as `${.a}` and `${..b}`, in the value of `name`."""
     path = name.split(".")
     return re.sub(
         r"\$\{(\.+)", lambda dots: "${" + "".join(f"{p}." for p in path[: -len(dots[1])]), text
@@ -145,22 +135,13 @@ def _evaluate(resolver: str | None, arguments: str, values: Mapping[str, Any]) -
 
 def _report_setting(name: str, line: str, builder: PlanBuilder, *, is_printed: bool) -> None:
     is_off = line.lower().endswith(("= false", "= 0"))
-    if (reason := _find_reason(name, _UNMODELLED_PATTERNS)) and not is_off:
+    if (reason := find_reason(name, _UNMODELLED_PATTERNS)) and not is_off:
         builder.warn(line, reason)
     elif is_printed:
         return
-    elif reason := _find_reason(name, _HARMLESS_PATTERNS):
+    elif reason := find_reason(name, _HARMLESS_PATTERNS):
         builder.ignore(line, reason)
     elif is_off:
         builder.ignore(line, "switched off")
     else:
         builder.warn(line, REASON_UNRECOGNIZED)
-
-
-def _find_reason(name: str, patterns: Mapping[str, str]) -> str | None:
-    matches = (
-        reason
-        for reason, text in patterns.items()
-        if any(fnmatchcase(name, pattern) for pattern in text.split())
-    )
-    return next(matches, None)

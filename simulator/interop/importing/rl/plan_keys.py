@@ -17,19 +17,19 @@ from rehearsal.simulator.interop.importing.finetuning.model import read_model
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.rl.omegaconf_settings import parse_float
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks, set_end_stages
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.value_parsing import parse_float
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 
-REASON_EPOCHS = "each sample is trained on once in the plan, so its update phase is too short"
+REASON_EPOCHS = "the plan trains on each sample once, so it underestimates the update phase"
 REASON_GENERATOR_LAYOUT = "generators are modelled with TP alone"
 REASON_NO_OLD_POLICY = "the job skips the old policy's log-probabilities, but the plan counts them"
 PRECISIONS = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
-_SHORT_PROMPT = 128  # tokens, as in the common data sets of math problems
-_LIMIT_PER_MEAN = 4
+_DEFAULT_PROMPT_LENGTH = 128  # tokens, as in the common data sets of math problems
+_MAX_TO_MEAN_RATIO = 4
 _MEGATRON_SIZES = {
     "tensor": "tensor_model_parallel_size",
     "pipeline": "pipeline_model_parallel_size",
@@ -42,8 +42,8 @@ def guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
     """Guess the mean prompt length unless it is set, and return it."""
     if max_length:
         remark = f"a quarter of the limit of {max_length}; the mean depends on the data"
-        builder.guess("rollout.prompt_length", max(max_length // _LIMIT_PER_MEAN, 1), remark)
-    builder.guess("rollout.prompt_length", _SHORT_PROMPT, "the job does not state it")
+        builder.guess("rollout.prompt_length", max(max_length // _MAX_TO_MEAN_RATIO, 1), remark)
+    builder.guess("rollout.prompt_length", _DEFAULT_PROMPT_LENGTH, "the job does not state it")
     return round(parse_float(builder.values["rollout.prompt_length"]) or 1)
 
 
@@ -54,11 +54,11 @@ def guess_response_length(builder: PlanBuilder) -> None:
         remark = (
             f"a quarter of the limit of {limit}; only a run shows the mean, which sets the time"
         )
-        builder.guess("rollout.response_length", max(limit // _LIMIT_PER_MEAN, 1), remark)
+        builder.guess("rollout.response_length", max(limit // _MAX_TO_MEAN_RATIO, 1), remark)
 
 
 def set_token_budget(num_tokens: int, builder: PlanBuilder) -> None:
-    """Pack samples into micro-batches of `num_tokens`, or of the longest sample if that is more."""
+    """Set packed micro-batches of `num_tokens`, or of the longest sample's length if larger."""
     builder.set("batch.micro", 1)
     builder.set("batch.padding", "packed")
     longest = guess_prompt_length(None, builder) + builder.get_int("rollout.max_response_length")
@@ -79,16 +79,18 @@ def set_cluster(size: ClusterSize, builder: PlanBuilder, note: str = "") -> None
 def add_generator_gpus(
     trainer: ClusterSize, generators: ClusterSize, builder: PlanBuilder
 ) -> ClusterSize:
-    """Return the cluster that holds both groups; they share nodes of 8 GPUs if they fit."""
+    """Return the cluster size for trainer and generators. They share nodes if 8 GPUs suffice."""
     num_gpus = prod(generators)
-    width = trainer.gpus_per_node + num_gpus // trainer.num_nodes
-    if trainer.num_nodes == generators.num_nodes and width <= DEFAULT_GPUS_PER_NODE:
-        return ClusterSize(trainer.num_nodes, width)
+    combined_per_node = trainer.gpus_per_node + num_gpus // trainer.num_nodes
+    if trainer.num_nodes == generators.num_nodes and combined_per_node <= DEFAULT_GPUS_PER_NODE:
+        return ClusterSize(trainer.num_nodes, combined_per_node)
     if num_gpus % trainer.gpus_per_node:
-        reason = "a plan has equal nodes, so its node size differs from the job's"
-        builder.warn(f"{num_gpus} generator GPUs beside nodes of {trainer.gpus_per_node}", reason)
+        reason = "all nodes of a plan have the same size, so the plan's differ from the job's"
+        builder.warn(
+            f"{num_gpus} generator GPUs with trainer nodes of {trainer.gpus_per_node}", reason
+        )
         if num_gpus % trainer.num_nodes == 0:
-            return ClusterSize(trainer.num_nodes, width)
+            return ClusterSize(trainer.num_nodes, combined_per_node)
     gpus_per_node = gcd(num_gpus, trainer.gpus_per_node)
     return ClusterSize((prod(trainer) + num_gpus) // gpus_per_node, gpus_per_node)
 
@@ -101,7 +103,7 @@ def read_policy(options: Mapping[str, Any], files: JobFiles, builder: PlanBuilde
 
 
 def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bool) -> None:
-    """Describe a Hugging Face model under FSDP's mixed precision."""
+    """Set the keys of a trainer that runs a Hugging Face model under FSDP's mixed precision."""
     builder.set("training.library", "hf-fsdp")
     builder.set("parallelism.zero", 3)
     builder.set("parallelism.fsdp_version", version)
@@ -114,8 +116,7 @@ def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bo
 def read_megatron_layout(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
     """Read the parallel sizes that have Megatron-Core's names after `prefix`."""
     for key, name in _MEGATRON_SIZES.items():
-        if (size := settings.get_int(prefix + name) or 1) > 1:
-            builder.set(f"parallelism.{key}", size)
+        builder.set_parallel_size(key, settings.get_int(prefix + name))
     expert_tp_size = settings.get_int(f"{prefix}expert_tensor_parallel_size")
     if builder.get_int("parallelism.expert") > 1:
         builder.set("parallelism.expert_tensor", expert_tp_size)
@@ -133,8 +134,10 @@ def read_end_stages(settings: TrackedSettings, prefix: str, builder: PlanBuilder
     name = f"{prefix}num_layers_in_{{}}_pipeline_stage"
     first, last = (settings.get_int(name.format(end)) or 0 for end in ("first", "last"))
     names = (f"account_for_{part}_in_pipeline_split" for part in ("embedding", "loss"))
-    counts_ends = [bool(settings.get_bool(prefix + name)) for name in names]
-    if builder.get_int("parallelism.pipeline") == 1 or not (first or last or any(counts_ends)):
+    counts_embedding_and_loss = [bool(settings.get_bool(prefix + name)) for name in names]
+    if builder.get_int("parallelism.pipeline") == 1 or not (
+        first or last or any(counts_embedding_and_loss)
+    ):
         return
     try:
         section = ModelSection(**builder.to_mapping().get("model", {}))
@@ -144,13 +147,13 @@ def read_end_stages(settings: TrackedSettings, prefix: str, builder: PlanBuilder
     if shape and (first or last):
         set_end_stages(builder, shape.layers, (first, last), name.format("first/last"))
     if shape:
-        partition_blocks(builder, shape.layers, counts_ends)
+        partition_blocks(builder, shape.layers, counts_embedding_and_loss)
 
 
-def warn_of_counts(
+def warn_if_above_one(
     settings: TrackedSettings, names: tuple[str, ...], reason: str, builder: PlanBuilder
 ) -> None:
-    """Warn of each of these settings that exceeds 1."""
+    """Warn about each of these settings that exceeds 1."""
     for name in names:
         if (settings.get_int(name) or 1) > 1:
             builder.warn(settings.describe(name), reason)

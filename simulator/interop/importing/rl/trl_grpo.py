@@ -1,4 +1,4 @@
-"""Add the generation of TRL's `GRPOTrainer` to an imported fine-tuning job.
+"""Import the objective and the rollout settings of TRL's `GRPOTrainer`.
 
 Source: huggingface/trl @f2cd5771, `trainer/grpo_config.py` and `grpo_trainer.py`; v0.18.0 to v1.0.0
 for changed defaults.
@@ -20,8 +20,8 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.objective import detect_method
 from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENCE, PlanBuilder
 from rehearsal.simulator.interop.importing.rl import plan_keys
-from rehearsal.simulator.interop.importing.rl.omegaconf_settings import parse_float
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.value_parsing import parse_float
 
 _SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
 _SERVER_OPTIONS = ("vllm_server_host", "vllm_server_base_url", "vllm_server_port", "vllm_device")
@@ -38,7 +38,7 @@ _IGNORED_OPTIONS = {
         "vllm_enable_sleep_mode",
     ),
 }
-_MIN_SAMPLES_WITH_FULL_LENGTH = 16  # of which the longest is usually near the limit
+_MIN_SAMPLES_WITH_FULL_LENGTH = 16  # per rank; the longest of so many is usually near the limit
 
 
 def is_trl_grpo(
@@ -51,7 +51,7 @@ def is_trl_grpo(
 
 
 def read_grpo_objective(settings: TrackedSettings, builder: PlanBuilder) -> None:
-    """Set the objective, the lengths and TRL's defaults. This precedes the other readers."""
+    """Set the objective, the lengths and TRL's defaults. Call this before the other readers."""
     builder.set("training.objective", "grpo")
     beta = parse_float(settings.get_raw("beta"))
     if beta is None:
@@ -63,7 +63,7 @@ def read_grpo_objective(settings: TrackedSettings, builder: PlanBuilder) -> None
     builder.guess("rollout.max_response_length", 512, "TRL's default; older versions have 256")
     plan_keys.guess_prompt_length(settings.get_int("max_prompt_length"), builder)
     plan_keys.guess_response_length(builder)
-    settings.get_raw(*LENGTH_OPTIONS)  # the two limits above replace it
+    settings.get_raw(*LENGTH_OPTIONS)  # mark as read: the two limits above replace it
     builder.guess("training.precision", "bf16", "the default of recent TRL versions")
     builder.guess("parallelism.recompute", "full", "the default of recent TRL versions")
 
@@ -96,12 +96,12 @@ def read_grpo_rollout(
         builder.issues.append(PlanIssue("num_generations", problem, hint))
     builder.set("rollout.prompts", max(num_samples // group_size, 1))
     builder.set("rollout.samples_per_prompt", group_size)
-    is_full = num_samples >= _MIN_SAMPLES_WITH_FULL_LENGTH * num_ranks
+    reaches_max_length = num_samples >= _MIN_SAMPLES_WITH_FULL_LENGTH * num_ranks
     note = "each rank pads its responses to their longest"
-    builder.set("batch.padding", "max-length" if is_full else "longest", note)
+    builder.set("batch.padding", "max-length" if reaches_max_length else "longest", note)
     if num_steps := settings.get_int("max_steps"):
         builder.set("run.steps", max(num_steps * update_size // max(num_samples, update_size), 1))
-    plan_keys.warn_of_counts(settings, ("num_iterations",), plan_keys.REASON_EPOCHS, builder)
+    plan_keys.warn_if_above_one(settings, ("num_iterations",), plan_keys.REASON_EPOCHS, builder)
     is_corrected = settings.get_bool("vllm_importance_sampling_correction") is not False
     if num_samples <= update_size and not (has_vllm and is_corrected):
         builder.warn("training is on-policy", plan_keys.REASON_NO_OLD_POLICY)
@@ -121,12 +121,13 @@ def _rescale_batch(old_ranks: int, new_ranks: int, builder: PlanBuilder) -> None
 
 
 def _fit_guessed_gpus(group_size: int, builder: PlanBuilder) -> None:
-    """Replace a guess of one GPU by the fewest whose batch holds whole groups, as TRL requires."""
-    key, count = _SIZE_KEYS[1], group_size // gcd(group_size, builder.get_int("batch.global"))
-    if builder.is_guess(key) and prod(_get_cluster_size(builder)) == 1 < count:
-        del builder.values[key]
-        builder.guess(key, count, f"the fewest GPUs whose batch holds groups of {group_size}")
-        _rescale_batch(1, count, builder)
+    """Raise a guess of one GPU until `num_generations` divides the batch, as TRL requires."""
+    key, num_gpus = "cluster.devices_per_node", prod(_get_cluster_size(builder))
+    min_gpus = group_size // gcd(group_size, builder.get_int("batch.global"))
+    if builder.is_guess(key) and num_gpus == 1 and min_gpus > 1:
+        remark = f"the fewest GPUs whose batch holds groups of {group_size}"
+        builder.replace_with_guess(key, min_gpus, remark)
+        _rescale_batch(1, min_gpus, builder)
 
 
 def _read_vllm(
@@ -150,7 +151,8 @@ def _read_vllm(
     num_gpus = tp_size * (options.get_int("data-parallel-size") or 1)
     if server is None:
         size = _get_cluster_size(builder)
-        needs_node = prod(size) >= DEFAULT_GPUS_PER_NODE and _SIZE_KEYS[1] not in builder.user_keys
+        is_node_size_set = "cluster.devices_per_node" in builder.user_keys
+        needs_node = prod(size) >= DEFAULT_GPUS_PER_NODE and not is_node_size_set
         num_gpus = size.gpus_per_node if needs_node or size.num_nodes > 1 else 1
         builder.guess(
             "rollout.gpus", num_gpus, "the job does not show its `trl vllm-serve` command"
@@ -164,7 +166,10 @@ def _read_vllm(
 
 
 def _add_server_gpus(builder: PlanBuilder) -> int:
-    """Extend the cluster by the server's GPUs, unless the user set it; return the trainer's."""
+    """Add the vLLM server's GPUs to the cluster, and return the number of trainer GPUs.
+
+    If the user has set the cluster size, the server takes its GPUs from the trainer instead.
+    """
     size, num_gpus = _get_cluster_size(builder), builder.get_int("rollout.gpus", 0)
     if num_gpus < 1:
         return prod(size)
@@ -172,8 +177,8 @@ def _add_server_gpus(builder: PlanBuilder) -> int:
         num_ranks = max(prod(size) - num_gpus, 1)
         _rescale_batch(prod(size), num_ranks, builder)
         return num_ranks
-    total = plan_keys.add_generator_gpus(size, ClusterSize.from_gpu_count(num_gpus), builder)
-    for key, count in zip(_SIZE_KEYS, total, strict=True):
+    total_size = plan_keys.add_generator_gpus(size, ClusterSize.from_gpu_count(num_gpus), builder)
+    for key, count in zip(_SIZE_KEYS, total_size, strict=True):
         note = builder.notes[key] if builder.is_guess(key) else "with the server's GPUs"
         builder.set(key, count, note)
     add_default_network(builder)

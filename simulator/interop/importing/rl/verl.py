@@ -25,7 +25,7 @@ _ACTOR, _MODEL, _ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "
 _TRANSFORMER = f"{_ACTOR}megatron.override_transformer_config."
 _OPTIMIZER = f"{_ACTOR}optim.override_optimizer_config."
 _BUILTIN_CONFIG = re.compile(r"(one_step_off_|fully_async_)?(ppo|dapo)(_megatron)?_trainer")
-_ADDED_NOTE = "the trainer's and the generators' GPUs together"
+_TOTAL_GPUS_NOTE = "the trainer's and the generators' GPUs together"
 
 
 def is_verl_job(files: JobFiles, launch: LaunchCommand | None) -> bool:
@@ -34,7 +34,7 @@ def is_verl_job(files: JobFiles, launch: LaunchCommand | None) -> bool:
 
 
 def read_verl(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
-    """Fill in a plan from the files of a verl job. What it printed overrides its command."""
+    """Fill in a plan from the files of a verl job. Its log takes precedence over its command."""
     stated, entry_point = _read_command(files, launch, builder)
     printed = files.printed.verl
     settings = OmegaConfSettings(printed, {} if printed else stated)
@@ -42,7 +42,7 @@ def read_verl(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilde
     _read_objective(settings, builder)
     _read_model(settings, files, builder)
     _read_generators(settings, builder)
-    _read_scheme(settings, entry_point, builder)
+    _read_placement(settings, entry_point, builder)
     strategy = settings.get_text(f"{_ACTOR}strategy", "model_engine")
     is_megatron = strategy == "megatron" or (not strategy and "megatron" in entry_point)
     if is_megatron:
@@ -75,12 +75,9 @@ def _read_command(
     return values, " ".join(names)
 
 
-def _has_table(settings: OmegaConfSettings, table: str) -> bool:
-    return any(name.startswith(f"{table}.") for name in settings.values)
-
-
 def _is_fully_async(settings: OmegaConfSettings, entry_point: str) -> bool:
-    return "fully_async" in entry_point or _has_table(settings, "async_training")
+    has_async_options = any(name.startswith("async_training.") for name in settings.values)
+    return "fully_async" in entry_point or has_async_options
 
 
 def _read_samples(
@@ -120,9 +117,12 @@ def _read_objective(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     has_critic = estimator == "gae" if has_critic is None else has_critic
     builder.set("training.objective", "ppo" if has_critic else "grpo", f"advantages by {estimator}")
     names = (f"{_ACTOR}use_kl_loss", "algorithm.use_kl_in_reward")
-    if True not in [settings.get_bool(name) for name in names]:
+    kl_terms = [settings.get_bool(name) for name in names]  # a list, so that both are marked read
+    if not any(kl_terms):
         builder.set("training.reference_model", False, "the job has no KL term")
-    plan_keys.warn_of_counts(settings, (f"{_ACTOR}ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
+    plan_keys.warn_if_above_one(
+        settings, (f"{_ACTOR}ppo_epochs",), plan_keys.REASON_EPOCHS, builder
+    )
     if estimator == "remax":
         builder.warn("adv_estimator = remax", "its greedy baseline responses are not counted")
     critic = settings.get_raw("critic.model.path")
@@ -134,7 +134,7 @@ def _read_objective(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
         and is_actor_unpadded
         and not settings.get_bool("critic.model.use_remove_padding")
     ):
-        reason = "the plan removes it as the policy's, so the critic may take several times as long"
+        reason = "the plan removes its padding too, so the critic may take several times as long"
         builder.warn("the critic keeps its padding", reason)
 
 
@@ -163,7 +163,7 @@ def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("rollout.max_sequences", settings.get_int(f"{_ROLLOUT}max_num_seqs"))
     builder.guess("rollout.max_sequences", 256, "verl's default after 0.7.0; before, it was 1024")
     names = (f"{_ROLLOUT}expert_parallel_size", f"{_ROLLOUT}pipeline_model_parallel_size")
-    plan_keys.warn_of_counts(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
+    plan_keys.warn_if_above_one(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
 
 
 def _read_size(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> ClusterSize:
@@ -171,27 +171,27 @@ def _read_size(settings: OmegaConfSettings, table: str, builder: PlanBuilder) ->
     return ClusterSize(num_nodes, settings.get_count(f"{table}.n_gpus_per_node", 8, builder))
 
 
-def _read_scheme(settings: OmegaConfSettings, entry_point: str, builder: PlanBuilder) -> None:
-    """Read which GPUs generate, and how far they may run ahead."""
-    trainer, is_async = (
-        _read_size(settings, "trainer", builder),
-        _is_fully_async(settings, entry_point),
-    )
+def _read_placement(settings: OmegaConfSettings, entry_point: str, builder: PlanBuilder) -> None:
+    """Read whether generators are colocated with the trainer, and the staleness bound if not."""
+    trainer = _read_size(settings, "trainer", builder)
+    is_async = _is_fully_async(settings, entry_point)
     is_separate = is_async or "one_step_off" in entry_point or "rollout.nnodes" in settings.values
-    skip_names = (
-        "algorithm.rollout_correction.bypass_mode",
-        "async_training.use_rollout_log_probs",
+    # This option reuses the generators' log-probabilities instead of computing the old policy's.
+    skip_option = (
+        "async_training.use_rollout_log_probs"
+        if is_async
+        else "algorithm.rollout_correction.bypass_mode"
     )
-    is_skipped = settings.get_bool(skip_names[is_async])
+    is_skipped = settings.get_bool(skip_option)
     is_recomputed = settings.get_bool("async_training.compute_prox_log_prob")
     if (is_separate if is_skipped is None else is_skipped) and not is_recomputed:
-        builder.warn(skip_names[is_async], plan_keys.REASON_NO_OLD_POLICY)
+        builder.warn(skip_option, plan_keys.REASON_NO_OLD_POLICY)
     if not is_separate:
         plan_keys.set_cluster(trainer, builder)
         return
     generators = _read_size(settings, "rollout", builder)
     plan_keys.set_cluster(
-        plan_keys.add_generator_gpus(trainer, generators, builder), builder, _ADDED_NOTE
+        plan_keys.add_generator_gpus(trainer, generators, builder), builder, _TOTAL_GPUS_NOTE
     )
     builder.set("rollout.gpus", prod(generators))
     if not is_async:
@@ -213,14 +213,15 @@ def _read_fsdp(settings: OmegaConfSettings, strategy: str, builder: PlanBuilder)
         builder.warn(f"strategy = {strategy}", "modelled as FSDP")
     is_fsdp2 = "fsdp2" in {strategy, settings.get_text(f"{prefix}strategy")}
     is_fp32 = settings.get_text(f"{prefix}model_dtype") in {"", "fp32", "float32"}
-    plan_keys.set_fsdp_trainer(1 + is_fsdp2, builder, has_fp32_weights=is_fp32)
+    plan_keys.set_fsdp_trainer(2 if is_fsdp2 else 1, builder, has_fp32_weights=is_fp32)
     dtype = settings.get_text(f"{prefix}dtype")
     builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, "bf16"))
     names = (f"{table}ulysses_sequence_parallel_size" for table in (_ACTOR, prefix))
     if (sp_size := max(settings.get_int(name) or 1 for name in names)) > 1:
         builder.set("parallelism.context", sp_size)
         builder.set("parallelism.context_method", "ulysses")
-    if 0 < (shard_size := settings.get_int(f"{prefix}fsdp_size") or 0) < _count_trainers(builder):
+    shard_size = settings.get_int(f"{prefix}fsdp_size")
+    if shard_size and shard_size < _count_trainer_gpus(builder):
         builder.set("parallelism.shard", shard_size)
     if settings.get_bool(f"{prefix}reshard_after_forward") is False:
         builder.set("parallelism.reshard", False)
@@ -229,8 +230,8 @@ def _read_fsdp(settings: OmegaConfSettings, strategy: str, builder: PlanBuilder)
         builder.set("training.offload_parameters", True)
     if settings.get_bool(f"{_MODEL}enable_activation_offload"):
         builder.set("training.offload_activations", True)
-    is_kept = settings.get_bool(f"{_MODEL}enable_gradient_checkpointing") is False
-    builder.set("parallelism.recompute", "none" if is_kept else "full")
+    is_checkpointed = settings.get_bool(f"{_MODEL}enable_gradient_checkpointing") is not False
+    builder.set("parallelism.recompute", "full" if is_checkpointed else "none")
 
 
 def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
@@ -256,16 +257,14 @@ def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
         builder.set("training.moe_dispatcher", "deepep")
 
 
-def _count_trainers(builder: PlanBuilder) -> int:
-    num_gpus = builder.get_int("cluster.nodes") * builder.get_int("cluster.devices_per_node")
-    return num_gpus - builder.get_int("rollout.gpus", 0)
+def _count_trainer_gpus(builder: PlanBuilder) -> int:
+    return builder.num_gpus - builder.get_int("rollout.gpus", 0)
 
 
 def _read_micro_batches(
     settings: OmegaConfSettings, builder: PlanBuilder, *, is_megatron: bool
 ) -> None:
-    sizes = [builder.get_int(f"parallelism.{name}") for name in ("context", "tensor", "pipeline")]
-    dp_size = max(_count_trainers(builder) // max(prod(sizes), 1), 1)
+    dp_size = max(_count_trainer_gpus(builder) // builder.gpus_per_replica, 1)
     budget = settings.get_count(f"{_ACTOR}ppo_max_token_len_per_gpu", 16384, builder)
     per_gpu = settings.get_int(f"{_ACTOR}ppo_micro_batch_size_per_gpu")
     size = per_gpu or (settings.get_int(f"{_ACTOR}ppo_micro_batch_size") or 0) // dp_size
@@ -273,7 +272,7 @@ def _read_micro_batches(
     if is_megatron:
         is_unpadded = settings.get_bool(f"{_ACTOR}megatron.use_remove_padding") is not False
     if settings.get_bool(f"{_ACTOR}use_dynamic_bsz"):
-        plan_keys.set_token_budget(budget * sizes[0], builder)
+        plan_keys.set_token_budget(budget * builder.get_int("parallelism.context"), builder)
         if is_unpadded is False:
             builder.warn("use_remove_padding is off", "dynamic batches are modelled as packed")
         return

@@ -21,7 +21,7 @@ def _divide(a: int, b: int) -> int:
     return a // b if (a < 0) == (b < 0) else -(-a // b)
 
 
-def _bounded(exponent: int) -> int:
+def _check_exponent(exponent: int) -> int:
     if not 0 <= exponent <= _WORD_BITS:
         raise OverflowError
     return exponent
@@ -35,12 +35,12 @@ _LEVELS: tuple[Mapping[str, Callable[[int, int], int]], ...] = (
     {"&": operator.and_},
     {"==": operator.eq, "!=": operator.ne},
     {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge},
-    {"<<": lambda a, b: a << _bounded(b), ">>": operator.rshift},
+    {"<<": lambda a, b: a << _check_exponent(b), ">>": operator.rshift},
     {"+": operator.add, "-": operator.sub},
     {"*": operator.mul, "/": _divide, "%": lambda a, b: a - b * _divide(a, b)},
-    {"**": lambda a, b: int(a ** _bounded(b))},
+    {"**": lambda a, b: int(a ** _check_exponent(b))},
 )
-"""The binary operators, from the weakest to the strongest binding."""
+"""The binary operators, from the lowest to the highest precedence."""
 _LEVEL_BY_OPERATOR = {symbol: index for index, level in enumerate(_LEVELS) for symbol in level}
 
 

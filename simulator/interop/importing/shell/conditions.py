@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from operator import eq, ge, gt, le, lt, ne
 
 from rehearsal.simulator.interop.importing.shell.expansion import (
     ShellVariables,
@@ -14,12 +15,12 @@ from rehearsal.simulator.interop.importing.shell.expansion import (
 )
 
 _INTEGER_COMPARISONS: Mapping[str, Callable[[int, int], bool]] = {
-    "-eq": lambda a, b: a == b,
-    "-ne": lambda a, b: a != b,
-    "-lt": lambda a, b: a < b,
-    "-le": lambda a, b: a <= b,
-    "-gt": lambda a, b: a > b,
-    "-ge": lambda a, b: a >= b,
+    "-eq": eq,
+    "-ne": ne,
+    "-lt": lt,
+    "-le": le,
+    "-gt": gt,
+    "-ge": ge,
 }
 _BRACKETS = {"[", "[[", "]", "]]", "test"}
 

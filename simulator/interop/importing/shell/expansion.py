@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -51,7 +51,7 @@ def positional_variables(words: Sequence[str]) -> ShellVariables:
 
 def unknown_marker(expression: str) -> str:
     """Return a placeholder for a value that is known only when the script runs."""
-    return f"{_UNKNOWN_START}{_abbreviate(expression).replace(' ', _UNKNOWN_SPACE)}{_UNKNOWN_END}"
+    return f"{_UNKNOWN_START}{abbreviate(expression).replace(' ', _UNKNOWN_SPACE)}{_UNKNOWN_END}"
 
 
 def is_unknown(word: str) -> bool:
@@ -80,7 +80,7 @@ def expand_fields(raw_word: str, variables: ShellVariables, depth: int = 0) -> l
         ShellLimitError: If the value is too long or nested too deeply.
     """
     fields: list[str] = []
-    extends_last = False  # whether the last field may grow
+    extends_last = False  # whether the next part continues the last field
     for word_part in _iter_word_parts(raw_word, variables, depth):
         text = " ".join(word_part.values)
         new_fields = text.split() if word_part.is_splittable else word_part.values
@@ -94,10 +94,7 @@ def expand_fields(raw_word: str, variables: ShellVariables, depth: int = 0) -> l
             extends_last = True
         if word_part.is_splittable and new_fields and text[-1:].isspace():
             extends_last = False
-    if sum(map(len, fields)) > _MAX_EXPANSION_LENGTH:
-        raise ShellLimitError(
-            f"a shell variable expands to more than {_MAX_EXPANSION_LENGTH:,} characters"
-        )
+    _check_length(sum(map(len, fields)))
     return fields
 
 
@@ -106,11 +103,14 @@ def expand_text(raw_word: str, variables: ShellVariables, depth: int = 0) -> str
     text = "".join(
         " ".join(word_part.values) for word_part in _iter_word_parts(raw_word, variables, depth)
     )
-    if len(text) > _MAX_EXPANSION_LENGTH:
-        raise ShellLimitError(
-            f"a shell variable expands to more than {_MAX_EXPANSION_LENGTH:,} characters"
-        )
+    _check_length(len(text))
     return text
+
+
+def _check_length(num_characters: int) -> None:
+    if num_characters > _MAX_EXPANSION_LENGTH:
+        problem = f"a shell variable expands to more than {_MAX_EXPANSION_LENGTH:,} characters"
+        raise ShellLimitError(problem)
 
 
 def expand_here_document(text: str, variables: ShellVariables) -> str:
@@ -128,7 +128,8 @@ def expand_arithmetic(raw: str, variables: ShellVariables, depth: int = 0) -> in
 
     def lookup(name: str) -> str:
         # A variable that the script does not set comes from its environment.
-        return _variable_text(variables, name, default="?")
+        value = variables.get(name, "?")
+        return value if isinstance(value, str) else " ".join(value)
 
     text = expand_text('"' + raw.replace('"', "") + '"', variables, depth + 1)
     return evaluate_arithmetic(_UNKNOWN.sub("_unknown", text), lookup, assign)
@@ -224,10 +225,9 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
             output = expand_text(word, variables, depth + 1).rstrip("/").rpartition("/")[2]
         case ["echo", word, "|", "bc"]:
             output = evaluate_arithmetic(expand_text(word, variables, depth + 1), lambda _: "?")
-        case ["echo", word, "|", *rest] if _counts_items(rest):
-            output = _count_items(expand_text(word, variables, depth + 1))
-        case [*rest, "<<<", word] if _counts_items(rest):
-            output = _count_items(expand_text(word, variables, depth + 1))
+        case ["echo", word, "|", *rest] | [*rest, "<<<", word] if _counts_items(rest):
+            items = expand_text(word, variables, depth + 1)
+            output = None if is_unknown(items) else len(items.replace(",", " ").split())
         case ["expr", *operands]:
             text = " ".join(expand_text(word, variables, depth + 1) for word in operands)
             output = evaluate_arithmetic(text, lambda _: "?")
@@ -236,10 +236,6 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
 
 def _counts_items(pipeline: Sequence[str]) -> bool:
     return bool(_COUNT_ITEMS.fullmatch(re.sub(r"""['"\\ ]""", "", "".join(pipeline))))
-
-
-def _count_items(text: str) -> int | None:
-    return None if is_unknown(text) else len(text.replace(",", " ").split())
 
 
 def _expand_parameter(
@@ -277,10 +273,11 @@ def _apply_modifier(
     is_set = bool(values) and (
         not is_unknown(values[0]) or display_text(values[0]).startswith(("$(", "`"))
     )
-    if operation[:1] in {"-", "="} and operation:
+    if operation[:1] in {"-", "="}:
         if not is_set:
             values = [expand_text(operation[1:], variables, depth + 1)]
-            variables.update({name: values[0]} if operation[0] == "=" else {})
+            if operation[0] == "=":
+                variables[name] = values[0]
         return values
     if operation[:1] == "+":
         return [expand_text(operation[1:], variables, depth + 1)] if is_set else []
@@ -311,12 +308,8 @@ def _edit_text(text: str, modifier: str, variables: ShellVariables, depth: int) 
     return None
 
 
-def _variable_text(variables: Mapping[str, str | list[str]], name: str, default: str) -> str:
-    value = variables.get(name, default)
-    return value if isinstance(value, str) else " ".join(value)
-
-
-def _abbreviate(text: str) -> str:
-    """Return a text as one line of at most 60 characters, without placeholder characters."""
-    single_line = " ".join(display_text(text).split())
-    return single_line if len(single_line) <= 60 else f"{single_line[:57]}..."
+def abbreviate(value: object) -> str:
+    """Format a value for a message: on one line, and in at most 60 characters."""
+    text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
+    text = " ".join(display_text(text).split())
+    return text if len(text) <= 60 else f"{text[:57]}..."

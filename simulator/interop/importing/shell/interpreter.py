@@ -54,7 +54,7 @@ _MAX_DEPTH = 8
 
 
 class CommandContext(NamedTuple):
-    """What a command sees when it starts.
+    """The variables and files that exist when a command starts.
 
     Fields:
         exported: The names of the variables that are in its environment.
@@ -111,7 +111,7 @@ class _Shell(NamedTuple):
 
     Fields:
         stdout: What each command printed without a redirection; None if that is not known.
-        doubts: The unknown values on which branches depended.
+        unknown_conditions: The unknown values that decided which branch was taken.
     """
 
     trace: ScriptTrace
@@ -120,7 +120,7 @@ class _Shell(NamedTuple):
     functions: dict[str, Sequence[ShellToken]]
     written_files: dict[str, str | None]
     stdout: list[str | None]
-    doubts: list[str]
+    unknown_conditions: list[str]
 
 
 class _ShellInterpreter:
@@ -135,7 +135,7 @@ class _ShellInterpreter:
 
     def run(self) -> None:
         """Interpret the script up to its end, or up to an unconditional `exit` or `return`."""
-        # Those under a condition mostly check arguments and files, which are not known.
+        # A conditional `exit` mostly checks arguments or files, which are unknown, so skip it.
         self.parse_block({"exit", "return"}, execute=True)
 
     def parse_block(self, terminators: set[str], *, execute: bool) -> tuple[str, bool]:
@@ -167,7 +167,7 @@ class _ShellInterpreter:
             start, outer_operand, self.unknown_operand = self.position, self.unknown_operand, ""
             (self._parse_if if word == "if" else self._parse_case)(execute=execute)
             body = self.script[start : self.position] if self.unknown_operand else ()
-            self._warn_of_branch([body_token.text for body_token in body])
+            self._warn_about_branch([body_token.text for body_token in body])
             self.unknown_operand = outer_operand
         elif word in {"while", "until"}:
             self._parse_while(execute=execute, expected=word == "while")
@@ -185,10 +185,10 @@ class _ShellInterpreter:
             return self._parse_command(execute=execute)
         return True
 
-    def _warn_of_branch(self, words: Sequence[str]) -> None:
-        """Warn of the numbers and options that are set under an unknown condition."""
+    def _warn_about_branch(self, words: Sequence[str]) -> None:
+        """Warn about the numbers and options that are set under an unknown condition."""
         if words:
-            self.shell.doubts.append(self.unknown_operand)
+            self.shell.unknown_conditions.append(self.unknown_operand)
         assignments = list(filter(_SETS_NUMBER_OR_OPTION.match, words))
         if assignments:
             reason = "not known, so a branch that sets values may be the wrong one"
@@ -353,14 +353,18 @@ class _ShellInterpreter:
         def call(match: re.Match[str]) -> str:
             if match[1] not in self.shell.functions or self.depth >= _MAX_DEPTH - 2:
                 return match[0]
-            # Its commands and warnings are not those of the script.
+            # The function's commands and warnings must not be added to the script's.
             trace = self.trace._replace(commands=[], contexts=[], warnings=[])
-            shell = self.shell._replace(trace=trace, stdout=[], doubts=[])
+            shell = self.shell._replace(trace=trace, stdout=[], unknown_conditions=[])
             with self.scope.enter_subshell():
                 _ShellInterpreter(tokenize(match[0][2:-1]), shell, _MAX_DEPTH - 2).run()
             programs = ("".join(command[:1]) for command in trace.commands[1:])
             only_prints = list(takewhile(lambda name: name != "return", programs)) == ["echo"]
-            output = shell.stdout[0] if only_prints and shell.stdout and not shell.doubts else None
+            output = (
+                shell.stdout[0]
+                if only_prints and shell.stdout and not shell.unknown_conditions
+                else None
+            )
             return output if output and _PLAIN_WORD.fullmatch(output) else match[0]
 
         return _FUNCTION_CALL.sub(call, raw) if self.shell.functions else raw

@@ -21,8 +21,8 @@ class ShellScope:
     variables: ShellVariables
     exported: set[str]
     exports_all: bool = False
-    # For each running function, the outer values that its local variables hide.
-    _hidden: list[dict[str, str | list[str] | None]] = field(default_factory=list)
+    # For each running function, the outer values that its local variables shadow.
+    _shadowed: list[dict[str, str | list[str] | None]] = field(default_factory=list)
 
     def assign(self, name: str, value: str | list[str]) -> None:
         """Assign a variable in the innermost scope that declares it."""
@@ -31,18 +31,18 @@ class ShellScope:
             self.exported.add(name)
 
     def declare_local(self, name: str) -> bool:
-        """Restore a variable when the running function returns; return whether it is new."""
-        is_new = bool(self._hidden) and name not in self._hidden[-1]
+        """Make a variable local to the running function; return False if it already is."""
+        is_new = bool(self._shadowed) and name not in self._shadowed[-1]
         if is_new:
-            self._hidden[-1][name] = self.variables.get(name)
+            self._shadowed[-1][name] = self.variables.get(name)
         return is_new
 
     @contextmanager
     def enter_function(self) -> Iterator[None]:
         """Drop the variables that are declared local within the block."""
-        self._hidden.append({})
+        self._shadowed.append({})
         yield
-        self._restore(self._hidden.pop())
+        self._restore(self._shadowed.pop())
 
     @contextmanager
     def enter_command(self, assignments: ShellVariables) -> Iterator[None]:
