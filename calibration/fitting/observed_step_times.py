@@ -8,9 +8,8 @@ from statistics import median
 from typing import NamedTuple
 
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
-from rehearsal.calibration.scoring.coverage import get_source
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.calibration.scoring.report import Comparison, timed_quantity
+from rehearsal.calibration.scoring.row_scores import Comparison, get_source, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan

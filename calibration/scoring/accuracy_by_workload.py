@@ -6,16 +6,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, median
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from rehearsal.calibration.scoring.calibrated_errors import CalibratedError, load_calibrated_errors
-from rehearsal.calibration.scoring.coverage import get_source
+from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.topologies.units import Ratio
-
-if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.report import FileScore
 
 BASELINE_MFU: Ratio = 0.4
 ACCURACY_TABLE_HEADER = (
@@ -108,7 +105,7 @@ def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccura
         if interval.kind in REGIMES:
             run_accuracy = RunAccuracy(
                 table=file.path,
-                source=get_source(file),
+                source=row.source,
                 error=1 / (1 + time_error) - 1,
                 baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
                 is_inside=interval.contains(time_error),

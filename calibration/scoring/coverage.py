@@ -5,20 +5,16 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from functools import cache
-from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.conformal import ErrorsBySource, enclose, held_out_interval
+from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
 from rehearsal.simulator.prediction.intervals.published import Interval, published
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.topologies.units import Ratio
-
-if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.report import FileScore
 
 
 class IntervalCoverage(NamedTuple):
@@ -55,11 +51,6 @@ def format_coverage(coverage_by_kind: Mapping[IntervalKind, IntervalCoverage]) -
     ]
     header = ("coverage of 90 % prediction intervals", "rows", "inside")
     return "\n".join(align_columns([header, *table_rows], num_left=1)) if table_rows else ""
-
-
-def get_source(file: ScoreFile) -> str:
-    """Return the organisation that measured a score file, or else its URL or name."""
-    return file.organisation or file.url or Path(file.path).stem
 
 
 def interval_without_source(interval: Interval, source: str) -> Interval:

@@ -10,7 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from rehearsal.calibration.scoring.report import FileScore, ScoreReport
+from rehearsal.calibration.scoring.file_scores import FileScore
+from rehearsal.calibration.scoring.report import ScoreReport
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 

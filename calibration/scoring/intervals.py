@@ -30,11 +30,11 @@ from rehearsal.calibration.scoring.conformal import (
     enclose,
     held_out_coverage,
 )
-from rehearsal.calibration.scoring.coverage import get_source, pooled_errors
+from rehearsal.calibration.scoring.coverage import pooled_errors
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.calibration.scoring.predictions import predict_quantities
-from rehearsal.calibration.scoring.report import Comparison, timed_quantity
+from rehearsal.calibration.scoring.row_scores import Comparison, get_source, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan

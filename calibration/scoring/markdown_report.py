@@ -1,24 +1,23 @@
 """Format the prediction accuracy report as Markdown.
 
-`simulate score --markdown > docs/measurements.md` regenerates the documentation page, and
-`tests/calibration/test_published_accuracy.py` checks that it is current.
+`python -m tests.calibration.measurements_page` writes this report to `docs/measurements.md`, and
+`tests/calibration/test_published_accuracy.py` checks that the page is current.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rehearsal.calibration.scoring.accuracy_by_workload import (
     ACCURACY_TABLE_HEADER,
+    accuracy_by_regime,
     format_accuracy_rows,
 )
 from rehearsal.calibration.scoring.bounds import summarize_groups
 from rehearsal.calibration.scoring.error_statistics import ErrorStats
-
-if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.report import FileScore, ScoreReport
+from rehearsal.calibration.scoring.file_scores import FileScore
+from rehearsal.simulator.prediction.results.prediction import Engine
 
 _INTRODUCTION = """\
 # Published measurements
@@ -65,19 +64,17 @@ after the first score; their files give the reasons.""",
 _ERROR_COLUMNS = ("rows", "median", "mean", "p90", "worst", "bias")
 
 
-def format_markdown_report(report: ScoreReport) -> str:
+def format_markdown_report(files: Sequence[FileScore], engine: Engine) -> str:
     """Format the errors of all score files, and of baseline predictors, as Markdown tables."""
-    sections = [_INTRODUCTION.format(engine=report.engine)]
-    if len(report.files) > 1:
+    sections = [_INTRODUCTION.format(engine=engine)]
+    if len(files) > 1:
         title = "Transformers by regime, cross-validated"
         sections += _format_section(
-            title, "", ACCURACY_TABLE_HEADER, format_accuracy_rows(report.regimes)
+            title, "", ACCURACY_TABLE_HEADER, format_accuracy_rows(accuracy_by_regime(files))
         )
     for seen, (title, remark) in _SECTIONS.items():
         table_rows = [
-            _format_file_row(file_score)
-            for file_score in report.files
-            if _section_key(file_score) == seen
+            _format_file_row(file_score) for file_score in files if _section_key(file_score) == seen
         ]
         header = ("measurements", "file", *_ERROR_COLUMNS, "quantity", "tuned on this table")
         sections += _format_section(title, remark, header, table_rows)
@@ -85,19 +82,19 @@ def format_markdown_report(report: ScoreReport) -> str:
         "Kernels and kernel classes",
         "These rows enter no step-time figure. The statistics include the fitted rows.",
         ("measurements", "file", "group", *_ERROR_COLUMNS, "fitted rows"),
-        [row for file_score in report.files for row in _format_component_rows(file_score)],
+        [row for file_score in files for row in _format_component_rows(file_score)],
     )
     sections += _format_section(
         "Memory and other quantities of these rows",
         "",
         ("file", "quantity", *_ERROR_COLUMNS),
-        [row for file_score in report.files for row in _format_other_quantity_rows(file_score)],
+        [row for file_score in files for row in _format_other_quantity_rows(file_score)],
     )
     sections += _format_section(
         "Other predictors on the same measurements",
         "A figure quoted from another source may cover more rows than are scored here.",
         ("file", "predictor", "rows", "mean", "figure from"),
-        [row for file_score in report.files for row in _format_baseline_rows(file_score)],
+        [row for file_score in files for row in _format_baseline_rows(file_score)],
     )
     return "\n".join(sections)
 

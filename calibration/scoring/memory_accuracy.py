@@ -9,19 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from rehearsal.calibration.score_files.records import QUANTITIES
-from rehearsal.calibration.scoring.coverage import get_source
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.calibration.scoring.row_scores import RowScore
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.topologies.units import Ratio
-
-if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.report import FileScore
 
 _MAX_ROWS_PER_SOURCE = 10
 _MIN_SOURCES = 5  # fewer make leave-one-source-out coverage meaningless
@@ -74,17 +70,16 @@ class MemoryScore:
         return "\n".join(align_columns([("memory", "rows", "share"), *table_rows], num_left=1))
 
 
-def score_memory(files: Sequence[FileScore]) -> MemoryScore:
+def score_memory(rows: Sequence[RowScore]) -> MemoryScore:
     """Compare predicted with measured OOM outcomes and peak memory over all runs."""
     outcomes = [
         (score.row.is_oom, score.prediction)
-        for file_score in files
-        for score in file_score.rows
+        for score in rows
         if isinstance(score.prediction, TrainingPrediction)
     ]
     ran_predictions = [prediction for is_oom, prediction in outcomes if not is_oom]
     oom_predictions = [prediction for is_oom, prediction in outcomes if is_oom]
-    ratios = peak_ratios(files)
+    ratios = peak_ratios(rows)
     all_ratios = [ratio for source_ratios in ratios.values() for ratio in source_ratios]
     has_enough_sources = len(ratios) >= _MIN_SOURCES
     return MemoryScore(
@@ -99,21 +94,18 @@ def score_memory(files: Sequence[FileScore]) -> MemoryScore:
     )
 
 
-def peak_ratios(files: Iterable[FileScore]) -> RatiosBySource:
+def peak_ratios(rows: Iterable[RowScore]) -> RatiosBySource:
     """Return measured / predicted peak memory of each run, grouped by organisation."""
     ratios: dict[str, list[Ratio]] = {}
-    for file_score in files:
-        for score in file_score.rows:
-            comparisons = (score.main, *score.others)
-            peaks = [
-                comparison
-                for comparison in comparisons
-                if comparison and QUANTITIES[comparison.quantity] == "B"
-            ]
-            if peaks:
-                peak = max(peaks, key=lambda comparison: comparison.measured)
-                source_ratios = ratios.setdefault(get_source(file_score.file), [])
-                source_ratios.append(peak.measured / peak.predicted)
+    for score in rows:
+        peaks = [
+            comparison
+            for comparison in (score.main, *score.others)
+            if comparison and QUANTITIES[comparison.quantity] == "B"
+        ]
+        if peaks:
+            peak = max(peaks, key=lambda comparison: comparison.measured)
+            ratios.setdefault(score.source, []).append(peak.measured / peak.predicted)
     return ratios
 
 

@@ -7,12 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from rehearsal.calibration.score_files.records import (
-    COMPONENT_QUANTITIES,
     QUANTITIES,
-    SPEEDUPS,
-    Baseline,
-    ScoreFile,
-    ScoreRow,
 )
 from rehearsal.calibration.scoring.accuracy_by_workload import (
     ACCURACY_TABLE_HEADER,
@@ -20,191 +15,30 @@ from rehearsal.calibration.scoring.accuracy_by_workload import (
     accuracy_by_regime,
     format_accuracy_rows,
 )
-from rehearsal.calibration.scoring.bounds import RowErrors, iter_exceeded_bounds, summarize_groups
-from rehearsal.calibration.scoring.component_predictions import ComponentPrediction
 from rehearsal.calibration.scoring.coverage import (
     IntervalCoverage,
     covered_by_kind,
     format_coverage,
 )
-from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
+from rehearsal.calibration.scoring.error_statistics import ErrorStats
+from rehearsal.calibration.scoring.file_scores import (
+    BaselineScore,
+    FileScore,
+    exceeded_bounds,
+    group_errors,
+)
 from rehearsal.calibration.scoring.markdown_report import format_markdown_report
 from rehearsal.calibration.scoring.memory_accuracy import MemoryScore, score_memory
-from rehearsal.calibration.scoring.predictions import CollectivePrediction, TrainingPrediction
+from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.calibration.scoring.row_scores import RowScore
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
-from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.topologies.units import format_memory, format_quantity
 
 _MAX_LISTED_ROWS = 5
 _FILE_HEADER = ("", "rows", "MAPE", "bias", "median", "p90", "worst")
 _ROW_HEADER = ("row", "measured", "predicted", "error")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
-    """The measured and predicted values of one quantity, in SI units."""
-
-    quantity: str
-    measured: float
-    predicted: float
-
-    @property
-    def error(self) -> float:
-        """The signed relative error, predicted / measured - 1."""
-        return self.predicted / self.measured - 1
-
-    @property
-    def time_error(self) -> float | None:
-        """Measured / predicted time - 1, or None if this is not a time or a rate."""
-        if not is_time_or_rate(self.quantity):
-            return None
-        is_time = self.quantity.endswith("_time_s")
-        return -self.error / (1 + self.error) if is_time else self.error
-
-
-def is_time_or_rate(quantity: str) -> bool:
-    """Return whether a quantity is a time or a rate of a whole step or collective."""
-    is_size_or_count = QUANTITIES[quantity] == "B" or quantity == "staleness_mean"
-    return not is_size_or_count and quantity not in {*SPEEDUPS, *COMPONENT_QUANTITIES}
-
-
-def timed_quantity(file: ScoreFile, row: ScoreRow) -> str | None:
-    """Return the name of the measured time or throughput that a row is scored by, or None."""
-    candidates = [name for name in QUANTITIES if name in row.measured and is_time_or_rate(name)]
-    return file.quantity if file.quantity in candidates else next(iter(candidates), None)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowScore:
-    """One published measurement compared with its prediction.
-
-    Fields:
-        main: The primary quantity, or None if nothing was compared.
-        others: The other measured quantities.
-        prediction: None if the plan is invalid.
-        interval: The time's prediction interval, with the row's source held out.
-        reason: Why nothing was compared, or empty.
-    """
-
-    row: ScoreRow
-    main: Comparison | None = None
-    others: tuple[Comparison, ...] = ()
-    prediction: TrainingPrediction | CollectivePrediction | ComponentPrediction | None = None
-    interval: Interval | None = None
-    reason: str = ""
-
-    @property
-    def time_error(self) -> float | None:
-        """Measured / predicted time - 1, or None if no time or rate was compared."""
-        return self.main.time_error if self.main else None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BaselineScore:
-    """The errors of a baseline predictor on the held-out measurements of a score file.
-
-    A published baseline has only `mape`. A computed one also has `errors` and `fitted_mfu`.
-    """
-
-    baseline: Baseline
-    mape: float
-    errors: ErrorStats | None = None
-    fitted_mfu: float | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class FileScore:
-    """The prediction errors for one score file's measurements, and those of its baselines."""
-
-    file: ScoreFile
-    rows: tuple[RowScore, ...]
-    baselines: tuple[BaselineScore, ...]
-
-    def row_errors(self, *, is_fit: bool) -> list[tuple[str, float]]:
-        """Return the (ID, error) pairs of the fitted or of the held-out rows."""
-        return [
-            (score.row.id, score.main.error)
-            for score in self.rows
-            if score.main and score.row.is_fit == is_fit
-        ]
-
-    @property
-    def errors(self) -> ErrorStats | None:
-        """The error statistics of the held-out rows."""
-        return summarize(self.row_errors(is_fit=False))
-
-    @property
-    def fit_errors(self) -> ErrorStats | None:
-        """The error statistics of the fitted rows."""
-        return summarize(self.row_errors(is_fit=True))
-
-    @property
-    def invalid(self) -> list[RowScore]:
-        """Rows whose plan is invalid or cannot run."""
-        return [score for score in self.rows if score.prediction is None]
-
-    @property
-    def not_compared(self) -> list[RowScore]:
-        """Rows that ran and were predicted, but have no comparable quantity."""
-        return [score for score in self._non_oom_rows if score.prediction and score.reason]
-
-    @property
-    def _non_oom_rows(self) -> list[RowScore]:
-        return [score for score in self.rows if not score.row.is_oom]
-
-    @property
-    def memory(self) -> MemoryScore:
-        """How well out-of-memory outcomes and peak memory were predicted in this file."""
-        return score_memory([self])
-
-    @property
-    def missed_ooms(self) -> list[RowScore]:
-        """Rows that ran out of memory, but are predicted to fit safely."""
-        return [
-            score
-            for score in self.rows
-            if score.row.is_oom
-            and isinstance(score.prediction, TrainingPrediction)
-            and score.prediction.verdict == "yes"
-        ]
-
-    @property
-    def false_ooms(self) -> list[RowScore]:
-        """Rows that ran, but are predicted not to fit in memory."""
-        return [
-            score for score in self._non_oom_rows if score.prediction and not score.prediction.fits
-        ]
-
-    def other_errors(self) -> dict[str, ErrorStats]:
-        """Return held-out error statistics for each measured quantity other than the main one."""
-        errors_by_quantity: dict[str, list[tuple[str, float]]] = {}
-        for score in self.rows:
-            for comparison in score.others if not score.row.is_fit else ():
-                errors_by_quantity.setdefault(comparison.quantity, []).append(
-                    (score.row.id, comparison.error)
-                )
-        return {
-            quantity: errors
-            for quantity, pairs in errors_by_quantity.items()
-            if (errors := summarize(pairs))
-        }
-
-
-def _all_row_errors(file_score: FileScore) -> RowErrors:
-    return [(score.row, score.main.error) for score in file_score.rows if score.main]
-
-
-def group_errors(file_score: FileScore) -> dict[str, ErrorStats]:
-    """Return the error statistics of each group of rows, fitted or not; {} without `group_by`."""
-    file = file_score.file
-    return summarize_groups(file, _all_row_errors(file_score)) if file.group_by else {}
-
-
-def exceeded_bounds(file_score: FileScore) -> list[str]:
-    """Describe each of a score file's `[bounds]` that its errors exceed."""
-    return list(iter_exceeded_bounds(file_score.file, _all_row_errors(file_score)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -229,7 +63,7 @@ class ScoreReport:
     @property
     def memory(self) -> MemoryScore:
         """How well out-of-memory outcomes and peak memory were predicted over all files."""
-        return score_memory(self.files)
+        return score_memory([row for file in self.files for row in file.rows])
 
     @property
     def regimes(self) -> Mapping[str, RegimeAccuracy]:
@@ -253,7 +87,7 @@ class ScoreReport:
 
     def markdown(self) -> str:
         """Format the report as a Markdown page."""
-        return format_markdown_report(self)
+        return format_markdown_report(self.files, self.engine)
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON data. Errors are signed fractions."""

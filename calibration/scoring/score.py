@@ -34,21 +34,19 @@ from rehearsal.calibration.scoring.component_predictions import (
     predict_kernel,
     predict_kernel_classes,
 )
-from rehearsal.calibration.scoring.coverage import get_source, interval_without_source
+from rehearsal.calibration.scoring.coverage import interval_without_source
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.error_statistics import constant_mfu, summarize
+from rehearsal.calibration.scoring.file_scores import BaselineScore, FileScore
 from rehearsal.calibration.scoring.predictions import (
     CollectivePrediction,
     TrainingPrediction,
     predict_quantities,
 )
 from rehearsal.calibration.scoring.report import (
-    BaselineScore,
-    Comparison,
-    FileScore,
-    RowScore,
     ScoreReport,
 )
+from rehearsal.calibration.scoring.row_scores import Comparison, RowScore, get_source
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_positions import build_key_locator, split_key
@@ -205,10 +203,11 @@ def _score_row(
     *,
     is_memory_file: bool,
 ) -> RowScore:
+    source = get_source(file)
     if isinstance(predicted, str):
-        return RowScore(row=row, reason=f"{row.location}: {predicted}")
+        return RowScore(row=row, source=source, reason=f"{row.location}: {predicted}")
     if row.is_oom:
-        return RowScore(row=row, prediction=predicted)
+        return RowScore(row=row, source=source, prediction=predicted)
     names = [name for name in predicted.quantities if name in row.measured]
     # Move the file's main quantity to the front; the sort is stable.
     if file.quantity in names:
@@ -230,10 +229,11 @@ def _score_row(
             rate_name, baseline = SPEEDUPS[name], prediction_by_id[row.relative_to]
             value = predicted.quantity(rate_name) / baseline.quantity(rate_name)
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
-    interval = predicted.interval and interval_without_source(predicted.interval, get_source(file))
+    interval = predicted.interval and interval_without_source(predicted.interval, source)
     main = next((c for c in comparisons if _is_memory(c.quantity) == is_memory_file), None)
     return RowScore(
         row=row,
+        source=source,
         main=main,
         others=tuple(comparison for comparison in comparisons if comparison is not main),
         prediction=predicted,

@@ -8,7 +8,7 @@ import pytest
 from rehearsal import calibration
 from rehearsal.calibration.fitting.observed_step_times import sample_observations
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.report import exceeded_bounds
+from rehearsal.calibration.scoring.file_scores import exceeded_bounds
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
