@@ -6,12 +6,10 @@ import pytest
 
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.memory_accuracy import (
-    held_out_peak_coverage,
     peak_error_interval,
-    peak_ratios,
 )
-from rehearsal.calibration.scoring.score import build_row_plan, score_files
-from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.calibration.scoring.score import build_row_plan
+from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -22,13 +20,6 @@ PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
 # Lines 793, 806 and 807 of BigScience's source: 72 blocks of 14336 on 384 A100 ran out
 # of memory with ZeRO-1. Tensor, pipeline, data, micro-batch and global batch.
 OOM_LAYOUTS = [(8, 1, 48, 1, 2016), (2, 6, 32, 2, 2048), (2, 6, 32, 1, 2048)]
-
-
-def test_peak_error_interval_matches_the_published_errors():
-    paths = [path for path in PUBLISHED_DIR.glob("*.toml") if "memory_" in path.read_text("utf-8")]
-    ratios = peak_ratios(score_files(paths).files)
-    assert peak_error_interval(ratios.values()) == pytest.approx(PEAK_ERROR, abs=0.02)
-    assert held_out_peak_coverage(ratios) >= 0.75
 
 
 def test_peak_memory_interval_is_not_set_by_one_large_or_one_tiny_dataset():

@@ -1,160 +1,45 @@
-"""Regression bounds on the errors against the published measurements.
+"""Fixed limits on the errors against the published measurements.
 
-Each bound was set at least a tenth above the error at the time, and may be tightened. Transformer
+The limits say what is acceptable for a kind of job, and do not follow today's errors. Those are
+pinned in `docs/measurements.md`, whose generator lists the tables that got worse. Transformer
 tables are predicted with their source held out. Each file states what was tuned on it (`seen`,
-`chosen`). For known misses such as GPipe, the bounds only detect changes.
+`chosen`).
+
+Every test that needs the scores of whole tables belongs here, so that they are computed once.
 """
 
-import re
-from functools import cache
+from collections import defaultdict
+from itertools import permutations
 from pathlib import Path
+from statistics import median
 
 import pytest
 
-from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.report import ScoreReport
+from rehearsal.calibration.scoring.entry_point import PUBLISHED_DIR
+from rehearsal.calibration.scoring.memory_accuracy import (
+    held_out_peak_coverage,
+    peak_error_interval,
+    peak_ratios,
+)
 from rehearsal.calibration.scoring.score import score_files
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
+from tests.calibration.measurements_page import MEASUREMENTS_PAGE
 
-# A file's first test predicts all its rows, in about one CPU minute. The timeout is wall time,
-# which can be many times longer on a busy machine.
-pytestmark = pytest.mark.timeout(1800)
-PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
-MEASUREMENTS_PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
+# The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
+# many times longer on a busy machine.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("published")]
 
-ERROR_BOUNDS = {  # held-out rows, MAPE, absolute bias
-    "vtrain-a100-multi": (24, 0.117, 0.049),
-    "vtrain-a100-single": (240, 0.18, 0.126),
-    "megatron-sc21-table1": (6, 0.037, 0.036),
-    "megatron-sc21-table2": (4, 0.06, 0.041),
-    "korthikanti-table5": (5, 0.084, 0.089),
-    "bigscience-a100": (70, 0.086, 0.072),
-    "llm-foundry-a100": (40, 0.093, 0.07),
-    "krizhevsky-2014": (5, 0.03, 0.03),
-    "convnets-alone": (42, 0.069, 0.03),
-    "coates-2013": (1, 0.106, 0.116),
-    "zero-bubble": (54, 0.0235, 0.01),
-    "deepbench-allreduce": (116, 0.05, 0.015),
-    "nccl-allreduce-a100": (22, 0.119, 0.091),
-    "nccl-tests": (60, 0.102, 0.053),
-    "nccl-tests-small": (17, 0.29, 0.049),
-    "tc-shaped-sync": (38, 0.09, 0.013),
-    "simumax-b200": (20, 0.186, 0.196),
-    "llm-foundry-h100": (69, 0.213, 0.195),
-    "diloco-measured": (28, 0.11, 0.1),
-    "mlperf-gpt3-h100": (4, 0.041, 0.051),
-    "mlperf-resnet50": (8, 0.04, 0.02),
-    "mlperf-llama-h100": (2, 0.021, 0.031),
-    "torchtitan": (16, 0.105, 0.121),
-    "tensorflow-2017": (95, 0.045, 0.035),
-    "mxnet-p2": (15, 0.02, 0.01),
-    "mxnet-2015": (3, 0.119, 0.119),
-    "zhang-2015": (2, 0.037, 0.037),
-    "theano-mpi": (13, 0.03, 0.015),
-    "torchgpipe-amoebanet": (7, 0.075, 0.07),
-    "gpipe": (20, 0.17, 0.015),
-    "megatron-2020": (12, 0.035, 0.03),
-    "megatron-core-h100": (7, 0.064, 0.02),
-    "megascale-a100": (2, 0.037, 0.037),
-    "flash-gpt-a100": (5, 0.042, 0.035),
-    "nemo-2407-h100": (4, 0.079, 0.089),
-    "megatron-bridge-llama": (4, 0.029, 0.038),
-    "pytorch-ddp-v100": (12, 0.036, 0.036),
-    "nvidia-resnet50": (16, 0.06, 0.056),
-    "dlperf-v100": (36, 0.088, 0.08),
-    "dlperf-gpt-v100": (17, 0.085, 0.053),
-    "power-sgd": (10, 0.2, 0.151),
-    "one-bit-adam": (18, 0.149, 0.05),
-    "bagua": (14, 0.125, 0.059),
-    "horovod-2017": (8, 0.09, 0.05),
-    "horovod-2017-servers": (4, 0.045, 0.045),
-    "cscs-2017": (7, 0.07, 0.045),
-    "tensorpack": (12, 0.076, 0.076),
-    "torchgpipe-unet": (6, 0.084, 0.06),
-    "torchgpipe-resnet101": (4, 0.054, 0.045),
-    "large-runs-a100": (9, 0.14, 0.12),
-    "llama3-405b-h100": (2, 0.028, 0.038),
-    "fms-fsdp": (6, 0.088, 0.098),
-    "kempner-h200": (14, 0.128, 0.057),
-    "deepspeed-azure": (8, 0.094, 0.072),
-    "megatron-moe-h100": (7, 0.109, 0.056),
-    "one-k40": (2, 0.05, 0.015),
-    "one-k80": (8, 0.033, 0.02),
-    "azure-horovod": (44, 0.046, 0.016),
-    "devices-2016": (19, 0.06, 0.01),
-    "frameworks-2018": (14, 0.17, 0.16),
-    "kungfu-v100": (16, 0.12, 0.051),
-    "lambda-tensorflow": (55, 0.185, 0.165),
-    "mlperf-resnet50-first": (15, 0.074, 0.056),
-    "mlperf-resnet50-tpu": (7, 0.118, 0.025),
-    "nccl-tests-clouds": (20, 0.099, 0.03),
-    "nccl-tests-plugins": (31, 0.2, 0.18),
-    "nccl-tests-host-memory": (16, 0.777, 0.579),
-    "paddle-v100": (8, 0.15, 0.13),
-    "pytorch-batch-12": (19, 0.137, 0.035),
-    "timm-rtx-3090": (24, 0.086, 0.044),
-    "timm-vit-rtx-3090": (7, 0.089, 0.082),
-    "nvidia-dlrm": (14, 0.36, 0.35),
-    "nvidia-resnext101": (20, 0.114, 0.07),
-    "mxnet-batches": (28, 0.035, 0.025),
-    "mlperf-resnet50-cards": (15, 0.074, 0.02),
-    "vit-a100": (9, 0.207, 0.114),
-    "atorch-llama-a100": (7, 0.038, 0.048),
-    "google-recipes": (6, 0.073, 0.057),
-    "internlm-a100": (18, 0.071, 0.03),
-    "lambda-bert": (22, 0.084, 0.062),
-    "maxtext-llama-h100": (6, 0.114, 0.124),
-    "nemo-2502-llama-h100": (6, 0.067, 0.072),
-    "nemo-2504-gb200": (2, 0.07, 0.06),
-    "nemotron-gb200": (5, 0.068, 0.014),
-    "nemo-finetune-h100": (9, 0.067, 0.043),
-    "nemo-gpt-h100": (10, 0.055, 0.058),
-    "nemo-grok-h100": (6, 0.049, 0.032),
-    "sailor-gh200": (15, 0.159, 0.169),
-    "torchao-llama": (4, 0.073, 0.043),
-    "single-runs-small": (2, 0.197, 0.202),
-    "csc-resnet50": (26, 0.128, 0.09),
-    "ray-v100": (16, 0.128, 0.063),
-    "bagua-relaxed": (22, 0.125, 0.02),
-    "bluefog-v100": (10, 0.1, 0.028),
-    "byteps-v100": (23, 0.079, 0.033),
-    "chainermn-titan-x": (12, 0.372, 0.354),
-    "jax-resnet50": (4, 0.226, 0.205),
-    "mlperf-resnet50-gaudi2": (2, 0.025, 0.014),
-    "lstm-k40": (22, 0.345, 0.345),
-    "lstm-rtx-2080-ti": (2, 0.265, 0.265),
-    "flagperf-llama3": (13, 0.094, 0.104),
-    "flagperf-flagscale": (11, 0.048, 0.061),
-    "flagperf-deepspeed": (10, 0.11, 0.061),
-    "flagperf-paddle": (20, 0.082, 0.083),
-    "flagperf-tf32": (8, 0.178, 0.188),
-    "flagperf-moe": (3, 0.282, 0.292),
-    "qwen-finetune": (27, 0.102, 0.091),
-    "torchtune": (5, 0.07, 0.016),
-    "olmo-core-h100": (8, 0.084, 0.027),
-    "gaudi2-llama": (4, 0.093, 0.065),
-    "litgpt-tinyllama": (6, 0.077, 0.056),
-    "nanogpt": (2, 0.284, 0.294),
-    "aleph-alpha-13b": (90, 0.084, 0.082),
-    "apertus": (9, 0.344, 0.094),
-    "aws-b300-moe": (19, 0.424, 0.434),
-    "fast-llm": (4, 0.06, 0.017),
-    "lumi-gpt": (7, 0.333, 0.262),
-    "modalities": (124, 0.226, 0.236),
-    "nebius-deepseek": (2, 0.087, 0.097),
-    "torchtitan-gb200": (4, 0.1, 0.1),
-    "tpu-recipes": (23, 0.12, 0.108),
-    "trl-million": (7, 0.166, 0.176),
-    "ultrascale-1b": (127, 0.101, 0.064),
-    "ultrascale-8b": (119, 0.053, 0.053),
-    "xtuner-qwen3": (14, 0.193, 0.086),
-    "automodel-lora": (6, 0.153, 0.158),
-    "fast-dit": (1, 0.435, 0.44),
-    "fms-acceleration": (13, 0.116, 0.121),
-    "gpt2-from-scratch": (8, 0.277, 0.287),
-    "liger": (5, 0.033, 0.042),
-    "litgpt-finetune": (5, 0.041, 0.046),
-    "lambda-llama-405b": (1, 0.028, 0.049),
+MAPE_LIMITS = {  # of the median table, and of every table
+    "transformers": (0.10, 0.40),
+    "other models": (0.10, 0.40),
+    "scaling from a measured step": (0.10, 1 / 3),
+    "collectives": (0.15, 0.30),
 }
+MAX_MEDIAN_BIAS = 0.05
+# Without peer-to-peer, hosts with the same GPUs differ severalfold, and no plan describes the host.
+TABLES_WITHOUT_LIMIT = {"nccl-tests-host-memory"}
+ZERO_BUBBLE_TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digits
 MEMORY_BOUNDS = {  # quantity, held-out rows, MAPE
     "simumax-b200": ("memory_allocated_bytes", 6, 0.01),
     "bigscience-a100": ("memory_peak_bytes", 47, 0.09),
@@ -185,102 +70,125 @@ COLLECTIVE_BOUNDS = {  # held-out median and p90 of |error|
 }
 
 
-@cache
-def cached_score(name):
-    """Score a file once for all of its tests."""
-    (score,) = score_files([PUBLISHED_DIR / f"{name}.toml"]).files
-    return score
+@pytest.fixture(scope="module")
+def report():
+    return score_files(sorted(PUBLISHED_DIR.glob("*.toml")))
 
 
-def parametrize_by_file(names):
-    """Parametrize by file, keeping each file's tests on one xdist worker."""
-    return pytest.mark.parametrize(
-        "name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in names]
-    )
+@pytest.fixture(scope="module")
+def scores(report):
+    """The score of each table, by the name of its file."""
+    return {Path(score.file.path).stem: score for score in report.files}
 
 
-def test_every_published_score_file_has_an_error_bound():
-    files = read_score_files([PUBLISHED_DIR])
-    assert {Path(file.path).stem for file in files} == ERROR_BOUNDS.keys()
-    assert {file.seen for file in files} == {"form", "settings", "nothing"}
+def kind_of_job(score):
+    """Return the key of `MAPE_LIMITS` for a table, from its first compared row."""
+    kind = next(row.interval.kind for row in score.rows if row.main)
+    if kind in REGIMES:
+        return "transformers"
+    if kind.startswith("collective"):
+        return "collectives"
+    return "scaling from a measured step" if kind == "measured-step" else "other models"
 
 
-def lines_by_heading(page):
-    """Yield each line of a page with the heading above it."""
-    heading = ""
-    for line in page.splitlines():
-        heading = line if line.startswith("#") else heading
-        yield heading, line
+def test_every_table_states_what_was_tuned_on_it(report):
+    assert {score.file.seen for score in report.files} == {"form", "settings", "nothing"}
 
 
-@parametrize_by_file(ERROR_BOUNDS)
-def test_measurements_page_is_up_to_date(name):
-    # Paste the line from pytest's output, or regenerate the page (several minutes) with `simulate
-    # score --markdown > docs/measurements.md`.
-    report = ScoreReport(files=(cached_score(name),), engine="analytical", has_rows=False)
-    expected = set(lines_by_heading(report.markdown()))
-    page = set(lines_by_heading(MEASUREMENTS_PAGE.read_text("utf-8")))
-    assert {pair for pair in page if f"`{name}` |" in pair[1]} | expected == expected
-    assert expected - page == set()
+def test_measurements_page_is_up_to_date(report):
+    # `python -m tests.calibration.measurements_page` regenerates the page.
+    assert report.markdown().splitlines() == MEASUREMENTS_PAGE.read_text("utf-8").splitlines()
 
 
-def test_measurements_page_lists_each_file_once():
-    page = MEASUREMENTS_PAGE.read_text("utf-8")
-    assert sorted(re.findall(r"\) \| `([\w.-]+)` \|", page)) == sorted(ERROR_BOUNDS)
+@pytest.mark.parametrize("kind", MAPE_LIMITS)
+def test_held_out_errors_are_within_the_limits_of_their_kind_of_job(scores, kind):
+    median_limit, table_limit = MAPE_LIMITS[kind]
+    errors = {name: score.errors for name, score in scores.items() if kind_of_job(score) == kind}
+    assert median(table.mape for table in errors.values()) <= median_limit
+    assert abs(median(table.bias for table in errors.values())) <= MAX_MEDIAN_BIAS
+    above_limit = {name for name, table in errors.items() if table.mape > table_limit}
+    assert above_limit <= TABLES_WITHOUT_LIMIT
 
 
-@parametrize_by_file(ERROR_BOUNDS)
-def test_held_out_mape_and_bias_of_each_published_file_are_within_bounds(name):
-    num_rows, mape, bias = ERROR_BOUNDS[name]
-    errors = cached_score(name).errors
-    assert errors.rows == num_rows
-    assert errors.mape <= mape
-    assert abs(errors.bias) <= bias
+@pytest.mark.parametrize("name", COLLECTIVE_BOUNDS)
+def test_collective_median_error_is_within_8_percent(scores, name):
+    max_median, max_p90 = COLLECTIVE_BOUNDS[name]
+    assert scores[name].errors.median <= max_median <= 0.08
+    assert scores[name].errors.p90 <= max_p90
 
 
-@parametrize_by_file(COLLECTIVE_BOUNDS)
-def test_collective_median_error_is_within_8_percent(name):
-    median, p90 = COLLECTIVE_BOUNDS[name]
-    assert median <= 0.08
-    assert cached_score(name).errors.median <= median
-    assert cached_score(name).errors.p90 <= p90
+def test_small_message_median_error_is_within_22_percent(scores):
+    assert scores["nccl-tests-small"].errors.median <= 0.22
 
 
-@parametrize_by_file(["nccl-tests-small"])
-def test_small_message_median_error_is_within_22_percent(name):
-    assert cached_score(name).errors.median <= 0.22
+def test_every_published_measurement_has_a_valid_plan(report):
+    assert [row.reason for score in report.files for row in score.invalid] == []
 
 
-@parametrize_by_file(ERROR_BOUNDS)
-def test_every_published_measurement_has_a_valid_plan(name):
-    assert cached_score(name).invalid == []
+def test_successful_runs_are_not_predicted_oom(scores):
+    for name, score in scores.items():
+        false_ooms = {row.row.id for row in score.false_ooms} - BORDERLINE_OOM_ROWS.get(name, set())
+        assert len(false_ooms) <= FALSE_OOM.get(name, 0), name
 
 
-@parametrize_by_file(ERROR_BOUNDS)
-def test_successful_runs_are_not_predicted_oom(name):
-    predicted_oom = {score.row.id for score in cached_score(name).false_ooms}
-    assert len(predicted_oom - BORDERLINE_OOM_ROWS.get(name, set())) <= FALSE_OOM.get(name, 0)
-
-
-@parametrize_by_file(["vtrain-a100-multi"])
-def test_mape_on_vtrain_runs_is_below_vtrain_calculon_and_constant_mfu(name):
-    our_mape = cached_score(name).errors.mape
-    baseline_mapes = {
-        baseline.baseline.name: baseline.mape for baseline in cached_score(name).baselines
-    }
+def test_mape_on_vtrain_runs_is_below_vtrain_calculon_and_constant_mfu(scores):
+    score = scores["vtrain-a100-multi"]
+    baseline_mapes = {baseline.baseline.name: baseline.mape for baseline in score.baselines}
     assert baseline_mapes.keys() == {"vTrain, published", "Calculon, stock", "constant MFU"}
-    assert all(our_mape < mape for mape in baseline_mapes.values())
+    assert all(score.errors.mape < mape for mape in baseline_mapes.values())
 
 
-@parametrize_by_file(["vtrain-a100-multi"])
-def test_held_out_mape_is_at_most_1_5_times_the_mape_on_fitted_runs(name):
-    score = cached_score(name)
+def test_held_out_mape_is_at_most_1_5_times_the_mape_on_fitted_runs(scores):
+    score = scores["vtrain-a100-multi"]
     assert score.errors.mape <= 1.5 * score.fit_errors.mape
 
 
-@parametrize_by_file(MEMORY_BOUNDS)
-def test_memory_errors_are_within_bounds(name):
+@pytest.mark.parametrize("name", MEMORY_BOUNDS)
+def test_memory_errors_are_within_bounds(scores, name):
     quantity, num_rows, mape = MEMORY_BOUNDS[name]
-    errors = cached_score(name).other_errors()[quantity]
+    errors = scores[name].other_errors()[quantity]
     assert errors.rows == num_rows
     assert errors.mape <= mape
+
+
+def test_peak_error_interval_matches_the_published_errors(report):
+    ratios = peak_ratios(row for score in report.files for row in score.rows)
+    assert peak_error_interval(ratios.values()) == pytest.approx(PEAK_ERROR, abs=0.02)
+    assert held_out_peak_coverage(ratios) >= 0.75
+
+
+@pytest.fixture
+def zero_bubble_rows(scores):
+    """((paper table and schedule, model, micro-batches), measured, predicted) per run.
+
+    The paper is arXiv:2401.10241.
+    """
+    return [
+        (row.row.id.rsplit("-", 2), row.main.measured, row.main.predicted)
+        for row in scores["zero-bubble"].rows
+        if not row.row.id.startswith("t7")
+    ]
+
+
+def test_predicted_throughput_ranks_pipeline_schedules_as_the_paper_measured(zero_bubble_rows):
+    groups = defaultdict(list)
+    for (schedule, model, microbatches), measured, predicted in zero_bubble_rows:
+        groups[schedule[:2], model, microbatches].append((measured, predicted))
+    assert len(groups) == 9 + 9
+    for group in groups.values():
+        for (measured_a, predicted_a), (measured_b, predicted_b) in permutations(group, 2):
+            if measured_a > (1 + ZERO_BUBBLE_TIE_TOLERANCE) * measured_b:
+                assert predicted_a > predicted_b
+
+
+@pytest.mark.parametrize("model", ["1.5b", "6.2b", "14.6b"])
+def test_mean_throughput_error_on_zero_bubble_paper_table_4_is_within_2_5_percent(
+    zero_bubble_rows, model
+):
+    errors = [
+        abs(predicted / measured - 1)
+        for (schedule, name, _), measured, predicted in zero_bubble_rows
+        if name == model and schedule.startswith("t4")
+    ]
+    assert len(errors) == 12
+    assert sum(errors) / len(errors) <= 0.025
