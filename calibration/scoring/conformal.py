@@ -20,6 +20,7 @@ ErrorsBySource = Mapping[str, Sequence[float]]
 _MIN_SOURCES = 12  # with fewer, a class borrows from the pool
 
 COVERAGE_LEVEL: Ratio = 0.9  # target fraction of new rows inside an interval
+_NO_MIN_BOUNDS = (math.inf, -math.inf)
 
 
 def central_interval(
@@ -53,12 +54,6 @@ def _weighted_quantile(values: FloatArray, weights: FloatArray, quantile: Ratio)
     return float(values[order][min(index, len(values) - 1)])
 
 
-def exclude_source(errors_by_source: ErrorsBySource, held_out: str) -> list[Sequence[float]]:
-    """Return the errors of every organisation but `held_out`, or of all if it is alone."""
-    others = [errors for source, errors in errors_by_source.items() if source != held_out]
-    return others or [*errors_by_source.values()]
-
-
 def shortest_interval(
     errors_by_source: ErrorsBySource,
     pool: ErrorsBySource,
@@ -89,32 +84,35 @@ def shortest_interval(
     return float(errors[best]), float(errors[upper_indices[best]])
 
 
-def compute_error_interval(
-    errors_by_source: ErrorsBySource, pool: ErrorsBySource
+def fit_bounds(
+    errors_by_source: ErrorsBySource,
+    pool: ErrorsBySource,
+    min_bounds: tuple[float, float] = _NO_MIN_BOUNDS,
+    *,
+    held_out: str | None = None,
 ) -> tuple[float, float]:
-    """Return the shortest error interval, or the equal-tailed one if `pool` is empty."""
-    if pool:
-        return shortest_interval(errors_by_source, pool)
-    return central_interval(errors_by_source.values())
+    """Return the bounds of the prediction interval for a kind's errors.
 
-
-def held_out_interval(
-    errors_by_source: ErrorsBySource, held_out: str, pool: ErrorsBySource
-) -> tuple[float, float]:
-    """Return the prediction-error interval computed without the organisation `held_out`."""
+    Args:
+        pool: As in `shortest_interval`. If it is empty, the interval is the equal-tailed one.
+        min_bounds: The interval is extended to include them.
+        held_out: An organisation whose errors are ignored, unless there are no others.
+    """
     other_sources, other_pool = (
         {source: errors for source, errors in group.items() if source != held_out}
         for group in (errors_by_source, pool)
     )
     if other_pool:
-        return shortest_interval(other_sources, other_pool)
-    return central_interval(exclude_source(errors_by_source, held_out))
+        low, high = shortest_interval(other_sources, other_pool)
+    else:
+        low, high = central_interval((other_sources or errors_by_source).values())
+    return min(low, min_bounds[0]), max(high, min_bounds[1])
 
 
 def held_out_coverage(
     errors_by_source: ErrorsBySource,
-    pool: ErrorsBySource | None = None,
-    min_bounds: tuple[float, float] = (math.inf, -math.inf),
+    pool: ErrorsBySource,
+    min_bounds: tuple[float, float] = _NO_MIN_BOUNDS,
 ) -> Ratio:
     """Return the mean fraction of an organisation's errors inside the others' interval.
 
@@ -122,11 +120,6 @@ def held_out_coverage(
     """
     coverages = []
     for source, errors in errors_by_source.items():
-        low, high = enclose(held_out_interval(errors_by_source, source, pool or {}), min_bounds)
+        low, high = fit_bounds(errors_by_source, pool, min_bounds, held_out=source)
         coverages.append(sum(low <= error <= high for error in errors) / len(errors))
     return sum(coverages) / len(coverages)
-
-
-def enclose(first: tuple[float, float], second: tuple[float, float]) -> tuple[float, float]:
-    """Return the shortest interval that includes two others."""
-    return min(first[0], second[0]), max(first[1], second[1])

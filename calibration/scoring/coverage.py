@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import NamedTuple
 
-from rehearsal.calibration.scoring.conformal import ErrorsBySource, enclose, held_out_interval
+from rehearsal.calibration.scoring.conformal import ErrorsBySource, fit_bounds
 from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
-from rehearsal.simulator.prediction.intervals.published import Interval, published
+from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from rehearsal.topologies.units import Ratio
 
@@ -57,16 +57,17 @@ def interval_without_source(interval: Interval, source: str) -> Interval:
     """Recompute a prediction interval without the errors of the organisation `source`."""
     if interval.kind in {"profile", "calibrated", "rollout", "post-training"}:
         return interval
-    bounds = _bounds_without_source(interval.kind, source)
-    widened = Interval(interval.kind, *bounds, interval.is_measured).widen(interval.widening)
-    return widened.include_hosts(interval.host_range)
+    base = Interval(
+        interval.kind, *_bounds_without_source(interval.kind, source), interval.is_measured
+    )
+    return compose_interval(base, widening=interval.widening, host_range=interval.host_range)
 
 
 @cache
 def _bounds_without_source(kind: IntervalKind, source: str) -> tuple[float, float]:
     errors = published().errors
-    bounds = held_out_interval(errors[kind], source, pooled_errors(kind, errors))
-    return enclose(bounds, first_score_bounds(kind))
+    pool = pooled_errors(kind, errors)
+    return fit_bounds(errors[kind], pool, first_score_bounds(kind), held_out=source)
 
 
 def pooled_errors(

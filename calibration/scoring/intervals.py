@@ -19,19 +19,18 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
-from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.conformal import (
     ErrorsBySource,
-    compute_error_interval,
-    enclose,
+    fit_bounds,
     held_out_coverage,
 )
 from rehearsal.calibration.scoring.coverage import pooled_errors
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
+from rehearsal.calibration.scoring.entry_point import PUBLISHED_DIR
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds
 from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.row_scores import Comparison, get_source, timed_quantity
@@ -45,6 +44,7 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.kinds import (
     WORDS,
     IntervalKind,
+    ProfilesByFamily,
     classify_prediction,
     collective_kind,
     has_measured_compute_time,
@@ -58,8 +58,6 @@ from rehearsal.simulator.prediction.intervals.published import (
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     REGIMES,
-    classify_workload,
-    has_workload_category,
 )
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -70,7 +68,6 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio
 
-_PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _MEASURED_STEP_SECTIONS = ("device_step", "stage_times")
 _GENERIC_PROFILE = "generic"
 _MAX_ABLATED_ROWS = 12  # per file
@@ -81,7 +78,6 @@ _DOUBLING_EXPOSURE: Mapping[IntervalKind, Ratio] = {"measured-step": 0.1}
 Chosen to give communication-heavy and compute-heavy steps the same coverage.
 """
 
-ProfilesByFamily = Mapping[str, frozenset[str]]
 ErrorsByKind = dict[IntervalKind, dict[str, list[float]]]
 
 
@@ -152,29 +148,18 @@ def _iter_row_errors(  # noqa: PLR0913 - a row and its context
         if not crosses_unmeasured_pcie(plan.build_cluster(), predict_collective(plan).profile):
             yield collective_kind(plan.cluster.nodes), _time_error(file, row, plan, values)
         return
-    plans = [plan]
-    if is_ablated and not is_layered:
-        plans += (
-            variant
-            for variant in _iter_ablated_plans(file, row, plan)
-            if not variant.profile.is_layered
-        )
-    for variant in plans:
+    ablated = _iter_ablated_plans(file, row, plan) if is_ablated and not is_layered else ()
+    for variant in [plan, *(other for other in ablated if not other.profile.is_layered)]:
         error = _time_error(file, row, variant, values)
-        kinds: set[IntervalKind] = {_prediction_kind(variant, fitted_by_family, values)}
-        if variant is plan:
-            kinds.add("assumed")
-        for kind in kinds:
+        job = partition_plan(variant.with_profile(build_plan_profile(variant, values or {})))
+        kind = classify_prediction(variant, job, fitted_by_family)
+        if variant is plan and kind != "assumed":  # the fallback kind has the errors of all runs
+            yield "assumed", error
+        if kind in _DOUBLING_EXPOSURE:
             # Store errors before widening; each prediction applies its own factor again.
-            yield kind, error / _widening_factor(variant, kind)
-
-
-def _widening_factor(plan: ResolvedPlan | CollectivePlan, kind: IntervalKind) -> Ratio:
-    """Return the factor by which exposed communication widens a plan's interval."""
-    doubling_exposure = _DOUBLING_EXPOSURE.get(kind)
-    if doubling_exposure is None or isinstance(plan, CollectivePlan):
-        return 1.0
-    return widening_factor(doubling_exposure, predict(plan, engine="analytical").breakdown)
+            breakdown = predict(variant, engine="analytical").breakdown
+            error /= widening_factor(_DOUBLING_EXPOSURE[kind], breakdown)
+        yield kind, error
 
 
 def _time_error(
@@ -226,17 +211,6 @@ def _build_ablated_plan(
     return resolve_plan(Plan.from_mapping(plan_sections, overrides))
 
 
-def _prediction_kind(
-    plan: ResolvedPlan, fitted_by_family: ProfilesByFamily, values: ParameterValues | None
-) -> IntervalKind:
-    profile = build_plan_profile(plan, values or {})
-    if has_workload_category(plan, profile):
-        return classify_workload(partition_plan(plan.with_profile(profile)))
-    return classify_prediction(
-        plan, plan.built_model, plan.built_cluster, profile, fitted_by_family
-    )
-
-
 def format_intervals_json(errors: ErrorsByKind, fitted_by_family: ProfilesByFamily) -> str:
     """Format the prediction intervals and each organisation's errors as JSON."""
     rounded = {
@@ -266,7 +240,7 @@ def _build_interval_record(
 ) -> dict[str, Any]:
     errors_by_source, pool = errors.get(kind, {}), pooled_errors(kind, errors)
     min_bounds = first_score_bounds(kind)
-    low, high = enclose(compute_error_interval(errors_by_source, pool), min_bounds)
+    low, high = fit_bounds(errors_by_source, pool, min_bounds)
     record: dict[str, Any] = {"low": low, "high": high}
     if kind in _DOUBLING_EXPOSURE:
         record["twice_at"] = _DOUBLING_EXPOSURE[kind]
@@ -311,7 +285,7 @@ def format_intervals_table() -> str:
 def main() -> None:
     """Write the intervals file and print the table of `docs/accuracy.md`."""
     score_files = [
-        score_file for score_file in read_score_files([_PUBLISHED_DIR]) if not score_file.composed
+        score_file for score_file in read_score_files([PUBLISHED_DIR]) if not score_file.composed
     ]
     fitted_by_family = find_fitted_profiles(score_files)
     errors = collect_errors(score_files, fitted_by_family)

@@ -9,9 +9,7 @@ import pytest
 from rehearsal.calibration.scoring import predictions
 from rehearsal.calibration.scoring.conformal import (
     central_interval,
-    compute_error_interval,
-    enclose,
-    exclude_source,
+    fit_bounds,
     held_out_coverage,
     shortest_interval,
 )
@@ -120,9 +118,9 @@ def test_interval_of_only_four_errors_spans_their_full_range():
 
 def test_coverage_tests_each_organisation_against_the_interval_of_the_others():
     near, far = [0.0] * 9, [1.0]
-    assert held_out_coverage({"near": near, "far": far}) == 0
-    assert held_out_coverage({"near": near, "as near": near, "far": far}) == 2 / 3
-    assert exclude_source({"only": near}, "only") == [near]
+    assert held_out_coverage({"near": near, "far": far}, pool={}) == 0
+    assert held_out_coverage({"near": near, "as near": near, "far": far}, pool={}) == 2 / 3
+    assert fit_bounds({"only": far}, pool={}, held_out="only") == (1.0, 1.0)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -131,7 +129,7 @@ def test_stored_interval_bounds_and_coverage_follow_from_the_stored_errors(kind)
     assert stored_interval.keys() - {"twice_at"} == {"low", "high", "covered", "errors"}
     pool = pooled_errors(kind, published().errors)
     errors, min_bounds = stored_interval["errors"], first_score_bounds(kind)
-    assert enclose(compute_error_interval(errors, pool), min_bounds) == pytest.approx(
+    assert fit_bounds(errors, pool, min_bounds) == pytest.approx(
         (stored_interval["low"], stored_interval["high"]), abs=0.000501
     )
     assert stored_interval["covered"] == pytest.approx(

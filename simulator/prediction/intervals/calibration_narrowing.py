@@ -27,7 +27,7 @@ _MISFIT_VARIANCE_FACTOR = 3.0  # out-of-sample ÷ in-sample variance of the fit
 
 
 def get_calibration_runs(profile: Profile, device: Device) -> CalibratedRuns | None:
-    """Return the runs a calibration profile was fitted to, or None unless run on `device`."""
+    """Return the runs that a profile was calibrated on, if they were measured on `device`."""
     runs = profile.calibration
     return runs if runs and runs.runs and runs.device == device.name else None
 
@@ -66,7 +66,8 @@ def narrowing_factor(
     `sensitivities` is the result of `compute_sensitivities` for the plan.
     """
     site_variance = sum(site_variances(sensitivities, runs).values())
-    # Only the most similar run limits the model error, and only if its step time had no fault.
+    # The model error shrinks with the distance to the most similar run. A run that was diagnosed
+    # with a fault says nothing about it.
     distance = min((_job_distance(plan, run) for run in runs.runs if not run.fault), default=inf)
     model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
     misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2
@@ -91,9 +92,10 @@ def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> 
 
 
 def _job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
+    """Return how much a job differs from a calibration run, in doublings of a job size."""
     sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
     num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)
-    # Assumed: the communication that a one-rank run lacks counts like one setting.
+    # A one-rank run has no communication. That is assumed to count as one differing setting.
     num_different_settings += run.is_one_rank and plan.world_size > 1
     return doublings + _SETTING_DISTANCE * num_different_settings

@@ -1,7 +1,7 @@
-"""The errors on published tables at their first score, before anything was fitted to them.
+"""The results of a blind test: errors on published tables before anything was fitted to them.
 
 Cross-validation is optimistic, because its tables shaped the model. Reports therefore quote these
-errors, and the prediction intervals are sized to cover them.
+"first scores", and the prediction intervals are sized to cover them.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ class JobKindScore(NamedTuple):
     """The first scores of the tables of one kind of job.
 
     Fields:
-        regimes: The interval kinds of such jobs.
+        regimes: The workload categories that this kind of job includes.
         median_error: Median over tables of the mean absolute error in step time.
-        coverage: Fraction of the runs inside the 90 % intervals of that commit.
+        coverage: Fraction of the runs inside the 90 % intervals of the scored commit.
         biases: Each table's mean of predicted / measured - 1.
         slow_pcie_biases: Those biases that are attributed to a slow PCIe host. Intervals cover
             them through each job's own PCIe traffic.
         removed_overestimate: A component that was predicted far too slow, and has been corrected
-            since. The lower bound of such jobs is that of the other kinds.
-        time_ratio_since: Today's predicted time over that of the scored commit, as the median over
-            the bundled tables of this kind. Underestimates have grown by as much.
+            since. If set, this kind takes its lower bound from the other kinds.
+        time_ratio_since: Today's predicted time ÷ that of the scored commit, as the median over
+            the bundled tables of this kind. The stored errors are rescaled by this ratio.
     """
 
     title: str

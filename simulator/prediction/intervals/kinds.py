@@ -2,8 +2,8 @@
 
 Each kind's interval is as wide as the errors on published measurements of that kind. The kind
 depends mainly on whether kernel times come from a measured single-device step or from a calibration
-profile fitted to similar models. `workload_categories` classifies transformers with fitted software
-and cluster slowdowns instead.
+profile fitted to similar models. Transformers with a layered profile (hardware rates, then fitted
+software and site slowdowns) are classified by their workload instead; see `workload_categories`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from typing import Literal
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES, Regime
+from rehearsal.simulator.prediction.intervals.workload_categories import (
+    REGIMES,
+    Regime,
+    classify_workload,
+    has_workload_category,
+)
+from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -46,8 +52,10 @@ WORDS: Mapping[IntervalKind, str] = {
     "profile": "training steps whose profile states its own error range",
     "calibrated": "training steps whose profile was calibrated on measured runs",
 }
-"""Description of each kind whose interval is derived from errors of its own."""
+"""A description of each kind for reports. `rollout` and `post-training` have their own text."""
 
+ProfilesByFamily = Mapping[str, frozenset[str]]
+"""Names of the calibration profiles that were fitted to step times, by `kernel_family`."""
 
 _PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})
 """GPU generations whose convolution libraries were still immature."""
@@ -59,18 +67,17 @@ def kernel_family(model: Model) -> str:
 
 
 def classify_prediction(
-    plan: ResolvedPlan,
-    model: Model,
-    cluster: Cluster,
-    profile: Profile,
-    fitted_profiles: Mapping[str, frozenset[str]],
+    plan: ResolvedPlan, job: ScheduledPlan, fitted_profiles: ProfilesByFamily
 ) -> IntervalKind:
-    """Return the error category of a step prediction that has no transformer workload class.
+    """Return the kind of interval that a step prediction gets.
 
     Args:
         plan: The whole plan, not one worker's, in an asynchronous run.
-        fitted_profiles: Names of the calibration profiles fitted to step times, by `kernel_family`.
+        job: The simulated job, which is one worker's in an asynchronous run.
     """
+    model, cluster, profile = job.model, job.cluster, job.profile
+    if has_workload_category(plan, profile):
+        return classify_workload(job)
     if profile.is_layered:
         return "assumed"
     if not has_measured_compute_time(plan):
@@ -92,16 +99,14 @@ def has_measured_compute_time(plan: ResolvedPlan) -> bool:
 
 
 def collective_kind(num_nodes: Count) -> IntervalKind:
-    """Return the prediction-interval category of a collective: intra-node or inter-node.
+    """Return the kind of interval that a collective gets: intra-node or inter-node.
 
     Inter-node networks vary more than intra-node fabrics.
     """
     return "collective" if num_nodes == 1 else "collective-nodes"
 
 
-def has_fitted_kernels(
-    model: Model, profile: Profile, fitted_profiles: Mapping[str, frozenset[str]]
-) -> bool:
+def has_fitted_kernels(model: Model, profile: Profile, fitted_profiles: ProfilesByFamily) -> bool:
     """Return whether a calibration profile or its base was fitted to similar models' steps."""
     names = fitted_profiles.get(kernel_family(model), frozenset())
     return not names.isdisjoint((profile.name, *profile.bases))

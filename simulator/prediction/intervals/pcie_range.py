@@ -1,7 +1,7 @@
 """How much a prediction depends on a PCIe host that nobody has measured.
 
 Hosts with the same GPUs differ more than sixfold in nccl-tests. A job's interval is therefore
-widened by its own time on a fast and on a slow host.
+widened to include its predicted times on a fast and on a slow host.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 NO_RANGE: tuple[Ratio, Ratio] = (1.0, 1.0)
+"""The range of a prediction that does not depend on the host."""
 
 
 def transfer_time_range(cluster: Cluster, profile: Profile) -> tuple[Ratio, Ratio]:
-    """Return the time per byte within a node on a fast and a slow host, over the predicted one."""
+    """Return the intra-node transfer time on a fast and a slow host, relative to a typical one."""
     runs = get_calibration_runs(profile, cluster.device)
     if not crosses_unmeasured_pcie(cluster, profile) or (runs and "site.fabric" in runs.names):
         return NO_RANGE
@@ -30,7 +31,7 @@ def transfer_time_range(cluster: Cluster, profile: Profile) -> tuple[Ratio, Rati
 
 
 def step_time_range(job: ScheduledPlan) -> tuple[Ratio, Ratio]:
-    """Return the step time on a fast and on a slow host, over the predicted one."""
+    """Return the step time on a fast and on a slow host, relative to a typical one."""
     profile = job.profile
     factors = transfer_time_range(job.cluster, profile)
     if factors == NO_RANGE:

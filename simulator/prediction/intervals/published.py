@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
+    ProfilesByFamily,
     classify_prediction,
     collective_kind,
 )
@@ -27,7 +28,6 @@ from rehearsal.simulator.prediction.intervals.pcie_range import (
 )
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.workload_categories import (
-    classify_workload,
     has_workload_category,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
@@ -52,7 +52,8 @@ class Interval:
         low, high: Bounds on measured ÷ predicted - 1.
         is_measured: Whether the interval is based on measurements of similar plans.
         widening: Width relative to a step without exposed communication.
-        host_range: The time on a fast and on a slow PCIe host, which the bounds include.
+        host_range: The time on a fast and on a slow PCIe host ÷ the predicted time. The bounds
+            include this range.
     """
 
     kind: IntervalKind
@@ -71,21 +72,6 @@ class Interval:
         """Return whether `error`, as measured ÷ predicted - 1, is in the interval."""
         return self.low <= error <= self.high
 
-    def widen(self, factor: Ratio) -> Interval:
-        """Scale the interval of a communication-free step by `factor`."""
-        low, high = factor * self.low, factor * self.high
-        return Interval(self.kind, low, high, self.is_measured, factor)
-
-    def include_hosts(self, host_range: tuple[Ratio, Ratio]) -> Interval:
-        """Add the independent spread between PCIe hosts to the bounds, on a log scale."""
-        if host_range == NO_RANGE:
-            return self
-        low, high = (
-            math.expm1(sign * math.hypot(math.log1p(bound), math.log(ratio)))
-            for sign, bound, ratio in zip((-1, 1), (self.low, self.high), host_range, strict=True)
-        )
-        return replace(self, low=low, high=high, host_range=host_range)
-
     def around(self, time: Seconds) -> tuple[Seconds, Seconds]:
         """Return the lower and upper bound for a predicted time."""
         return (1 + self.low) * time, (1 + self.high) * time
@@ -93,17 +79,17 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class PublishedIntervals:
-    """The stored prediction intervals and the errors on published runs behind them.
+    """The stored prediction intervals, and the errors on published runs that they come from.
 
     Fields:
         fitted: Names of the profiles fitted to step times, by `kernel_family`.
         intervals: Interval by kind, before widening for exposed communication.
-        twice_at: Exposed communication ÷ step time at which the interval doubles in width.
+        twice_at: The fraction of exposed communication at which an interval is twice as wide.
         covered: Mean fraction of a source's errors inside the interval fitted without that source.
         errors: (measured ÷ predicted - 1) ÷ `Interval.widening`, by kind and source.
     """
 
-    fitted: Mapping[str, frozenset[str]]
+    fitted: ProfilesByFamily
     intervals: Mapping[IntervalKind, Interval]
     twice_at: Mapping[IntervalKind, Ratio]
     covered: Mapping[IntervalKind, Ratio]
@@ -155,6 +141,22 @@ def widening_factor(doubling_fraction: Ratio, breakdown: Breakdown) -> Ratio:
     return 1 + breakdown.exposed_communication_s / (breakdown.total * doubling_fraction)
 
 
+def compose_interval(
+    base: Interval, *, widening: Ratio = 1.0, host_range: tuple[Ratio, Ratio] = NO_RANGE
+) -> Interval:
+    """Return the interval of one prediction, from the `base` interval of its kind.
+
+    The bounds are first multiplied by `widening`. The spread between PCIe hosts is independent of
+    other errors, so `host_range` is then added in quadrature, on a log scale.
+    """
+    low, high = widening * base.low, widening * base.high
+    if host_range != NO_RANGE:
+        fast, slow = host_range
+        low = math.expm1(-math.hypot(math.log1p(low), math.log(fast)))
+        high = math.expm1(math.hypot(math.log1p(high), math.log(slow)))
+    return replace(base, low=low, high=high, widening=widening, host_range=host_range)
+
+
 def step_interval(
     plan: ResolvedPlan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
 ) -> Interval:
@@ -165,40 +167,40 @@ def step_interval(
         job: The simulated job, which is one worker's in an asynchronous run.
         get_breakdown: Called only if the width depends on the time breakdown.
     """
-    interval = _uncalibrated_interval(plan, job, get_breakdown)
-    runs = get_calibration_runs(job.profile, job.cluster.device)
-    if runs is not None and not plan.is_run:
+    interval = _base_interval(plan, job)
+    if doubling_fraction := published().twice_at.get(interval.kind):
+        widening = widening_factor(doubling_fraction, get_breakdown())
+        interval = compose_interval(interval, widening=widening)
+    if plan.is_run:
+        return interval
+    if runs := get_calibration_runs(job.profile, job.cluster.device):
         bounds = interval.low, interval.high
         bounds = calibrated_bounds(plan, job.profile.parameters, runs, bounds)
         interval = Interval("calibrated", *bounds, interval.is_measured)
-    # The interval of a measured step already grows with its exposed communication.
-    is_final = plan.is_run or interval.kind in {"profile", "measured-step"}
-    return interval if is_final else interval.include_hosts(step_time_range(job))
+    # A profile's own error range includes its host, and the interval of a measured step already
+    # grows with its exposed communication.
+    if interval.kind in {"profile", "measured-step"}:
+        return interval
+    return compose_interval(interval, host_range=step_time_range(job))
 
 
-def _uncalibrated_interval(
-    plan: ResolvedPlan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
-) -> Interval:
+def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:
+    """Return the interval that a step shares with all others of its kind."""
     stored, profile_error = published(), job.profile.error
     if profile_error is not None:
         is_measured = job.model.family in profile_error.families
         return Interval("profile", profile_error.low, profile_error.high, is_measured)
-    if has_workload_category(plan, job.profile):
-        interval = stored.intervals[classify_workload(job)]
-        if plan.training.objective in {"dpo", "distillation"}:
-            # Their trainers vary as much as those of fine-tuning, whatever the job's category.
-            other = stored.intervals["fine-tuning"]
-            low, high = min(interval.low, other.low), max(interval.high, other.high)
-            return Interval("post-training", low, high, is_measured=False)
-        return interval
-    kind = classify_prediction(plan, job.model, job.cluster, job.profile, stored.fitted)
-    interval, doubling_fraction = stored.intervals[kind], stored.twice_at.get(kind)
-    if not doubling_fraction:
-        return interval
-    return interval.widen(widening_factor(doubling_fraction, get_breakdown()))
+    interval = stored.intervals[classify_prediction(plan, job, stored.fitted)]
+    is_post_training = plan.training.objective in {"dpo", "distillation"}
+    if is_post_training and has_workload_category(plan, job.profile):
+        # Their trainers vary as much as those of fine-tuning, whatever the job's category.
+        fine_tuning = stored.intervals["fine-tuning"]
+        low, high = min(interval.low, fine_tuning.low), max(interval.high, fine_tuning.high)
+        return Interval("post-training", low, high, is_measured=False)
+    return interval
 
 
 def collective_interval(cluster: Cluster, profile: Profile) -> Interval:
     """Return the prediction interval of a standalone collective."""
     interval = published().intervals[collective_kind(cluster.num_nodes)]
-    return interval.include_hosts(transfer_time_range(cluster, profile))
+    return compose_interval(interval, host_range=transfer_time_range(cluster, profile))

@@ -1,4 +1,4 @@
-"""The prediction interval of an RL step, and the little data behind it.
+"""The prediction interval of an RL step, which is based on only a few published runs.
 
 `tests/calibration/test_rl_accuracy.py` checks these figures against the score files.
 """
@@ -10,11 +10,11 @@ from rehearsal.topologies.units import Ratio
 
 NUM_RUNS, NUM_SOURCES = 23, 3
 MEDIAN_ERROR: Ratio = 0.09
-"""Of the step time, with the software parameters fitted without each run's source."""
+"""The median step-time error of the runs, each predicted with its source held out of the fit."""
 
 _BOUNDS: tuple[Ratio, Ratio] = (-0.38, 0.7)
-"""Those runs took 0.73 to 1.41 times the prediction. The bounds are 1.5 times as far on a log
-scale, because other frameworks, and response lengths that are only guessed, must differ more."""
+"""The published runs took 0.73 to 1.41 times the prediction. The interval is 1.5 times as wide on
+a log scale, because errors will be larger for other frameworks and for guessed response lengths."""
 
 
 def rollout_interval() -> Interval:

@@ -41,7 +41,7 @@ REGIMES: Mapping[Regime, str] = {
     "captured": "captured models",
     "other-vendor": "AMD GPUs, TPUs and other accelerators",
 }
-"""Description of each regime."""
+"""A description of each workload category for reports, which call it a regime."""
 
 _OTHER_VENDOR_ARCHITECTURES = ("cdna", "rdna", "tpu", "gaudi", "trainium")
 _LONG_CONTEXT_TOKENS = 32_768
@@ -49,7 +49,7 @@ _LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than
 
 
 def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
-    """Return whether a plan is synchronous, and its profile composed of layers."""
+    """Return whether `classify_workload` applies: to a synchronous step with a layered profile."""
     return profile.is_layered and not plan.is_run
 
 
