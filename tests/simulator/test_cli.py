@@ -90,8 +90,8 @@ def test_options_before_the_plan_path_are_accepted(simulate):
     assert "1 problem in" in err
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "tests" / "malformed").glob("*.toml"))[::8])
-def test_malformed_plans_exit_with_code_2_in_a_subprocess(path):
+def test_malformed_plan_exits_with_code_2_in_a_subprocess():
+    path = ROOT / "tests" / "malformed" / "negative.toml"
     completed = run_subprocess(str(path), capture_output=True)
     assert (completed.returncode, completed.stdout) == (2, "")
     assert "Traceback" not in completed.stderr

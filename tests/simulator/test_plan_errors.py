@@ -2,9 +2,13 @@
 
 The files in `tests/malformed` carry their expected errors in comments that start with `#!`. Inputs
 that cannot be stored in such a file are generated here.
+
+In an expected error, `...` stands for any text. One file has the wording of each kind of message.
+The others have the line, the key and the values that the message must name.
 """
 
 import fnmatch
+import re
 from pathlib import Path
 from typing import get_args
 
@@ -32,9 +36,8 @@ def error_lines(path: Path | str, overrides: tuple[str, ...] = ()) -> list[str]:
 
 
 def matches_expected_line(line: str, expected: str) -> bool:
-    if expected.endswith("..."):
-        return line.startswith(expected.removesuffix("..."))
-    return line == expected
+    pattern = ".*".join(re.escape(part.strip()) for part in expected.split("..."))
+    return bool(re.fullmatch(pattern, line))
 
 
 @pytest.mark.parametrize("path", MALFORMED_PLANS, ids=lambda path: path.stem)
@@ -45,6 +48,13 @@ def test_malformed_plan_reports_location_and_hint(path):
     assert len(actual) == len(expected), actual
     for line, expected_line in zip(actual, expected, strict=True):
         assert matches_expected_line(line, expected_line), f"\n{line}\n{expected_line}"
+
+
+@pytest.mark.parametrize("path", MALFORMED_PLANS, ids=lambda path: path.stem)
+def test_malformed_plan_exits_with_code_2(simulate, path):
+    code, out, err = simulate(str(path))
+    assert (code, out) == (2, "")
+    assert err.startswith(f"{path}:")
 
 
 def test_malformed_plan_folder_has_at_least_25_files():
