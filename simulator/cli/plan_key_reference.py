@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.tables.key_aliases import ALIASES, BOOLEAN_ALI
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS, TEXT_KEYS
 from rehearsal.simulator.planning.tables.short_keys import EVERYDAY_KEYS
 from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
+from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
@@ -73,8 +74,7 @@ def _format_everyday_keys() -> str:
 def _format_required_sections(plan_class: type[PlanFile]) -> str:
     """List the TOML sections that a kind of plan requires."""
     fields = plan_class.model_fields.items()
-    *names, last = [f"`[{name}]`" for name, field in fields if field.is_required()]
-    return f"{', '.join(names)} and {last}"
+    return join_names((f"`[{name}]`" for name, field in fields if field.is_required()), "and")
 
 
 def _format_section(title: str, section_name: str, schema: Mapping[str, Any]) -> str:

@@ -23,7 +23,6 @@ from rehearsal.simulator.planning.tables.cluster import (
     ClusterSection,
     NetworkSection,
     NodeSection,
-    SitesSection,
 )
 from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -153,42 +152,27 @@ def build_routed_network(
         return _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
     site = one_site(cluster)
     assert cluster.sites is not None
-    layout = _SiteLayout(
-        cluster.sites,
-        site.nodes,
-        placement.nodes_per_block or site.nodes,
-        cluster.devices_per_node if section.topology == _RAIL_OPTIMIZED else 1,
-    )
+    nodes_per_site = site.nodes
     if section.topology == "switch":  # a star, with as many hosts as are needed
         section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
         num_hosts = site.nodes + ceil(placement.num_servers / cluster.sites.count)
         site = site.with_derived(nodes=max(num_hosts, 2))
-    return _route_network_cached(build_network(site, section, bandwidths), section, seed, layout)
+    return _connect_sites_cached(
+        _route_network_cached(build_network(site, section, bandwidths), section, seed),
+        cluster.sites.count,
+        bandwidth=cluster.sites.bandwidth,
+        latency=cluster.sites.latency,
+        nodes_per_site=nodes_per_site,
+        nodes_per_block=placement.nodes_per_block or nodes_per_site,
+        hosts_per_node=cluster.devices_per_node if section.topology == _RAIL_OPTIMIZED else 1,
+    )
 
 
-class _SiteLayout(NamedTuple):
-    """The arguments of `connect_sites`."""
-
-    sites: SitesSection
-    nodes_per_site: int
-    nodes_per_block: int
-    hosts_per_node: int
+_connect_sites_cached = lru_cache(maxsize=8)(connect_sites)
 
 
 @lru_cache(maxsize=8)
-def _route_network_cached(
-    network: Network, section: NetworkSection, seed: int, layout: _SiteLayout | None = None
-) -> RoutedNetwork:
-    if layout is not None:
-        return connect_sites(
-            _route_network_cached(network, section, seed),
-            layout.sites.count,
-            bandwidth=layout.sites.bandwidth,
-            latency=layout.sites.latency,
-            nodes_per_site=layout.nodes_per_site,
-            nodes_per_block=layout.nodes_per_block,
-            hosts_per_node=layout.hosts_per_node,
-        )
+def _route_network_cached(network: Network, section: NetworkSection, seed: int) -> RoutedNetwork:
     bandwidth_factors = {
         link: cable.factor
         for cable in section.degraded
@@ -277,7 +261,7 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
 
 def _max_ports_per_host(network: Network) -> int:
     degree = np.bincount(network.source, minlength=1)[: network.num_hosts]
-    return max(1, int(degree.max(initial=1)))
+    return int(degree.max(initial=1))
 
 
 def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: int) -> NodeGraph:
@@ -285,11 +269,10 @@ def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: 
     section = cluster.node or NodeSection()
     num_nics = cluster.network.adapters_per_node if cluster.network else 0
     topology_file = cluster.read_topology_file() if cluster.node else None
+    nic_bandwidth = bandwidths.network * num_ports
     if topology_file:
-        nic_bandwidth = bandwidths.network * num_ports
         return _build_node_from_file(cluster, topology_file, bandwidths, nic_bandwidth)
-    nic_bandwidth = bandwidths.network * num_ports if num_nics else _fabric_bandwidth(bandwidths)
-    parameters = get_node_topology_parameters(section)
+    parameters = _get_node_parameters(section)
     if "pcie_bandwidth" in parameters:
         parameters["pcie_bandwidth"] = _effective_pcie_bandwidth(
             cluster, parameters["pcie_bandwidth"]
@@ -298,7 +281,7 @@ def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: 
         section.topology,
         devices=cluster.devices_per_node,
         adapters=num_nics,
-        adapter_bandwidth=nic_bandwidth,
+        adapter_bandwidth=nic_bandwidth if num_nics else _fabric_bandwidth(bandwidths),
         bandwidth=_fabric_bandwidth(bandwidths),
         **parameters,
     )
@@ -316,7 +299,7 @@ def _build_node_from_file(
     nic_bandwidth: BytesPerSecond,
 ) -> NodeGraph:
     """Build the intra-node graph of a topology file, with the plan's PCIe overrides."""
-    parameters = get_node_topology_parameters(cluster.node or NodeSection())
+    parameters = _get_node_parameters(cluster.node or NodeSection())
     host_link_name = catalogue.get_device(cluster.device).pcie_link_name or topology_file.fabric
     host_link = catalogue.get_link(host_link_name)
     via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME
@@ -375,7 +358,7 @@ def _fabric_bandwidth(bandwidths: LinkBandwidths) -> BytesPerSecond:
     return _NO_FABRIC_BANDWIDTH_FACTOR * nic_bandwidth
 
 
-def get_node_topology_parameters(section: NodeSection) -> dict[str, Any]:
+def _get_node_parameters(section: NodeSection) -> dict[str, Any]:
     """Return the keyword arguments that `[cluster.node]` gives the intra-node graph builder."""
     parameters: dict[str, Any] = {}
     for name in ("switches", "links", "adapters_on"):

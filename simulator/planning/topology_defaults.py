@@ -8,14 +8,13 @@ Limits: a few million cables. Larger networks take minutes to build.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from math import isqrt, log, prod
+from collections.abc import Mapping
+from math import ceil, isqrt, log, prod
 from typing import Any
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
-_ParameterDefaultFn = Callable[[int, Mapping[str, Any]], Any]
 
 # Keys that apply to every family or are not parameters of a graph generator.
 COMMON_NETWORK_KEYS = frozenset(
@@ -62,11 +61,23 @@ def resolve_topology_parameters(
 ) -> TopologyParameters:
     """Return the explicit and the derived topology parameters, by plan key."""
     parameters = explicit_topology_parameters(network)
-    for name, rule in _DEFAULT_RULES.get(topology_family(network), {}).items():
-        if name not in parameters:
-            value = rule(cluster.nodes, parameters)
-            if value is not None:
-                parameters[name] = value
+    num_nodes = cluster.nodes
+    defaults: TopologyParameters = {}
+    match topology_family(network):
+        case "torus" | "mesh":
+            defaults["shape"] = most_square_grid(num_nodes)
+        case "hypercube":
+            defaults["dimension"] = max(1, (num_nodes - 1).bit_length())
+        case "fat-tree":
+            defaults["k"] = smallest_fat_tree_radix(num_nodes)
+        case "random":
+            defaults["probability"] = default_edge_probability(num_nodes)
+        case "leaf-spine" if network.leaves:
+            defaults["hosts_per_leaf"] = ceil(num_nodes / network.leaves)
+        case "clos" if network.pods and network.leaves_per_pod:
+            defaults["hosts_per_leaf"] = ceil(num_nodes / (network.pods * network.leaves_per_pod))
+    for name, value in defaults.items():
+        parameters.setdefault(name, value)
     return parameters
 
 
@@ -115,29 +126,6 @@ def default_edge_probability(num_nodes: int) -> float:
     Source: ln(n) / n is the connectivity threshold; Erdős and Rényi 1960, from memory.
     """
     return min(1.0, float(f"{2 * log(num_nodes) / num_nodes:.3g}"))
-
-
-def _make_hosts_per_leaf_default(leaf_count_keys: str) -> _ParameterDefaultFn:
-    """Return a function that derives `hosts_per_leaf` from the keys that count leaf switches."""
-    names = leaf_count_keys.split()
-
-    def derive_hosts_per_leaf(num_nodes: int, parameters: Mapping[str, Any]) -> int | None:
-        if any(name not in parameters for name in names):
-            return None
-        return -(-num_nodes // int(prod(parameters[name] for name in names)))
-
-    return derive_hosts_per_leaf
-
-
-_DEFAULT_RULES: dict[str, dict[str, _ParameterDefaultFn]] = {
-    "torus": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
-    "mesh": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
-    "hypercube": {"dimension": lambda num_nodes, _: max(1, (num_nodes - 1).bit_length())},
-    "fat-tree": {"k": lambda num_nodes, _: smallest_fat_tree_radix(num_nodes)},
-    "random": {"probability": lambda num_nodes, _: default_edge_probability(num_nodes)},
-    "leaf-spine": {"hosts_per_leaf": _make_hosts_per_leaf_default("leaves")},
-    "clos": {"hosts_per_leaf": _make_hosts_per_leaf_default("pods leaves_per_pod")},
-}
 
 
 def suggest_parameter(family: str, name: str, num_nodes: int) -> str:

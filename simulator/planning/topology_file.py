@@ -7,7 +7,6 @@ from math import isclose
 from typing import NamedTuple
 
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.node_files.loader import load_node_topology
 from rehearsal.topologies.node_files.node_topology import (
     NodeFileError,
@@ -72,16 +71,16 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
         NodeFileError: If the file describes no node, or one with other devices.
     """
     node_topology, device = load_node_topology(path), catalogue.get_device(device_name)
+    default_kind = catalogue.get_link(device.fabric).kind if device.fabric else None
     if not node_topology.has_nvlink:
-        default_fabric = catalogue.get_link(device.fabric) if device.fabric else None
-        is_nvlink = default_fabric is None or default_fabric.kind == "nvlink"
+        is_nvlink = default_kind in {None, "nvlink"}
         fabric_name = fabric or (device.pcie_link_name if is_nvlink else device.fabric)
         is_single_gpu = node_topology.num_devices == 1
         return TopologyFile(node_topology, fabric_name, 0, 0.0, is_switch=is_single_gpu)
     if device.architecture not in _NVLINK_BY_ARCHITECTURE:
         raise NodeFileError(f"has NVLink, but {device.name} does not")
     generation, max_nvlinks = _NVLINK_BY_ARCHITECTURE[device.architecture]
-    fabric_name = fabric or _default_nvlink(device, generation)
+    fabric_name = fabric or (device.fabric if default_kind == "nvlink" else generation)
     generation_link, link = catalogue.get_link(generation), catalogue.get_link(fabric_name)
     nvlink_fraction = generation_link.bandwidth / max_nvlinks / link.bandwidth
     if device.name.startswith("rtx-"):
@@ -98,9 +97,3 @@ def _has_uniform_nvlinks(node_topology: NodeTopology) -> bool:
     """Return whether all GPU pairs have equally many NVLinks, so rings use them all."""
     pairs = combinations(range(node_topology.num_devices), 2)
     return len({node_topology.nvlinks[a][b] for a, b in pairs}) == 1
-
-
-def _default_nvlink(device: Device, generation: str) -> str:
-    """Return the device's default fabric if it is NVLink, otherwise `generation`."""
-    default_fabric = catalogue.get_link(device.fabric) if device.fabric else None
-    return device.fabric if default_fabric and default_fabric.kind == "nvlink" else generation

@@ -35,7 +35,6 @@ from rehearsal.simulator.interop.importing.job_files import (
     SUPPORTED_FORMATS_HINT,
     FileKind,
     JobFiles,
-    file_error,
     load_input_file,
 )
 from rehearsal.simulator.interop.importing.launch_command import (
@@ -56,6 +55,7 @@ from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.file_reader import file_error
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import fits_in_memory
@@ -342,8 +342,7 @@ def import_plan(
     try:
         _read_job(_collect_files(paths, arguments), arguments, builder)
     except RecursionError:
-        issue = PlanIssue("file", "is nested too deeply", "", 1, 1)
-        raise PlanError([issue], os.fspath(path)) from None
+        raise file_error(path, "is nested too deeply") from None
     # `builder.set` ignores None, so removals can only be applied after reading.
     removed_keys = [change.key for change in parsed_overrides if change.value is None]
     builder = builder.copy_without(*removed_keys)

@@ -35,7 +35,7 @@ from rehearsal.simulator.interop.logs.lines import read_log_head
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.logs.reader import parse_log
 from rehearsal.simulator.interop.option_names import DEEPSPEED_COMMENT_KEY
-from rehearsal.simulator.planning.text.file_reader import read_text
+from rehearsal.simulator.planning.text.file_reader import file_error, file_issue, read_text
 from rehearsal.topologies.long_numbers import find_long_number
 
 FileKind = Literal[
@@ -213,7 +213,7 @@ def read_yaml(text: str, source: str) -> Any:
     except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError) as error:
         # The constructors of tagged scalars raise Python's own errors.
         reason = str(error).partition("\n")[0]
-        issue = PlanIssue("file", f"cannot be read as YAML: {reason}", "", 1, 1)
+        issue = file_issue(f"cannot be read as YAML: {reason}")
     raise PlanError([issue], source)
 
 
@@ -359,11 +359,6 @@ def _load_wandb_config(content: Mapping[str, Any], text: str, path: Path) -> Inp
         problem = "is a W&B config without a model or batch size"
         raise file_error(path, problem, "import the job's log or launch script")
     return InputFile("wandb", path, text, {}, job)
-
-
-def file_error(path: Path, problem: str, hint: str = "") -> PlanError:
-    """Build the error for a file that cannot be imported."""
-    return PlanError([PlanIssue("file", problem, hint, 1, 1)], str(path))
 
 
 def is_torchtune(content: Mapping[str, Any]) -> bool:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
-from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES, InputFile, file_error
+from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES, InputFile
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import (
@@ -26,6 +26,7 @@ from rehearsal.simulator.interop.importing.shell.interpreter import (
 )
 from rehearsal.simulator.interop.importing.slurm import SlurmAllocation, parse_sbatch_header
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.planning.text.file_reader import file_error
 
 MEGATRON_MARKER_OPTIONS = (
     *("num-layers", "encoder-num-layers", "hidden-size", "num-attention-heads"),

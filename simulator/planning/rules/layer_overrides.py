@@ -6,7 +6,7 @@ sizes can be swept. An override that applies to none of its matched layers is an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from math import gcd
 
@@ -35,6 +35,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     LayerSection,
     ParallelismSection,
 )
+from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
 
 _LAYERS_KEY = "parallelism.layers"
@@ -65,6 +66,8 @@ def _check_cp_and_ep_overrides(
     rule: LayerSection, key: str, matched_layers: list[Layer]
 ) -> Iterator[PlanIssue]:
     operators = [operator for layer in matched_layers for operator in layer.operators]
+    has_attention = any(isinstance(operator, FlashAttention) for operator in operators)
+    has_experts = any(isinstance(operator, ExpertLinear) for operator in operators)
     non_block_layer = next((layer for layer in matched_layers if layer.role != "block"), None)
     if rule.context and non_block_layer:
         problem = (
@@ -75,16 +78,12 @@ def _check_cp_and_ep_overrides(
     if rule.context and rule.context_method:
         problem = "has no effect with context = 1, where each rank already has all keys and values"
         yield PlanIssue(f"{key}.context_method", problem, "remove one of them")
-    elif matched_layers and rule.context_method and not _has_operator(FlashAttention, operators):
+    elif matched_layers and rule.context_method and not has_attention:
         problem = "the matched layers have no attention that context parallelism applies to"
         yield PlanIssue(f"{key}.context_method", problem, "remove it")
-    if matched_layers and rule.expert and not _has_operator(ExpertLinear, operators):
+    if matched_layers and rule.expert and not has_experts:
         problem = "the matched layers have no experts"
         yield PlanIssue(f"{key}.expert", problem, "remove it")
-
-
-def _has_operator(operator_class: type, operators: Sequence[object]) -> bool:
-    return any(isinstance(operator, operator_class) for operator in operators)
 
 
 def _check_zero_override(
@@ -94,25 +93,15 @@ def _check_zero_override(
         problem = f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero = {parallelism.zero}"
         hint = f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
         yield PlanIssue(f"{key}.zero", problem, hint, related_keys=_ZERO_KEYS)
-    elif rule.reshard is not None:
-        yield from _check_reshard_override(parallelism, rule, key, matched_layers)
-
-
-def _check_reshard_override(
-    parallelism: ParallelismSection, rule: LayerSection, key: str, matched_layers: list[Layer]
-) -> Iterator[PlanIssue]:
-    """Report `reshard` on layers whose parameters are never sharded."""
-    zero_stages = {
-        resolve_layer_settings(parallelism, layer).zero_stage for layer in matched_layers
-    }
-    if 3 in zero_stages or not matched_layers:
-        return
-    value_text = "true" if rule.reshard else "false"
-    problem = (
-        f"{value_text} has no effect, because the parameters of the matched layers are not sharded"
-    )
-    hint = "set zero = 3, or remove it"
-    yield PlanIssue(f"{key}.reshard", problem, hint, related_keys=_ZERO_KEYS)
+    elif rule.reshard is not None and matched_layers:
+        stages = {resolve_layer_settings(parallelism, layer).zero_stage for layer in matched_layers}
+        if 3 not in stages:
+            problem = (
+                f"{format_value(rule.reshard)} has no effect, because the parameters of the matched"
+                " layers are not sharded"
+            )
+            hint = "set zero = 3, or remove it"
+            yield PlanIssue(f"{key}.reshard", problem, hint, related_keys=_ZERO_KEYS)
 
 
 def _check_tied_weights(
@@ -192,7 +181,9 @@ def check_layer_overrides(
         batch: None if `[batch]` is invalid.
         dp_size: None if the other parallel sizes do not divide the GPU count.
     """
-    layer_names = [*dict.fromkeys(layer.name for layer in model.layer_counts if parallelism.layers)]
+    if not parallelism.layers:
+        return
+    layer_names = [*dict.fromkeys(layer.name for layer in model.layer_counts)]
     for index, rule in enumerate(parallelism.layers):
         yield from _check_layer_rule(rule, f"{_LAYERS_KEY}[{index}]", layer_names, model.name)
     # Tagging the blocks parses their indices, so those must be valid first.
@@ -212,10 +203,11 @@ def check_layer_overrides(
     split_layers = neuron_split_layers(parallelism, model)
     if not split_layers:
         return
-    split_issues = list(_check_neuron_split_layers(parallelism, model, split_layers))
-    yield from split_issues
-    if not split_issues:
-        yield from _check_neuron_split_sizes(parallelism, split_layers, batch, dp_size)
+    split_rule = resolve_layer_settings(parallelism, split_layers[0]).neuron_split_rule
+    index = next(i for i, rule in enumerate(parallelism.layers) if rule is split_rule)
+    key = f"{_LAYERS_KEY}[{index}]"
+    issues = list(_check_neuron_split_layers(parallelism, key, model, split_layers))
+    yield from issues or _check_neuron_split_sizes(parallelism, key, split_layers, batch, dp_size)
 
 
 def _check_layer_rule(
@@ -271,10 +263,9 @@ def _check_recompute_overrides(
 
 
 def _check_neuron_split_layers(
-    parallelism: ParallelismSection, model: Model, split_layers: tuple[Layer, ...]
+    parallelism: ParallelismSection, key: str, model: Model, split_layers: tuple[Layer, ...]
 ) -> Iterator[PlanIssue]:
     """Check that `split = "neurons"` shards only the last dense layers of a pure-DP plan."""
-    key = f"{_LAYERS_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
     pure_dp_values = {"tensor": 1, "pipeline": 1, "context": 1, "zero": 0}
     for name, required in pure_dp_values.items():
         value = getattr(parallelism, name)
@@ -307,12 +298,12 @@ def _check_neuron_split_layers(
 
 def _check_neuron_split_sizes(
     parallelism: ParallelismSection,
+    key: str,
     split_layers: tuple[Layer, ...],
     batch: BatchSection | None,
     dp_size: int | None,
 ) -> Iterator[PlanIssue]:
     """Check that `split = "neurons"` rules agree and DP divides output features and batch."""
-    key = f"{_LAYERS_KEY}[{_neuron_split_rule_index(parallelism, split_layers[0])}]"
     rules = [resolve_layer_settings(parallelism, layer).neuron_split_rule for layer in split_layers]
     for name in ("scheme", "updates"):
         if len({getattr(rule, name) for rule in rules}) > 1:
@@ -334,8 +325,3 @@ def _check_neuron_split_sizes(
         problem = f"micro-batch size {batch.micro} is not divisible by DP size {dp_size}"
         hint = f"try micro = {-(-batch.micro // dp_size) * dp_size}"
         yield PlanIssue(f"{key}.scheme", problem, hint, related_keys=("batch.micro",))
-
-
-def _neuron_split_rule_index(parallelism: ParallelismSection, layer: Layer) -> int:
-    rule = resolve_layer_settings(parallelism, layer).neuron_split_rule
-    return next(i for i, candidate in enumerate(parallelism.layers) if candidate is rule)

@@ -44,7 +44,12 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
         related_keys = (f"model.{given_keys[1]}",)
         yield PlanIssue("model", problem, "remove one of them", related_keys=related_keys)
     elif model.family:
-        yield from _check_family(model, model.family)
+        required_keys = model_catalogue.REQUIRED_KEYS[model.family]
+        if missing_keys := [name for name in required_keys if getattr(model, name) is None]:
+            problem = f"the {model.family} family needs {', '.join(required_keys)}"
+            yield PlanIssue("model.family", problem, f"add {', '.join(missing_keys)}")
+        else:
+            yield from _check_dimensions(model)
     elif model.file or is_repository_id(model.name or ""):
         yield from _check_dimensions(model)
     elif not model.name:
@@ -60,17 +65,6 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
             model.name, model_names, _OTHER_MODELS_HINT, matcher=closest_catalogue_name
         )
         yield PlanIssue("model.name", f"unknown model {format_value(model.name)}", hint)
-    else:
-        yield from _check_dimensions(model)
-
-
-def _check_family(model: ModelSection, family: model_catalogue.Family) -> Iterator[PlanIssue]:
-    required_keys = model_catalogue.REQUIRED_KEYS[family]
-    missing_keys = [name for name in required_keys if getattr(model, name) is None]
-    if missing_keys:
-        problem = f"the {family} family needs {', '.join(required_keys)}"
-        hint = f"add {', '.join(missing_keys)}"
-        yield PlanIssue("model.family", problem, hint)
     else:
         yield from _check_dimensions(model)
 

@@ -51,30 +51,29 @@ def _check_site_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     network = cluster.network
     if network is None:
         return
-    wrong_family_issues = list(_check_parameters_of_other_families(network))
-    yield from wrong_family_issues
+    issues = list(_check_parameters_of_other_families(network))
     if network.topology == "switch":
-        for name in ("failed", "degraded"):
-            if getattr(network, name):
-                key = f"{_SECTION_KEY}.{name}"
-                problem = 'topology = "switch" has no individual links'
-                hint = f'set topology = "star" in [{_SECTION_KEY}] to address links by name'
-                yield PlanIssue(key, problem, hint, related_keys=(_TOPOLOGY_KEY,))
-        if network.routing == "dimension-order" and cluster.node is not None:
-            problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
-            yield PlanIssue(f"{_SECTION_KEY}.routing", problem, "remove it")
+        yield from issues
+        yield from _check_switch(cluster, network)
         return
     # Each step needs the previous one to pass, and an oversized graph is never built.
-    if wrong_family_issues:
-        return
-    missing_issues = list(_check_missing_parameters(cluster, network))
-    yield from missing_issues
-    if missing_issues:
-        return
-    size_issues = list(_check_network_size(cluster, network))
-    yield from size_issues
-    if not size_issues and cluster.nodes > 1:
+    issues = issues or list(_check_missing_parameters(cluster, network))
+    issues = issues or list(_check_network_size(cluster, network))
+    yield from issues
+    if not issues and cluster.nodes > 1:
         yield from _check_topology_graph(cluster, network)
+
+
+def _check_switch(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
+    """Report the keys that need links, which the ideal switch does not have."""
+    for name in ("failed", "degraded"):
+        if getattr(network, name):
+            problem = 'topology = "switch" has no individual links'
+            hint = f'set topology = "star" in [{_SECTION_KEY}] to address links by name'
+            yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
+    if network.routing == "dimension-order" and cluster.node is not None:
+        problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
+        yield PlanIssue(f"{_SECTION_KEY}.routing", problem, "remove it")
 
 
 def _family_parameters(family: str) -> dict[str, Any]:
@@ -95,12 +94,11 @@ def _family_parameters(family: str) -> dict[str, Any]:
 
 def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[PlanIssue]:
     """Report parameters that belong to other topology families."""
-    if network.probability is not None and network.degree is not None:
-        key, probability_key = f"{_SECTION_KEY}.degree", f"{_SECTION_KEY}.probability"
-        if network.topology == "random":
-            problem = "probability and degree are both set"
-            yield PlanIssue(key, problem, "remove one of them", related_keys=(probability_key,))
-            return
+    if network.topology == "random" and network.probability and network.degree:
+        key, related_keys = "cluster.network.degree", ("cluster.network.probability",)
+        problem = "probability and degree are both set"
+        yield PlanIssue(key, problem, "remove one of them", related_keys=related_keys)
+        return
     explicit_names = explicit_topology_parameters(network)
     if not explicit_names:
         return
@@ -160,8 +158,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
             return
     if num_hosts > MAX_HOSTS:
         problem = f"the topology is too large: {num_hosts} hosts"
-        hint = f"the limit is {MAX_HOSTS}"
-        yield PlanIssue(key, problem, hint, related_keys=related_keys)
+        yield PlanIssue(key, problem, f"the limit is {MAX_HOSTS}", related_keys=related_keys)
     elif (num_cables := estimate_num_cables(family, num_hosts, parameters)) > MAX_CABLES:
         problem = (
             f"the topology is too large: {family} with {num_hosts} hosts has up to {num_cables}"

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from inspect import Parameter
 from pathlib import Path
@@ -40,31 +41,31 @@ def check_topology_file(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield PlanIssue(_TOPOLOGY_FILE_KEY, f"{name} {problem}", hint, related_keys=related_keys)
         return
     assert topology_file is not None, "a file is named"
-    for key, problem in _iter_file_conflicts(cluster, topology_file):
+    for key, problem in _iter_file_conflicts(cluster, topology_file, name):
         hint = f"remove either {key} or topology_file"
-        yield PlanIssue(key, problem.format(name), hint, related_keys=(_TOPOLOGY_FILE_KEY,))
+        yield PlanIssue(key, problem, hint, related_keys=(_TOPOLOGY_FILE_KEY,))
 
 
 def _iter_file_conflicts(
-    cluster: ClusterSection, topology_file: TopologyFile
+    cluster: ClusterSection, topology_file: TopologyFile, file_name: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield each plan key that contradicts the topology file, with a message template."""
+    """Yield each plan key that contradicts the topology file, with the problem."""
     topology, fabric = topology_file.node_topology, topology_file.fabric
     num_gpus, num_nics = topology.num_devices, topology.num_nics
     if cluster.devices_per_node != num_gpus:
-        problem = f"is {cluster.devices_per_node}, but {{}} has {num_gpus} GPUs"
+        problem = f"is {cluster.devices_per_node}, but {file_name} has {num_gpus} GPUs"
         yield "cluster.devices_per_node", problem
     network = cluster.network
     if network and num_nics and network.adapters_per_node > num_nics:
-        problem = f"is {network.adapters_per_node}, but {{}} has {num_nics} NICs"
+        problem = f"is {network.adapters_per_node}, but {file_name} has {num_nics} NICs"
         yield "cluster.network.adapters_per_node", problem
     is_nvlink = catalogue.get_link(fabric).kind == "nvlink" if fabric else False
     if num_gpus > 1 and is_nvlink != topology.has_nvlink:
         nvlink_text = "connects the GPUs with NVLink" if topology.has_nvlink else "has no NVLink"
-        yield "cluster.fabric", f"is {format_value(fabric)}, but {{}} {nvlink_text}"
+        yield "cluster.fabric", f"is {format_value(fabric)}, but {file_name} {nvlink_text}"
     for name in sorted(cluster.node.model_fields_set if cluster.node else ()):
         if name not in _PCIE_KEYS:
-            problem = "conflicts with {}, which already defines the intra-node topology"
+            problem = f"conflicts with {file_name}, which already defines the intra-node topology"
             yield f"cluster.node.{name}", problem
 
 
@@ -133,12 +134,11 @@ def check_ring_order(
     if isinstance(order, str):
         return
     key, related_keys = f"{table}.ring_order", ("cluster.nodes",)
-    seen: set[int] = set()
-    # `set.add` returns None, so a first occurrence is recorded but not selected.
-    duplicates = {node for node in order if node in seen or seen.add(node)}  # type: ignore[func-returns-value]
+    seen = Counter(order)
+    duplicates = sorted(node for node, count in seen.items() if count > 1)
     out_of_range = sorted(node for node in seen if node >= num_nodes)
     if duplicates:
-        problem = f"lists {_format_nodes(sorted(duplicates))} twice"
+        problem = f"lists {_format_nodes(duplicates)} twice"
         yield PlanIssue(key, problem, "list each node once")
     if out_of_range:
         hint = f"node indices are 0 to {num_nodes - 1}"

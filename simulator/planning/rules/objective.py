@@ -97,11 +97,8 @@ def _check_reference(
     issues = [
         *check_tensor_parallelism(parallelism, reference, None),
         *check_context_parallelism(parallelism, reference, None),
-        *(
-            check_expert_parallelism(parallelism, reference, None)
-            if reference.shape.experts
-            else ()
-        ),
     ]
+    if reference.shape.experts:
+        issues += check_expert_parallelism(parallelism, reference, None)
     for issue in issues:
         yield replace(issue, problem=f"for the reference model {reference.name}: {issue.problem}")

@@ -126,7 +126,13 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
             problem = f'requires full activation checkpointing, but recompute is "{mode}"'
             key, hint = f"parallelism.{name}", 'set recompute = "full"'
             yield PlanIssue(key, problem, hint, related_keys=("parallelism.recompute",))
-    yield from _check_recompute_stops(parallelism)
+    key = "parallelism.recompute_stops"
+    if parallelism.recompute_stops and parallelism.recompute_early:
+        problem = "cannot be combined with recompute_early, which always recomputes the whole stage"
+        yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.recompute_early",))
+    if parallelism.recompute_stops and parallelism.gather == "weight":
+        problem = 'cannot be combined with gather = "weight", which always recomputes whole layers'
+        yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.gather",))
     for name in ("sequence", "recompute_early"):
         if parallelism.recompute_divided and getattr(parallelism, name):
             problem = (
@@ -152,17 +158,6 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
         )
         allowed_modes = "none, full" if model.attention == "none" else NON_SELECTIVE_RECOMPUTE_MODES
         yield PlanIssue("parallelism.recompute", problem, f"allowed: {allowed_modes}")
-
-
-def _check_recompute_stops(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    """Report settings that conflict with `recompute_stops` (checkpointing's early stop)."""
-    key = "parallelism.recompute_stops"
-    if parallelism.recompute_stops and parallelism.recompute_early:
-        problem = "cannot be combined with recompute_early, which always recomputes the whole stage"
-        yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.recompute_early",))
-    if parallelism.recompute_stops and parallelism.gather == "weight":
-        problem = 'cannot be combined with gather = "weight", which always recomputes whole layers'
-        yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.gather",))
 
 
 def check_tensor_parallelism(

@@ -80,26 +80,26 @@ def check_server_hosts(
     synchronization: SynchronizationSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
     """Check that the network topology has spare hosts for dedicated parameter servers."""
-    section, network = synchronization, cluster.network
-    if not section.spec.has_servers or not section.dedicated_servers:
+    network = cluster.network
+    if not synchronization.spec.has_servers or not synchronization.dedicated_servers:
         return
     has_network_graph = network and network.topology != "switch" and cluster.nodes > 1
     has_only_node_graph = not has_network_graph and cluster.has_graph and cluster.nodes > 1
     has_only_node_graph = has_only_node_graph and count_sites(cluster) == 1  # gets spare hosts
     key = "synchronization.dedicated_servers"
-    if has_only_node_graph and section.spec.pushes_in_step:
+    if has_only_node_graph and synchronization.spec.pushes_in_step:
         problem = "with a graph inside the nodes, servers need hosts on a network graph"
         hint = 'name one with hosts to spare, such as topology = "leaf-spine"'
         related_keys = ("cluster.node", "cluster.network.topology")
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
     has_shared_links = has_network_graph or count_sites(cluster) > 1
-    if has_shared_links and section.spec.pushes_in_step and cluster.background:
+    if has_shared_links and synchronization.spec.pushes_in_step and cluster.background:
         problem = "dedicated parameter servers are not supported with background traffic"
         yield PlanIssue("cluster.background", problem, "remove it", related_keys=(_SCHEME_KEY,))
         return
-    if not has_network_graph or section.bandwidth is not None:
+    if not has_network_graph or synchronization.bandwidth is not None:
         return
-    num_servers = section.servers or cluster.nodes
+    num_servers = synchronization.servers or cluster.nodes
     num_spare_hosts = num_network_nodes(cluster) - cluster.nodes
     if num_servers > num_spare_hosts:
         problem = (

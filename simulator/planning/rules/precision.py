@@ -54,25 +54,19 @@ def check_precision_support(
     training: TrainingSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
     """Yield an issue for each device type that does not support the precision."""
-    yield from _check_device_precision(training, cluster.device, "cluster.device")
+    device_by_key = {"cluster.device": cluster.device}
     for index, straggler in enumerate(cluster.stragglers):
-        if straggler.device not in {None, cluster.device}:
-            key = f"cluster.stragglers[{index}].device"
-            yield from _check_device_precision(training, str(straggler.device), key)
-
-
-def _check_device_precision(
-    training: TrainingSection, device_name: str, key: str
-) -> Iterator[PlanIssue]:
-    try:
-        device = catalogue.get_device(device_name)
-    except UnknownHardwareError:
-        return
-    if supports_precision(device, training.precision):
-        return
-    is_default = "precision" not in training.model_fields_set
-    precision = f"{training.precision}{' (the default)' if is_default else ''}"
-    supported_precisions = [name for name in _ALL_PRECISIONS if supports_precision(device, name)]
-    problem = f"{device_name} does not support {precision}"
-    hint = f"supported: {', '.join(supported_precisions)}"
-    yield PlanIssue("training.precision", problem, hint, related_keys=(key,))
+        if straggler.device is not None and straggler.device != cluster.device:
+            device_by_key[f"cluster.stragglers[{index}].device"] = straggler.device
+    for key, device_name in device_by_key.items():
+        try:
+            device = catalogue.get_device(device_name)
+        except UnknownHardwareError:
+            continue
+        if not supports_precision(device, training.precision):
+            problem = f"{device_name} does not support {training.precision}"
+            if "precision" not in training.model_fields_set:
+                problem += " (the default)"
+            supported = [name for name in _ALL_PRECISIONS if supports_precision(device, name)]
+            hint = f"supported: {', '.join(supported)}"
+            yield PlanIssue("training.precision", problem, hint, related_keys=(key,))

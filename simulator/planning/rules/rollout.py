@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
 from rehearsal.simulator.planning.rollout_layout import find_trainer_size
 from rehearsal.simulator.planning.rules.model import check_model
-from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
+from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, sorted_divisors
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -97,7 +97,7 @@ def _check_samples(rollout: RolloutSection, batch: Any) -> Iterator[PlanIssue]:
             f"{batch.global_} samples per update do not divide the {rollout.prompts} x"
             f" {rollout.samples_per_prompt} = {rollout.num_samples} samples of an RL step"
         )
-        nearest = min(sorted_divisors(rollout.num_samples), key=lambda n: abs(n - batch.global_))
+        nearest = nearest_divisor(rollout.num_samples, batch.global_)
         yield PlanIssue("batch.global", problem, f"try {nearest}", related_keys=related_keys)
 
 

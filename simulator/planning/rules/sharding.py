@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.suggestions import join_names
 
 
 class _ZeroStageRequirement(NamedTuple):
@@ -50,12 +51,10 @@ def check_sharding(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
     zero_stage = parallelism.zero
     for name in _ineffective_keys(parallelism, zero_stage):
         requirement = _ZERO_REQUIREMENTS[name]
-        *leading, last = map(str, requirement.stages)
-        zero_stages_text = f"{', '.join(leading)} or {last}" if leading else last
         value = getattr(parallelism, name)
         value_text = value if isinstance(value, str) else format_value(value)
         problem = f"{value_text} has no effect, because {requirement.reason.format(zero_stage)}"
-        hint = f"set zero = {zero_stages_text}, or remove it"
+        hint = f"set zero = {join_names(requirement.stages, 'or')}, or remove it"
         yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=("parallelism.zero",))
     ep_size = parallelism.ep_replicas
     has_explicit_shard = zero_stage and "shard" in parallelism.model_fields_set
@@ -120,7 +119,7 @@ def overrides_for_zero_stage(parallelism: ParallelismSection, zero_stage: int) -
         f"parallelism.{name}": None for name in _ineffective_keys(parallelism, zero_stage)
     }
     rules = [_rule_values_at_stage(rule, zero_stage) for rule in parallelism.layers]
-    if rules != [_rule_values(rule) for rule in parallelism.layers]:
+    if rules != [rule.model_dump(exclude_none=True) for rule in parallelism.layers]:
         changes["parallelism.layers"] = [rule for rule in rules if rule.keys() - _SELECTOR_KEYS]
     return changes
 
@@ -128,13 +127,9 @@ def overrides_for_zero_stage(parallelism: ParallelismSection, zero_stage: int) -
 _SELECTOR_KEYS = {"match", "blocks", "stage_blocks"}
 
 
-def _rule_values(rule: LayerSection) -> dict[str, Any]:
-    return rule.model_dump(exclude_none=True)
-
-
 def _rule_values_at_stage(rule: LayerSection, zero_stage: int) -> dict[str, Any]:
     """Return the values of a layer rule that are allowed at a ZeRO stage."""
-    values = _rule_values(rule)
+    values = rule.model_dump(exclude_none=True)
     if values.get("zero", 0) > zero_stage:
         del values["zero"]
     if zero_stage < 3:

@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     SynchronizationSection,
 )
 from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
+from rehearsal.simulator.planning.text.suggestions import join_names
 
 _SCHEME_KEY = "synchronization.scheme"
 _WORKERS_KEY = "synchronization.workers"
@@ -34,9 +35,7 @@ def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanI
         schemes = schemes_accepting(name)
         if schemes is None or scheme in schemes:
             continue
-        *leading, last = schemes
-        names = f"{', '.join(leading)} or {last}" if leading else last
-        problem = f"applies only to {names}, but scheme is {scheme}"
+        problem = f"applies only to {join_names(schemes, 'or')}, but scheme is {scheme}"
         hint = "remove it, or change the scheme"
         yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=(_SCHEME_KEY,))
 
@@ -184,16 +183,15 @@ def _check_worker_cluster(
     scheme: str, cluster: ClusterSection, devices_per_worker: int
 ) -> Iterator[PlanIssue]:
     """Report cluster features that asynchronous and local-update training do not support."""
-    problem_template = f"{scheme} is not supported with {{}}"
     feature_by_key = {"background": "background traffic", "shared_cores": "shared CPU cores"}
     for name, feature in feature_by_key.items():
         if getattr(cluster, name):
-            hint, related_keys = "remove it", (_SCHEME_KEY,)
-            problem = problem_template.format(feature)
-            yield PlanIssue(f"cluster.{name}", problem, hint, related_keys=related_keys)
+            problem = f"{scheme} is not supported with {feature}"
+            yield PlanIssue(f"cluster.{name}", problem, "remove it", related_keys=(_SCHEME_KEY,))
     if devices_per_worker < cluster.devices_per_node and cluster.node is not None:
-        problem = problem_template.format(
-            "an explicit intra-node topology and several workers per node"
+        problem = (
+            f"{scheme} is not supported with an explicit intra-node topology and several workers"
+            " per node"
         )
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
         yield PlanIssue(key, problem, "remove it")
@@ -233,23 +231,19 @@ def _check_shared_memory(
         yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=_MODEL_PARALLEL_KEYS)
 
 
-def _check_scheme_limits(
-    synchronization: SynchronizationSection, num_workers: int
-) -> Iterator[PlanIssue]:
+def _check_scheme_limits(settings: SynchronizationSection, num_workers: int) -> Iterator[PlanIssue]:
     """Check `[synchronization]` counts against the number of workers and against `period`."""
-    settings = synchronization
+    worker_keys = (_WORKERS_KEY, "parallelism.data")
     if settings.backups >= num_workers:
         problem = (
             f"{settings.backups} backup workers out of {num_workers} leave no worker to wait for"
         )
-        related_keys = (_WORKERS_KEY, "parallelism.data")
         hint = f"use at most {num_workers - 1}"
-        yield PlanIssue("synchronization.backups", problem, hint, related_keys=related_keys)
+        yield PlanIssue("synchronization.backups", problem, hint, related_keys=worker_keys)
     if settings.quorum > num_workers:
         problem = f"a quorum of {settings.quorum} exceeds the {num_workers} workers"
-        related_keys = (_WORKERS_KEY, "parallelism.data")
         hint = f"use at most {num_workers}"
-        yield PlanIssue("synchronization.quorum", problem, hint, related_keys=related_keys)
+        yield PlanIssue("synchronization.quorum", problem, hint, related_keys=worker_keys)
     period_keys = ("synchronization.period",)
     for name in ("prefetch", "overlap_steps"):
         # `overlap_steps` must be less than the period, while `prefetch` may equal it.
@@ -267,8 +261,7 @@ def _check_scheme_limits(
     if num_workers % (settings.groups or 1):
         problem = f"{num_workers} workers are not divisible into {settings.groups} groups"
         hint = f"use a divisor of {num_workers}"
-        related_keys = (_WORKERS_KEY, "parallelism.data")
-        yield PlanIssue("synchronization.groups", problem, hint, related_keys=related_keys)
+        yield PlanIssue("synchronization.groups", problem, hint, related_keys=worker_keys)
     if settings.global_period > 1 and settings.groups is None:
         problem = "applies only to hierarchical local SGD, but groups is not set"
         hint = "set synchronization.groups, or use a longer period instead"

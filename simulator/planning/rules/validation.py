@@ -6,7 +6,6 @@ import difflib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
@@ -102,11 +101,8 @@ def check_run_section(run: RunSection) -> Iterator[PlanIssue]:
     if run.epochs is not None and run.dataset is None:
         hint = "add run.dataset, the number of samples per epoch"
         yield PlanIssue("run.epochs", "requires the dataset size", hint)
-    if run.region is not None:
-        yield from _check_region(run, run.region)
-
-
-def _check_region(run: RunSection, region: str) -> Iterator[PlanIssue]:
+    if (region := run.region) is None:
+        return
     if run.carbon_intensity is not None:
         problem = "cannot be combined with run.carbon_intensity"
         related_keys = ("run.carbon_intensity",)
@@ -183,16 +179,23 @@ def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[Pl
         yield from _check_training(sections.training, sections)
     yield from _check_schemes_and_measured_times(sections)
     sections = _with_trainer_cluster(sections)
-    if sections.parallelism:
-        yield from _check_parallelism(sections.parallelism, sections)
-        if model:
-            num_devices = sections.cluster.num_devices if sections.cluster else None
-            yield from check_stages(sections.parallelism, model, num_devices)
-            yield from check_tensor_parallelism(sections.parallelism, model, num_devices)
-            yield from check_recompute(sections.parallelism, model)
-            yield from check_context_parallelism(sections.parallelism, model, num_devices)
-            yield from check_expert_parallelism(sections.parallelism, model, num_devices)
-            yield from _check_sample_lengths_and_layer_rules(sections.parallelism, model, sections)
+    parallelism, cluster, batch = sections.parallelism, sections.cluster, sections.batch
+    if not parallelism:
+        return
+    yield from _check_parallelism(parallelism, sections)
+    if not model:
+        return
+    num_devices = cluster.num_devices if cluster else None
+    yield from check_stages(parallelism, model, num_devices)
+    yield from check_tensor_parallelism(parallelism, model, num_devices)
+    yield from check_recompute(parallelism, model)
+    yield from check_context_parallelism(parallelism, model, num_devices)
+    yield from check_expert_parallelism(parallelism, model, num_devices)
+    dp_size = derive_dp_size(parallelism, cluster) if cluster else None
+    if batch:
+        yield from check_sample_lengths(batch, model)
+        batch = resolve_micro_batch_size(batch, parallelism, dp_size)
+    yield from check_layer_overrides(parallelism, model, batch, dp_size)
 
 
 def _with_trainer_cluster(sections: ValidSections) -> ValidSections:
@@ -221,26 +224,13 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
         yield from check_scatter_sends(sections.parallelism, training)
 
 
-def _check_sample_lengths_and_layer_rules(
-    parallelism: ParallelismSection, model: Model, sections: ValidSections
-) -> Iterator[PlanIssue]:
-    if sections.batch:
-        yield from check_sample_lengths(sections.batch, model)
-    cluster = sections.cluster
-    dp_size = derive_dp_size(parallelism, cluster) if cluster else None
-    batch = sections.batch and resolve_micro_batch_size(sections.batch, parallelism, dp_size)
-    yield from check_layer_overrides(parallelism, model, batch, dp_size)
-
-
 def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanIssue]:
-    if sections.synchronization:
-        yield from check_scheme_keys(sections.synchronization)
-        yield from check_easgd_centre(sections.synchronization)
-        yield from check_compression(
-            sections.synchronization, sections.parallelism, sections.training
-        )
+    if sync := sections.synchronization:
+        yield from check_scheme_keys(sync)
+        yield from check_easgd_centre(sync)
+        yield from check_compression(sync, sections.parallelism, sections.training)
         yield from check_parameter_servers(
-            sections.synchronization, sections.parallelism, sections.cluster, sections.stage_times
+            sync, sections.parallelism, sections.cluster, sections.stage_times
         )
     if sections.stage_times and sections.parallelism:
         yield from check_sharding_with_stage_times(sections.parallelism)
@@ -254,44 +244,33 @@ def _check_parallelism(
     parallelism: ParallelismSection, sections: ValidSections
 ) -> Iterator[PlanIssue]:
     yield from check_schedule(parallelism)
-    yield from check_rank_order(parallelism, sections.synchronization)
+    cluster, sync = sections.cluster, sections.synchronization
+    yield from check_rank_order(parallelism, sync)
     yield from check_sharding(parallelism)
-    if not sections.cluster or sections.cluster.num_devices > MAX_DEVICES:
+    if not cluster or cluster.num_devices > MAX_DEVICES:
         return
-    size_issues = list(check_world_size(parallelism, sections.cluster))
+    size_issues = list(check_world_size(parallelism, cluster))
     yield from size_issues
-    dp_size = derive_dp_size(parallelism, sections.cluster)
-    if sections.batch and dp_size and not size_issues:
+    dp_size = derive_dp_size(parallelism, cluster)
+    if size_issues or not dp_size:
+        return
+    if sections.batch:
         batch = resolve_micro_batch_size(sections.batch, parallelism, dp_size)
         yield from check_batch(batch, parallelism, dp_size)
-        if sections.synchronization and not any(check_cluster(sections.cluster)):
-            yield from check_batch_portions(
-                sections.synchronization, sections.cluster, batch, dp_size
-            )
-    if dp_size and not size_issues:
-        yield from check_group_sizes(parallelism, dp_size)
-        if sections.synchronization:
-            num_replicas = dp_size * parallelism.context
-            yield from check_inter_node_compression(
-                sections.synchronization, parallelism, sections.cluster, num_replicas
-            )
-            yield from _check_all_reduce_algorithm(sections.synchronization, num_replicas)
-            yield from check_workers(
-                sections.synchronization, sections.cluster, sections.stage_times, dp_size
-            )
-            yield from check_worker_groups(sections.synchronization, parallelism, dp_size)
-            yield from check_site_axis(
-                parallelism, sections.cluster, sections.synchronization, dp_size
-            )
-
-
-def _check_all_reduce_algorithm(
-    synchronization: SynchronizationSection, num_replicas: int
-) -> Iterator[PlanIssue]:
-    algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
+        if sync and not any(check_cluster(cluster)):
+            yield from check_batch_portions(sync, cluster, batch, dp_size)
+    yield from check_group_sizes(parallelism, dp_size)
+    if not sync:
+        return
+    num_replicas = dp_size * parallelism.context
+    yield from check_inter_node_compression(sync, parallelism, cluster, num_replicas)
+    algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", sync.algorithm))
     if algorithm is not None and (problem := algorithm.unsupported_reason(num_replicas)):
         hint = "use another algorithm, such as ring or auto"
         yield PlanIssue("synchronization.algorithm", problem, hint)
+    yield from check_workers(sync, cluster, sections.stage_times, dp_size)
+    yield from check_worker_groups(sync, parallelism, dp_size)
+    yield from check_site_axis(parallelism, cluster, sync, dp_size)
 
 
 def resolve_parallelism(
@@ -304,5 +283,6 @@ def resolve_parallelism(
     num_replicas = (dp_size or DERIVED) * parallelism.context
     if synchronization.compression_between_nodes:
         num_replicas = replicas_per_node(parallelism, cluster, num_replicas)
-    values = {"data": dp_size or DERIVED, "shard": parallelism.shard or num_replicas}
-    return parallelism.with_derived(**values)
+    return parallelism.with_derived(
+        data=dp_size or DERIVED, shard=parallelism.shard or num_replicas
+    )

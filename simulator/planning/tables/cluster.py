@@ -6,7 +6,7 @@ count, are in `planning/topology_defaults.py`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field
 from typing_extensions import override
@@ -28,19 +28,15 @@ from rehearsal.simulator.planning.tables.section import (
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
-from rehearsal.simulator.planning.topology_file import load_topology_file
+from rehearsal.simulator.planning.topology_file import TopologyFile, load_topology_file
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 
-if TYPE_CHECKING:
-    from typing import Self
-
-    from rehearsal.simulator.planning.topology_file import TopologyFile
-
 _MAX_LIST_LENGTH = 65_536
 _MAX_SITES = 256  # every two have a link
 _Ratio = Annotated[float, Field(gt=0, le=1)]
+_NonNegative = Annotated[int, Field(ge=0, le=MAX_DEVICES)]
 _Oversubscription = Annotated[float, Field(gt=0, le=MAX_DEVICES)]
 
 
@@ -112,7 +108,7 @@ class NetworkSection(Section):
     hosts_per_leaf: PositiveCount | None = Field(
         default=None, description="Nodes per leaf switch (leaf-spine, clos)."
     )
-    spines: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    spines: _NonNegative | None = Field(
         default=None, description="Number of spine switches (leaf-spine, rail-optimized)."
     )
     pods: PositiveCount | None = Field(default=None, description="Number of pods (clos).")
@@ -151,7 +147,7 @@ class NetworkSection(Section):
     degree: PositiveCount | None = Field(
         default=None, description="Links per node (random, random-regular)."
     )
-    seed: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    seed: _NonNegative | None = Field(
         default=None, description="Random seed for generating the graph (random, random-regular)."
     )
     file: str | None = Field(
@@ -216,7 +212,7 @@ class NodeSection(Section):
         description="Link type between CPU sockets. Default: the same as `bridge`.",
         json_schema_extra={"catalogue": "links"},
     )
-    switches: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    switches: _NonNegative | None = Field(
         default=None,
         description="Number of PCIe switches; 0 attaches the GPUs directly to the host bridges.",
     )
@@ -231,10 +227,10 @@ class NodeSection(Section):
 class BackgroundSection(Section):
     """Background traffic on the same network: a single flow or another job."""
 
-    from_: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    from_: _NonNegative | None = Field(
         default=None, alias="from", description="Source node of the flow, counted from 0."
     )
-    to: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    to: _NonNegative | None = Field(
         default=None, description="Destination node of the flow, counted from 0."
     )
     rate: Annotated[float | None, Quantity("B/s")] = Field(
@@ -250,7 +246,7 @@ class BackgroundSection(Section):
     plan: str | None = Field(
         default=None, description="Path of the other job's plan, relative to this plan."
     )
-    first_node: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
+    first_node: _NonNegative | None = Field(
         default=None,
         description="Index of the other job's first node. Its nodes must not overlap"
         " those of any other job.",
@@ -261,7 +257,7 @@ class BackgroundSection(Section):
 class StragglerSection(Section):
     """Nodes that are slower than the rest or have a different GPU type."""
 
-    nodes: tuple[Annotated[int, Field(ge=0, le=MAX_DEVICES)], ...] | None = Field(
+    nodes: tuple[_NonNegative, ...] | None = Field(
         default=None,
         strict=False,
         min_length=1,
@@ -402,7 +398,10 @@ class ClusterSection(SettledSection):
     @override
     def _derive_values(self) -> None:
         """Fill in the unset links from the topology file or the device's defaults."""
-        topology = self._try_read_topology_file()
+        try:
+            topology = self.read_topology_file()
+        except (UnknownHardwareError, NodeFileError):
+            topology = None  # validation reports it
         # Bypassing the frozen model is safe: no caller has seen the instance yet.
         if topology:
             if "devices_per_node" not in self.model_fields_set:
@@ -413,15 +412,6 @@ class ClusterSection(SettledSection):
         self._apply_default_links()
         if topology and topology.num_nics and self.network:
             self._apply_file_nics(self.network, topology)
-
-    def _try_read_topology_file(self) -> TopologyFile | None:
-        """Read the topology file, or return None if it is unset or invalid."""
-        if self.topology_file is None:
-            return None
-        try:
-            return self.read_topology_file()
-        except (UnknownHardwareError, NodeFileError):
-            return None
 
     def read_topology_file(self) -> TopologyFile | None:
         """Read the topology file, or return None if the plan names none.

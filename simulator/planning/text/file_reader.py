@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.text.suggestions import closest_name
+from rehearsal.simulator.planning.text.toml_positions import line_and_column
 from rehearsal.topologies.text_files import decode_text
 from rehearsal.topologies.units import parse_quantity
 
@@ -69,11 +70,21 @@ _SHELL_SCRIPT = _FILE_TYPE_PATTERNS[1]
 _COMMAND_LINE_OPTION = re.compile(r"^[ \t\w./-]{0,80}?--[a-z][\w-]*[ =\n]", re.MULTILINE)
 
 
+def file_issue(problem: str, hint: str = "") -> PlanIssue:
+    """Build the issue for a file as a whole, located at its start."""
+    return PlanIssue("file", problem, hint, 1, 1)
+
+
+def file_error(path: str | os.PathLike[str], problem: str, hint: str = "") -> PlanError:
+    """Build the error for a file that cannot be used."""
+    return PlanError([file_issue(problem, hint)], os.fspath(path))
+
+
 def detect_torchtitan_config(tables: Mapping[str, object]) -> PlanIssue | None:
     """Return an error if the parsed TOML is a torchtitan config instead of a plan."""
     if {"job", "training"} <= tables.keys() and "cluster" not in tables:
         hint = "convert it with `simulate import`"
-        return PlanIssue("file", "is a torchtitan config, not a plan", hint, 1, 1)
+        return file_issue("is a torchtitan config, not a plan", hint)
     return None
 
 
@@ -83,9 +94,9 @@ def detect_other_file_type(text: str) -> PlanIssue | None:
     first_line = next((line for line in lines if line), "")
     for pattern, problem, hint in _FILE_TYPE_PATTERNS:
         if re.match(pattern, first_line):
-            return PlanIssue("file", problem, hint, 1, 1)
+            return file_issue(problem, hint)
     if _COMMAND_LINE_OPTION.search(text):
-        return PlanIssue("file", *_SHELL_SCRIPT[1:], 1, 1)
+        return file_issue(*_SHELL_SCRIPT[1:])
     return None
 
 
@@ -103,7 +114,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
         raise PlanError([_unreadable_issue(Path(path), error)], file_name) from None
     if len(content) > _MAX_SIZE_BYTES:
         problem = f"exceeds the size limit of {_MAX_SIZE_TEXT} for a plan"
-        raise PlanError([PlanIssue("file", problem, "", 1, 1)], file_name)
+        raise file_error(path, problem)
     try:
         text = decode_text(content)
     except UnicodeDecodeError as error:
@@ -112,7 +123,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
         raise PlanError([_encoding_issue(content, None)], file_name)
     if not text.strip():
         hint = "a plan needs the tables [model], [batch] and [cluster]"
-        raise PlanError([PlanIssue("file", "is empty", hint, 1, 1)], file_name)
+        raise file_error(path, "is empty", hint)
     return text
 
 
@@ -123,7 +134,7 @@ def _encoding_issue(content: bytes, error: UnicodeDecodeError | None) -> PlanIss
     if offset < 0 and error is not None:
         offset, invalid_byte_text = error.start, f"byte 0x{content[error.start]:02x}"
     preceding_text = content[:offset].decode("utf-8", errors="replace")
-    line, column = preceding_text.count("\n") + 1, len(preceding_text) - preceding_text.rfind("\n")
+    line, column = line_and_column(preceding_text, len(preceding_text))
     problem = f"is not UTF-8 text: {invalid_byte_text} at offset {offset}"
     return PlanIssue("file", problem, "a plan is a TOML file", line, column)
 
@@ -132,13 +143,13 @@ def _unreadable_issue(path: Path, error: OSError | ValueError) -> PlanIssue:
     if isinstance(error, IsADirectoryError):
         plans = sorted(entry.name for entry in path.glob("*.toml"))
         hint = f"choose a file in it: {', '.join(plans[:8])}" if plans else ""
-        return PlanIssue("file", "is a directory, not a plan", hint, 1, 1)
+        return file_issue("is a directory, not a plan", hint)
     if isinstance(error, PermissionError):
-        return PlanIssue("file", "permission denied", "check the file's permissions", 1, 1)
+        return file_issue("permission denied", "check the file's permissions")
     if isinstance(error, FileNotFoundError | NotADirectoryError):
-        return PlanIssue("file", "does not exist", _suggest_plan_file(path), 1, 1)
+        return file_issue("does not exist", _suggest_plan_file(path))
     reason = error.strerror if isinstance(error, OSError) else str(error)
-    return PlanIssue("file", f"cannot be read: {reason}", "", 1, 1)
+    return file_issue(f"cannot be read: {reason}")
 
 
 def _suggest_plan_file(path: Path) -> str:

@@ -20,7 +20,28 @@ from rehearsal.topologies.toml_section import Section
 
 RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]
-_SECTIONS_WITH_FILES = ("model", "training", "synchronization", "rollout", "cluster")
+
+
+def _is_always_path(_: str) -> bool:
+    return True
+
+
+_PATH_KEYS: Mapping[str, Any] = {
+    "model": {"file": _is_always_path},
+    "training": {"reference_model": is_model_path},
+    "synchronization": {"server_device": is_toml_path},
+    "rollout": {"lengths_file": _is_always_path},
+    "cluster": {
+        "device": is_toml_path,
+        "profile": is_toml_path,
+        "topology_file": _is_always_path,
+        "stragglers": [{"device": is_toml_path}],
+        "network": {"file": _is_always_path},
+        "background": [{"plan": _is_always_path}],
+    },
+}
+"""The keys that can name a file, nested as in a plan, each with a test of whether a value does."""
+
 _MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
 _MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
@@ -73,7 +94,7 @@ def has_files(tables: Mapping[str, Any]) -> bool:
 
 def section_files(name: str, table: object) -> tuple[str, ...]:
     """Return the file paths that one validated plan section refers to."""
-    if name not in _SECTIONS_WITH_FILES or not isinstance(table, Section):
+    if name not in _PATH_KEYS or not isinstance(table, Section):
         return ()
     # Every `Plan.replace` gets here, and `vars` is much faster than `model_dump`.
     values = dict(vars(table))
@@ -87,7 +108,7 @@ def section_files(name: str, table: object) -> tuple[str, ...]:
 def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:
     """Snapshot the files that a plan refers to, so that it can read them after deletion."""
     snapshots = []
-    names = [file for key in _SECTIONS_WITH_FILES for file in section_files(key, tables.get(key))]
+    names = [file for key in _PATH_KEYS for file in section_files(key, tables.get(key))]
     for name in names:
         with suppress(OSError, ValueError):
             snapshots.append(pin_file(Path(resolve_config_path(name)), _MAX_FILE_SIZE))
@@ -120,47 +141,22 @@ def _nested_references(content: bytes, folder: Path) -> list[str]:
 
 def map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> RawSections:
     """Return a copy of `mapping` with `transform` applied to every file path."""
-    content = dict(mapping)
-    if "model" in content:
-        content["model"] = _transform_string_value(content["model"], "file", transform)
-    training = content.get("training")
-    reference = training.get("reference_model") if isinstance(training, Mapping) else None
-    if isinstance(reference, str) and is_model_path(reference):
-        content["training"] = _transform_string_value(training, "reference_model", transform)
-    if "synchronization" in content:
-        section = content["synchronization"]
-        content["synchronization"] = _transform_if_path(section, "server_device", transform)
-    if "rollout" in content:
-        content["rollout"] = _transform_string_value(content["rollout"], "lengths_file", transform)
-    cluster = content.get("cluster")
-    if not isinstance(cluster, Mapping):
-        return content
-    cluster = dict(cluster)
-    for key in ("device", "profile"):
-        cluster = _transform_if_path(cluster, key, transform)
-    cluster = _transform_string_value(cluster, "topology_file", transform)
-    content["cluster"] = cluster
-    stragglers = cluster.get("stragglers")
-    if isinstance(stragglers, list | tuple):
-        cluster["stragglers"] = [
-            _transform_if_path(entry, "device", transform) for entry in stragglers
-        ]
-    if "network" in cluster:
-        cluster["network"] = _transform_string_value(cluster["network"], "file", transform)
-    jobs = cluster.get("background")
-    if isinstance(jobs, list | tuple):
-        cluster["background"] = [_transform_string_value(job, "plan", transform) for job in jobs]
-    return content
+    return dict(_map_table(mapping, _PATH_KEYS, transform))
 
 
-def _transform_if_path(section: Any, key: str, transform: _PathTransform) -> Any:
-    """Transform the value of `key` if it is a file path and not a catalogue name."""
-    name = section.get(key) if isinstance(section, Mapping) else None
-    is_file = isinstance(name, str) and is_toml_path(name)
-    return _transform_string_value(section, key, transform) if is_file else section
-
-
-def _transform_string_value(section: Any, key: str, transform: _PathTransform) -> Any:
-    if not isinstance(section, Mapping) or not isinstance(section.get(key), str):
-        return section
-    return {**section, key: transform(section[key])}
+def _map_table(table: Any, path_keys: Mapping[str, Any], transform: _PathTransform) -> Any:
+    """Transform the paths in a table. Values of another type stay, for validation to report."""
+    if not isinstance(table, Mapping):
+        return table
+    mapped = dict(table)
+    for name, entry in path_keys.items():
+        value = table.get(name)
+        if callable(entry):
+            if isinstance(value, str) and entry(value):
+                mapped[name] = transform(value)
+        elif isinstance(entry, list):
+            if isinstance(value, list | tuple):
+                mapped[name] = [_map_table(item, entry[0], transform) for item in value]
+        elif name in table:
+            mapped[name] = _map_table(value, entry, transform)
+    return mapped

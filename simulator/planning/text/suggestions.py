@@ -75,6 +75,16 @@ def format_choices(
     return f"{question}allowed: {allowed}"
 
 
+def join_names(names: Iterable[object], conjunction: str) -> str:
+    """Join names as in a sentence.
+
+    >>> join_names([1, 2, 3], "or")
+    '1, 2 or 3'
+    """
+    *leading, last = map(str, names)
+    return f"{', '.join(leading)} {conjunction} {last}" if leading else last
+
+
 def join_key(*parts: str | int) -> str:
     """Join path parts into a dotted key, with indices in brackets."""
     key = ""

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.value_types import format_value
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]
@@ -72,7 +69,7 @@ def _describe_syntax_error(message: str, line: str) -> tuple[str, str, bool]:
 def line_and_column(text: str, offset: int) -> Position:
     """Return the 1-based line and column of the character at `offset`."""
     preceding_text = text[:offset]
-    return preceding_text.count("\n") + 1, offset - (preceding_text.rfind("\n") + 1) + 1
+    return preceding_text.count("\n") + 1, offset - preceding_text.rfind("\n")
 
 
 def build_key_locator(text: str) -> Callable[[KeyPath], tuple[Position, bool]]:

@@ -6,8 +6,8 @@ depend on a plan's keys; `topologies` has the generic ones.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, get_args
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, get_args
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.section_registry import (
@@ -34,9 +34,6 @@ from rehearsal.topologies.validation_errors import explain_error
 if TYPE_CHECKING:
     from pydantic import ValidationError
     from pydantic_core import ErrorDetails
-
-_PydanticErrorContext = dict[str, Any]
-_IssueBuilder = Callable[[str, Any, _PydanticErrorContext], PlanIssue]
 
 _EXAMPLE_BY_REQUIRED_KEY = {
     "stage_times.forward": 'forward = "18.5 ms"',
@@ -82,8 +79,6 @@ _ARRAY_EXAMPLES = {
     "cluster.network.failed": '[["host 3", "host 4"]]',
 }
 _MAX_ERRORS_PER_SECTION = 250  # an array may have thousands
-# Consequences of another error on the same value.
-_FOLLOW_UP_ERRORS = {"default_factory_not_called"}
 
 
 def missing_key_issue(key: str) -> PlanIssue:
@@ -105,16 +100,15 @@ def issues_from_validation_error(table: str, error: ValidationError) -> Iterator
     """Yield one plan error for each mistake that pydantic found in a plan section."""
     details = error.errors(include_url=False)[:_MAX_ERRORS_PER_SECTION]
     parent_locations = {error_detail["loc"][:-1] for error_detail in details}
-    unknown_key_errors = [
-        error_detail for error_detail in details if error_detail["type"] == "extra_forbidden"
-    ]
     intended_keys = {
-        intended_key_at(table, error_detail["loc"]) for error_detail in unknown_key_errors
+        intended_key_at(table, detail["loc"])
+        for detail in details
+        if detail["type"] == "extra_forbidden"
     }
     for detail in details:
         key = join_key(*table.split("."), *detail["loc"])
-        if detail["type"] in _FOLLOW_UP_ERRORS:
-            continue
+        if detail["type"] == "default_factory_not_called":
+            continue  # a consequence of an error in another key
         if detail["type"] == "too_short" and detail["loc"] in parent_locations:
             continue  # pydantic did not count the invalid items, which are reported
         if detail["type"] == "missing" and key in intended_keys:
@@ -123,20 +117,33 @@ def issues_from_validation_error(table: str, error: ValidationError) -> Iterator
 
 
 def _issue_from_detail(section_name: str, key: str, detail: ErrorDetails) -> PlanIssue:
-    error_type, value = detail["type"], detail["input"]
-    if error_type in {"extra_forbidden", "invalid_key"}:
-        parent_path = join_key(*section_name.split("."), *detail["loc"][:-1])
-        return unknown_key_issue(parent_path, str(detail["loc"][-1]))
-    if error_type not in _ISSUE_BUILDERS:
-        return PlanIssue(key, *explain_error(detail))
-    return _ISSUE_BUILDERS[error_type](key, value, detail.get("ctx", {}))
-
-
-def _length_issue_builder(bound_text: str, name: str) -> _IssueBuilder:
-    """Return a function that reports an array that violates a pydantic length limit."""
-    return lambda key, value, context: PlanIssue(
-        key, f"expected {bound_text} {context[name]} numbers, got {len(value)}"
-    )
+    value, name = detail["input"], strip_array_indices(key)
+    match detail["type"]:
+        case "extra_forbidden" | "invalid_key":
+            parent_path = join_key(*section_name.split("."), *detail["loc"][:-1])
+            issue = unknown_key_issue(parent_path, str(detail["loc"][-1]))
+        case "missing":
+            issue = missing_key_issue(key)
+        case "model_type":
+            issue = not_a_table_issue(key, value)
+        case "literal_error":
+            issue = _invalid_choice_issue(key, value)
+        case "tuple_type" if name in ARRAY_TABLES:
+            problem = f"expected an array of tables, got {format_value(value)}"
+            issue = PlanIssue(key, problem, f"start each entry with [[{name}]]")
+        case "tuple_type":
+            problem = f"expected an array, got {format_value(value)}"
+            issue = PlanIssue(key, problem, f"for example, {_ARRAY_EXAMPLES[name]}")
+        case "too_short":
+            limit = detail["ctx"]["min_length"]
+            issue = PlanIssue(key, f"expected at least {limit} numbers, got {len(value)}")
+        case "too_long":
+            limit = detail["ctx"]["max_length"]
+            items = "tables" if name in ARRAY_TABLES else "numbers"
+            issue = PlanIssue(key, f"expected at most {limit} {items}, got {len(value)}")
+        case _:
+            issue = PlanIssue(key, *explain_error(detail))
+    return issue
 
 
 def _invalid_choice_issue(key: str, value: object) -> PlanIssue:
@@ -170,31 +177,3 @@ def allowed_values(key: str) -> list[str]:
             values.append(argument)
         pending.extend(get_args(argument))
     return values
-
-
-def _not_an_array_issue(key: str, value: object, _: _PydanticErrorContext) -> PlanIssue:
-    name = strip_array_indices(key)
-    if name in ARRAY_TABLES:
-        problem = f"expected an array of tables, got {format_value(value)}"
-        return PlanIssue(key, problem, f"start each entry with [[{name}]]")
-    return PlanIssue(
-        key,
-        f"expected an array, got {format_value(value)}",
-        f"for example, {_ARRAY_EXAMPLES[name]}",
-    )
-
-
-def _too_long_issue(key: str, value: Any, context: _PydanticErrorContext) -> PlanIssue:
-    is_table_array = strip_array_indices(key) in ARRAY_TABLES
-    item_kind = "tables" if is_table_array else "numbers"
-    return PlanIssue(key, f"expected at most {context['max_length']} {item_kind}, got {len(value)}")
-
-
-_ISSUE_BUILDERS: dict[str, _IssueBuilder] = {
-    "missing": lambda key, _, __: missing_key_issue(key),
-    "model_type": lambda key, value, _: not_a_table_issue(key, value),
-    "literal_error": lambda key, value, _: _invalid_choice_issue(key, value),
-    "tuple_type": _not_an_array_issue,
-    "too_short": _length_issue_builder("at least", "min_length"),
-    "too_long": _too_long_issue,
-}

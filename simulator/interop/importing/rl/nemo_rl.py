@@ -16,7 +16,6 @@ from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.job_files import (
     InputFile,
     JobFiles,
-    file_error,
     load_input_file,
 )
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
@@ -26,6 +25,7 @@ from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaCon
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.option_names import MEGATRON_FP8_RECIPES, to_plan_value
+from rehearsal.simulator.planning.text.file_reader import file_error
 
 _DTENSOR, _MEGATRON, _GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
