@@ -203,10 +203,15 @@ def measure(
         measured = measure_in_turns(loops, options.steps, is_gpu=False)
     if options.toy:
         measured = [
-            m._replace(depth=m.depth._replace(step_times_s=m.thread_times)) for m in measured
+            m._replace(depth=m.depth.with_derived(step_times_s=m.thread_times)) for m in measured
         ]
     depths = [findings.depth for findings in measured[: len(runs)]]
-    result = OneRankResult(job.description["settings"], False, measured[0].environment, depths)
+    result = OneRankResult(
+        settings=job.description["settings"],
+        is_gpu=False,
+        environment=measured[0].environment,
+        runs=depths,
+    )
     (folder / "one-rank.json").write_text(format_result(result))
     return measured[len(runs) :]
 

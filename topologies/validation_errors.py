@@ -10,6 +10,7 @@ from types import NoneType
 from typing import Any, NamedTuple, TypeVar, get_args
 
 from pydantic import ValidationError
+from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
 from rehearsal.topologies.toml_section import Section, format_value
@@ -132,15 +133,21 @@ def _to_key_issue(section: type[Section], detail: ErrorDetails) -> KeyIssue:
         path = path[:-1]
         allowed = get_args(get_args(_annotation_at_path(section, path[:-1]))[0])
     elif detail["type"] == "extra_forbidden":
-        allowed = tuple(_annotation_at_path(section, path[:-1]).model_fields)
+        allowed = tuple(_fields_at_path(section, path[:-1]))
     elif detail["type"] == "missing":
-        examples = _annotation_at_path(section, path[:-1]).model_fields[path[-1]].examples
+        examples = _fields_at_path(section, path[:-1])[str(path[-1])].examples
         hint = f"add {path[-1]} = {examples[0]}" if examples else ""
         return KeyIssue(path, "is missing", hint)
     else:
         return KeyIssue(path, *explain_error(detail))
     name = str(path[-1])
     return KeyIssue(path, f"unknown key {format_value(name)}", format_choices(name, allowed))
+
+
+def _fields_at_path(section: type[Section], path: KeyPath) -> dict[str, FieldInfo]:
+    """Return the fields of the table at a key path, by their keys in the file."""
+    fields = _annotation_at_path(section, path).model_fields
+    return {field.alias or name: field for name, field in fields.items()}
 
 
 def _annotation_at_path(annotation: Any, path: KeyPath) -> Any:

@@ -6,24 +6,59 @@ Every profile constant is declared exactly once: `fitted` within bounds, `fixed`
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from pydantic import Field
+
 from rehearsal.calibration.fitting.retiming import constant_unit
-from rehearsal.calibration.score_files.parse_context import IssueCollector
+from rehearsal.calibration.score_files.parse_context import locate_issue
+from rehearsal.calibration.score_files.schema import Text
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.suggestions import format_choices
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import parse_profile
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS, LINK_UNITS, OPTIONAL_CONSTANT_UNITS
+from rehearsal.topologies.toml_section import Section, StringTuple
 from rehearsal.topologies.units import Ratio, UnitError, parse_quantity
+from rehearsal.topologies.validation_errors import InvalidKeysError, KeyIssue, validate_section
 
 FITS_DIR = Path(__file__).parents[1] / "fits"
 _SECTIONS = ("fitted", "fixed", "same")
-_REQUIRED_KEYS = ("profile", "title", "on", "loss_scale", "folds")
+
+
+class _FittedTable(Section):
+    """An entry of `[fitted]`. Its values are quantities in the constant's unit."""
+
+    start: Text
+    low: Text
+    high: Text
+    why: Text = ""
+
+
+class _FixedTable(Section):
+    """An entry of `[fixed]`."""
+
+    value: Text
+    why: Text = ""
+
+
+class _FitTables(Section):
+    """The content of a fit config; see `FitConfig`."""
+
+    profile: Text
+    title: Text
+    on: list[str]
+    loss_scale: float
+    folds: int
+    algorithms: StringTuple = ()
+    protocols: dict[str, str] = Field(default_factory=dict)
+    fitted: dict[str, _FittedTable] = Field(default_factory=dict)
+    fixed: dict[str, _FixedTable] = Field(default_factory=dict)
+    same: dict[str, str] = Field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,8 +151,8 @@ class FitConfig:
 
 def nest_constants(formatted_constants: Mapping[str, str]) -> dict[str, Any]:
     """Group dotted constant names into a profile file's `constants` and `links` sections."""
-    links: dict[str, dict[str, str]] = {}
-    constants: dict[str, str] = {}
+    links: dict[str, dict[str, str]] = Field(default_factory=dict)
+    constants: dict[str, str] = Field(default_factory=dict)
     for name, text in formatted_constants.items():
         if name.startswith("links."):
             link, _, constant = name.removeprefix("links.").rpartition(".")
@@ -140,106 +175,71 @@ def read_fit_config(name: str, folder: Path = FITS_DIR) -> FitConfig:
     """
     path = folder / f"{name}.toml"
     text, content = load_toml(path)
-    parser = _FitConfigParser(content, IssueCollector(text))
-    parser.check_names()
-    if not parser.collector.issues:
-        parser.check_values()
-    if parser.collector.issues:
-        raise PlanError(parser.collector.issues, str(path))
-    return parser.build_config(path.parent)
+    try:
+        tables = validate_section(_FitTables, content, ignore_unknown=True)
+    except InvalidKeysError as error:
+        raise PlanError([locate_issue(issue, text) for issue in error.issues], str(path)) from None
+    # A value can be parsed only if its name is known, which gives its unit.
+    if issues := list(_find_name_issues(tables)) or list(_find_value_issues(tables)):
+        raise PlanError([locate_issue(issue, text) for issue in issues], str(path))
+    return FitConfig(
+        profile_name=tables.profile,
+        title=tables.title,
+        score_files=tuple((path.parent / file).resolve() for file in tables.on),
+        loss_scale=tables.loss_scale,
+        num_folds=tables.folds,
+        fitted=tuple(_parse_fitted(constant, entry) for constant, entry in tables.fitted.items()),
+        fixed=tuple(
+            FixedConstant(name=constant, text=entry.value, reason=entry.why)
+            for constant, entry in tables.fixed.items()
+        ),
+        tied=tables.same,
+        algorithms=tables.algorithms,
+        protocols=tables.protocols,
+    )
 
 
-@dataclass(slots=True)
-class _FitConfigParser:
-    """Parses one fit config and collects its issues."""
+def _parse_fitted(name: str, entry: _FittedTable) -> FittedConstant:
+    unit = constant_unit(name)
+    initial, low, high = (
+        parse_quantity(text, unit) for text in (entry.start, entry.low, entry.high)
+    )
+    return FittedConstant(name=name, initial=initial, low=low, high=high, reason=entry.why)
 
-    content: Mapping[str, Any]
-    collector: IssueCollector
 
-    def constants(self, section: str) -> dict[str, Any]:
-        """Return the constants in the `fitted`, `fixed` or `same` section."""
-        declared: dict[str, Any] = self.content.get(section, {})
-        return declared
-
-    def check_names(self) -> None:
-        """Report unknown, duplicate and undeclared constants."""
-        declarations = [
-            (section, name) for section in _SECTIONS for name in self.constants(section)
-        ]
-        declared = [name for _, name in declarations]
-        required = list_required_constants(declared)
-        for section, name in declarations:
-            if name not in required:
-                hint = format_choices(name, required)
-                self.collector.add((section, name), "is not a profile constant", hint)
-            elif declared.count(name) > 1:
-                self.collector.add((section, name), "is declared twice")
-        for name in required:
-            if name not in declared:
-                hint = f"add it to {', '.join(_SECTIONS)}"
-                self.collector.add((), f"{name} is not declared", hint)
-        for key in _REQUIRED_KEYS:
-            if key not in self.content:
-                self.collector.add((key,), "is missing")
-        self.check_tied_constants()
-
-    def check_tied_constants(self) -> None:
-        """Report constants tied to one that is neither fitted nor fixed."""
-        valid_sources = {*self.constants("fitted"), *self.constants("fixed")}
-        for name, source in self.constants("same").items():
-            if source not in valid_sources:
-                self.collector.add(
-                    ("same", name), f"{source!r} is neither a fitted nor a fixed constant"
-                )
-
-    def check_values(self) -> None:
-        """Report invalid bounds and values."""
-        for name in self.constants("fitted"):
-            low, start, high = (
-                self.parse_value("fitted", name, key) for key in ("low", "start", "high")
+def _find_name_issues(tables: _FitTables) -> Iterator[KeyIssue]:
+    """Yield an issue for each unknown, duplicate, undeclared or wrongly tied constant."""
+    declarations = [(section, name) for section in _SECTIONS for name in getattr(tables, section)]
+    declared = [name for _, name in declarations]
+    required = list_required_constants(declared)
+    for section, name in declarations:
+        if name not in required:
+            yield KeyIssue(
+                (section, name), "is not a profile constant", format_choices(name, required)
             )
-            if not 0 < low < start < high:
-                self.collector.add(("fitted", name), "needs 0 < low < start < high")
-        for name in self.constants("fixed"):
-            self.parse_value("fixed", name, "value")
+        elif declared.count(name) > 1:
+            yield KeyIssue((section, name), "is declared twice")
+    for name in required:
+        if name not in declared:
+            yield KeyIssue((), f"{name} is not declared", f"add it to {', '.join(_SECTIONS)}")
+    for name, source in tables.same.items():
+        if source not in tables.fitted and source not in tables.fixed:
+            yield KeyIssue(("same", name), f"{source!r} is neither a fitted nor a fixed constant")
 
-    def parse_value(self, section: str, name: str, key: str) -> float:
-        """Parse a value in its constant's unit, or record an issue and return 1."""
-        try:
-            return parse_quantity(str(self.constants(section)[name][key]), constant_unit(name))
-        except KeyError:
-            self.collector.add((section, name, key), "is missing")
-        except UnitError as error:
-            self.collector.add((section, name, key), str(error))
-        return 1.0
 
-    def build_config(self, folder: Path) -> FitConfig:
-        """Build the config, resolving its paths relative to `folder`."""
-        content = self.content
-        return FitConfig(
-            profile_name=str(content["profile"]),
-            title=str(content["title"]),
-            score_files=tuple((folder / file).resolve() for file in content["on"]),
-            loss_scale=float(content["loss_scale"]),
-            num_folds=int(content["folds"]),
-            fitted=tuple(
-                FittedConstant(
-                    name=name,
-                    initial=self.parse_value("fitted", name, "start"),
-                    low=self.parse_value("fitted", name, "low"),
-                    high=self.parse_value("fitted", name, "high"),
-                    reason=str(entry.get("why", "")),
-                )
-                for name, entry in self.constants("fitted").items()
-            ),
-            fixed=tuple(
-                FixedConstant(name=name, text=str(entry["value"]), reason=str(entry.get("why", "")))
-                for name, entry in self.constants("fixed").items()
-            ),
-            tied=self.constants("same"),
-            algorithms=tuple(content.get("algorithms", ())),
-            protocols=content.get("protocols", {}),
-        )
+def _find_value_issues(tables: _FitTables) -> Iterator[KeyIssue]:
+    """Yield an issue for each value that is not in its constant's unit, and for invalid bounds."""
+    for section in ("fitted", "fixed"):
+        for name, entry in getattr(tables, section).items():
+            values = {}
+            for key, text in entry.model_dump(exclude={"why"}).items():
+                try:
+                    values[key] = parse_quantity(text, constant_unit(name))
+                except UnitError as error:
+                    yield KeyIssue((section, name, key), str(error))
+            has_bounds = values.keys() == {"low", "start", "high"}
+            if has_bounds and not 0 < values["low"] < values["start"] < values["high"]:
+                yield KeyIssue((section, name), "needs 0 < low < start < high")
 
 
 def list_required_constants(declared: Iterable[str]) -> list[str]:

@@ -140,7 +140,12 @@ def _extrapolate_kernels(
 
 
 def _extrapolate_traffic(runs: Sequence[MeasuredDepth], num_layers: int) -> Traffic:
-    by_depth = {run.layers: sum_traffic(run.collectives) for run in runs}
+    by_depth = {
+        run.layers: sum_traffic(
+            (row.op, row.group_size, row.bytes, row.calls) for row in run.collectives
+        )
+        for run in runs
+    }
 
     def extrapolate(kind: tuple[str, int], field: int) -> float:
         return _extrapolate(

@@ -49,7 +49,10 @@ def measure_job(
             problem = f"{program.name} ended before it was measured. Its last output:"
             raise RunError("\n".join([problem, *lines[-_LOG_TAIL_LINES:]])) from None
     depths = [findings.depth for findings in measured]
-    return OneRankResult(job["settings"], is_gpu, measured[0].environment, depths)
+    # Only reading validates, so that a doubtful value does not discard the measurements.
+    return OneRankResult.model_construct(
+        settings=job["settings"], is_gpu=is_gpu, environment=measured[0].environment, runs=depths
+    )
 
 
 @contextmanager

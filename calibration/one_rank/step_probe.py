@@ -197,7 +197,10 @@ def _record_step(device: str) -> _Observer:
         yield
         in_passes, recorder.peak_bytes = recorder.peak_bytes, recorder.live_bytes
         yield
-    collectives = [Collective(*kind, calls) for kind, calls in sorted(recorder.calls.items())]
+    collectives = [
+        Collective(op=op, group_size=group_size, bytes=size, calls=calls)
+        for (op, group_size, size), calls in sorted(recorder.calls.items())
+    ]
     copy_time = sum(row.calls * _time_fake_copy(row, device) for row in collectives)
     # The replay of a CUDA graph dispatches no operators and allocates nothing.
     peaks = (in_passes, recorder.peak_bytes) if recorder.flop else None

@@ -64,7 +64,9 @@ def measure_in_turns(loops: Sequence[Loop], num_steps: int, *, is_gpu: bool) -> 
     measured = []
     for index, (loop, environment) in enumerate(zip(loops, environments, strict=True)):
         wall, thread = zip(*(times[index] for times in rounds[_WARM_UP_STEPS:]), strict=True)
-        depth = MeasuredDepth(loop.layers, loop.is_host_probe, wall)
+        depth = MeasuredDepth.from_step_times(
+            loop.layers, list(wall), is_host_probe=loop.is_host_probe
+        )
         if not loop.is_host_probe:
             depth = _observe(loop, depth, is_gpu=is_gpu)
         measured.append(Measured(depth, environment, list(thread)))
@@ -75,11 +77,11 @@ def _observe(loop: Loop, depth: MeasuredDepth, *, is_gpu: bool) -> MeasuredDepth
     allocator = None
     if is_gpu:
         allocator = loop.step("allocator")[0]
-        depth = depth._replace(kernels_s=loop.step("kernels")[0], reserved_bytes=allocator[2])
+        depth = depth.with_derived(kernels_s=loop.step("kernels")[0], reserved_bytes=allocator[2])
     # This comes last, because compiled code falls back to eager kernels under the recorder.
     collectives, copy_time, tensor_peaks = loop.step("record")[0]
     in_passes, in_optimizer, *_ = (allocator or tensor_peaks) if tensor_peaks else (0.0, 0.0)
-    return depth._replace(
+    return depth.with_derived(
         collectives=collectives,
         collective_copies_s=copy_time,
         passes_peak_bytes=in_passes,

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.score_files.csv_reader import CsvTable
 from rehearsal.calibration.score_files.number_parsing import (
-    is_integer,
     is_nearly_integer,
     is_number,
     parse_scaled,
@@ -49,9 +48,8 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
     if not any(column_map.key.startswith(("measured.", "outcome")) for column_map in column_maps):
         hint = 'add e.g. time_ms = { to = "measured.step_time_s" }'
         context.add_issue(("columns",), "no column is mapped to a measured quantity", hint)
-    if context.collector.issues:
+    if context.issues:
         return []
-    baseline_id = str(context.mapping.get("relative_to", ""))
     score_rows = []
     for cells, line_number, is_row_fit in zip(
         table.cells, table.line_numbers, fit_mask, strict=True
@@ -68,7 +66,7 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
                 overrides=builder.overrides,
                 measured=builder.measured,
                 is_fit=builder.flags.get("fit", is_row_fit),
-                relative_to=builder.text_fields.get("relative_to", baseline_id),
+                relative_to=builder.text_fields.get("relative_to", context.tables.relative_to),
                 is_oom=builder.is_oom,
             )
         )
@@ -78,33 +76,22 @@ def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
 def _parse_column_maps(context: ParseContext, csv_table: CsvTable) -> list[_ColumnMap]:
     """Parse the score file's `[columns]` section, which maps CSV columns to keys."""
     column_maps: list[_ColumnMap] = []
-    for column, raw_mapping in context.get_table(("columns",)).items():
+    for column, target in context.tables.columns.items():
         path = ("columns", column)
-        column_options = {"to": raw_mapping} if isinstance(raw_mapping, str) else raw_mapping
-        if not isinstance(column_options, dict) or not isinstance(column_options.get("to"), str):
-            hint = 'write "model.hidden", or { to = "...", scale = 0.001 }'
-            message = f"must be a plan key, got {format_value(raw_mapping)}"
-            context.add_issue(path, message, hint)
-            continue
-        context.check_keys(column_options, ("to", "scale"), path)
-        key, scale = column_options["to"], column_options.get("scale", 1)
-        if not is_number(scale) or scale <= 0:
-            context.add_issue((*path, "scale"), f"must be a number, got {format_value(scale)}")
-            scale = 1
         header = _find_column(context, column, path, csv_table)
-        key = _check_mapped_key(context, key, path)
+        key = _check_mapped_key(context, target.to, path)
         if key in (existing.key for existing in column_maps):
             context.add_issue(path, f"another column is already mapped to {key}")
-        column_maps.append(_ColumnMap(header, key, scale))
+        column_maps.append(_ColumnMap(header, key, target.scale))
     return column_maps
 
 
-def _find_column(context: ParseContext, name: object, path: KeyPath, csv_table: CsvTable) -> str:
-    """Return the header that `name` stands for, in any letter case; report it if there is none."""
-    column, headers = str(name), csv_table.columns
+def _find_column(context: ParseContext, column: str, path: KeyPath, csv_table: CsvTable) -> str:
+    """Return the header that matches `column` in any letter case; report it if there is none."""
+    headers = csv_table.columns
     header = column if column in headers else match_name(column, headers)
     if header is None:
-        message = f"{Path(csv_table.path).name} has no column {format_value(name)}"
+        message = f"{Path(csv_table.path).name} has no column {format_value(column)}"
         context.add_issue(path, message, format_choices(column, headers))
     return header or column
 
@@ -122,42 +109,19 @@ def _check_mapped_key(context: ParseContext, key: str, path: KeyPath) -> str:
 def _parse_derived_keys(context: ParseContext, csv_table: CsvTable) -> list[_ColumnMap]:
     """Parse the score file's `[derived]` section: plan keys that are a column times a factor."""
     column_maps = []
-    for name, derivation in context.get_table(("derived",)).items():
+    for name, derived in context.tables.derived.items():
         path = ("derived", name)
         key = context.check_plan_key(name, path)
-        valid_key_sets = {"from", "divide_by"}, {"from", "multiply_by"}
-        if not isinstance(derivation, dict) or derivation.keys() not in valid_key_sets:
-            hint = 'write { from = "gpus", divide_by = 8 }, or multiply_by'
-            context.add_issue(path, "needs a source column and exactly one factor", hint)
-            continue
-        is_quotient = "divide_by" in derivation
-        operand: Any = derivation["divide_by" if is_quotient else "multiply_by"]
-        if not is_number(operand) or operand <= 0:
-            context.add_issue(path, f"must be a positive number, got {format_value(operand)}")
-            continue
-        header = _find_column(context, derivation["from"], path, csv_table)
-        factor = 1 / operand if is_quotient else float(operand)
-        column_maps.append(_ColumnMap(header, key, factor))
+        header = _find_column(context, derived.column, path, csv_table)
+        column_maps.append(_ColumnMap(header, key, derived.multiply_by / derived.divide_by))
     return column_maps
 
 
 def _parse_fit_mask(context: ParseContext, num_rows: int) -> list[bool]:
     """Return for each row whether `fit_every` or `fit_rows` marks it as fitted."""
-    fit_every = context.mapping.get("fit_every")
-    fit_rows = context.mapping.get("fit_rows")
-    if fit_every is not None and fit_rows is not None:
-        context.add_issue(("fit_rows",), "cannot be combined with fit_every", "remove one of them")
-    if fit_every is not None:
-        if not is_integer(fit_every) or fit_every < 1:
-            message = f"must be a positive integer, got {format_value(fit_every)}"
-            context.add_issue(("fit_every",), message)
-            return [False] * num_rows
+    fit_every, fit_rows = context.tables.fit_every, context.tables.fit_rows
+    if fit_every:
         return [index % fit_every == 0 for index in range(num_rows)]
-    if fit_rows is None:
-        return [False] * num_rows
-    if not isinstance(fit_rows, list) or not all(map(is_integer, fit_rows)):
-        context.add_issue(("fit_rows",), "must be a list of zero-based row indices, such as [0, 3]")
-        return [False] * num_rows
     for index in fit_rows:
         if not 0 <= index < num_rows:
             message = f"row {index} does not exist: the table has {num_rows} rows, numbered from 0"
@@ -217,8 +181,7 @@ class _RowBuilder:
 
     def _main_quantity(self, default: str) -> str:
         """Return the file's main quantity, or `default` if it states none."""
-        meta = self.context.mapping.get("meta")
-        quantity = meta.get("quantity") if isinstance(meta, dict) else None
+        quantity = self.context.tables.meta.get("quantity")
         return quantity if isinstance(quantity, str) else default
 
     def add_scaled_cell(self, column_map: _ColumnMap, cell: str) -> None:

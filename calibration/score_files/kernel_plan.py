@@ -15,16 +15,18 @@ one-layer model with the kernel's dimensions.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, NamedTuple
 
-from rehearsal.calibration.score_files.number_parsing import is_integer, is_number
+from pydantic import Field
+
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.topologies.toml_section import Section
+from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
 
 
 class _OperatorKeys(NamedTuple):
@@ -53,8 +55,8 @@ _KEYS_BY_OPERATOR = {
     "model": _OperatorKeys(("select",), ("batch",)),
 }
 _COMMON_KEYS = ("operator", "direction", "in_step", "host")
-_DIRECTIONS = ("forward", "backward", "input", "weight", "both")
 _MAX_DIMENSION = 2**31
+_Size = Annotated[int, Field(ge=1, le=_MAX_DIMENSION)]
 _SMALL_MODEL = {
     "family": "llama",
     "layers": 1,
@@ -66,8 +68,7 @@ _SMALL_MODEL = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KernelSection:
+class KernelSection(Section):
     """The `[kernel]` table of a score file.
 
     Fields:
@@ -84,31 +85,31 @@ class KernelSection:
     """
 
     operator: str
-    direction: str = "forward"
+    direction: Literal["forward", "backward", "input", "weight", "both"] = "forward"
     in_step: bool = False
     host: bool = False
-    batch: int = 1
-    rows: int = 1
-    columns: int = 1
-    inner: int = 1
-    experts: int = 1
-    heads: int = 1
-    kv_heads: int | None = None
-    tokens: int = 1
-    key_width: int = 1
-    value_width: int | None = None
+    batch: _Size = 1
+    rows: _Size = 1
+    columns: _Size = 1
+    inner: _Size = 1
+    experts: _Size = 1
+    heads: _Size = 1
+    kv_heads: _Size | None = None
+    tokens: _Size = 1
+    key_width: _Size = 1
+    value_width: _Size | None = None
     causal: bool = True
-    channels_in: int = 1
-    channels_out: int = 1
-    height: int = 1
-    width: int = 1
-    kernel_height: int = 1
-    kernel_width: int = 1
-    stride: int = 1
-    padding: int = 0
-    groups: int = 1
-    bytes: float = 1.0
-    launches: int = 1
+    channels_in: _Size = 1
+    channels_out: _Size = 1
+    height: _Size = 1
+    width: _Size = 1
+    kernel_height: _Size = 1
+    kernel_width: _Size = 1
+    stride: _Size = 1
+    padding: Annotated[int, Field(ge=0, le=_MAX_DIMENSION)] = 0
+    groups: _Size = 1
+    bytes: Annotated[float, Field(gt=0)] = 1.0
+    launches: _Size = 1
     select: str = ""
 
     @property
@@ -120,7 +121,7 @@ class KernelSection:
         )
 
 
-KERNEL_KEYS = tuple(f"kernel.{field.name}" for field in fields(KernelSection))
+KERNEL_KEYS = tuple(f"kernel.{name}" for name in KernelSection.model_fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +165,12 @@ def build_kernel_plan(mapping: Mapping[str, Any], overrides: Mapping[str, Any]) 
 def _parse_kernel(table: Mapping[str, Any]) -> KernelSection:
     if issues := list(_check_keys(table)):
         raise PlanError(issues)
-    kernel = KernelSection(**table)
+    try:
+        kernel = validate_section(KernelSection, table)
+    except InvalidKeysError as error:
+        raise PlanError(
+            PlanIssue(f"kernel.{issue.key}", issue.problem, issue.hint) for issue in error.issues
+        ) from None
     if min(kernel.output_size) < 1:
         raise PlanError([PlanIssue("kernel.height", "the padded input is smaller than the filter")])
     if kernel.channels_in % kernel.groups or kernel.channels_out % kernel.groups:
@@ -173,7 +179,7 @@ def _parse_kernel(table: Mapping[str, Any]) -> KernelSection:
 
 
 def _check_keys(table: Mapping[str, Any]) -> Iterator[PlanIssue]:
-    """Yield an issue for an unknown operator, and for each missing or invalid key."""
+    """Yield an issue for an unknown operator, and for each key that it lacks or does not take."""
     operator = table.get("operator", "")
     if not isinstance(operator, str) or operator not in _KEYS_BY_OPERATOR:
         problem = f"unknown operator {format_value(operator)}" if operator else "is missing"
@@ -185,27 +191,10 @@ def _check_keys(table: Mapping[str, Any]) -> Iterator[PlanIssue]:
         if key not in allowed:
             problem = f"is not a key of {operator}"
             yield PlanIssue(f"kernel.{key}", problem, format_choices(key, allowed))
-        elif expected := _describe_if_invalid(key, table[key]):
-            yield PlanIssue(f"kernel.{key}", f"must be {expected}, got {format_value(table[key])}")
     for key in keys.required:
         if key not in table:
             hint = f"{operator} needs {', '.join(keys.required)}"
             yield PlanIssue(f"kernel.{key}", "is missing", hint)
-
-
-def _describe_if_invalid(key: str, value: Any) -> str:
-    """Return what a key allows if `value` is not allowed, or else an empty string."""
-    if key in {"operator", "select"}:
-        return "" if isinstance(value, str) else "text"
-    if key in {"in_step", "host", "causal"}:
-        return "" if isinstance(value, bool) else "true or false"
-    if key == "direction":
-        return "" if value in _DIRECTIONS else f"one of {', '.join(_DIRECTIONS)}"
-    if key == "bytes":
-        return "" if is_number(value) and 0 < value < math.inf else "a positive number"
-    minimum = 0 if key == "padding" else 1
-    is_valid = is_integer(value) and minimum <= value <= _MAX_DIMENSION
-    return "" if is_valid else f"an integer from {minimum} to {_MAX_DIMENSION:,}"
 
 
 def _model_table(kernel: KernelSection) -> dict[str, Any]:

@@ -70,11 +70,6 @@ def is_number(value: object) -> bool:
     return type(value) in {int, float} and abs(value) <= sys.float_info.max  # type: ignore[arg-type]  # checked first
 
 
-def is_integer(value: object) -> bool:
-    """Return whether a value is an int, but not a bool."""
-    return isinstance(value, int) and not isinstance(value, bool)
-
-
 def is_nearly_integer(value: float) -> bool:
     """Return whether a value is an integer up to floating-point error."""
     return math.isclose(value, round(value), rel_tol=1e-9)

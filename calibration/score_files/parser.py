@@ -2,6 +2,7 @@
 
     table = "runs.csv"                        # or [[row]] entries, see below
     fit_every = 3                             # rows 0, 3, 6 ... were used in fitting
+    group_by = ["cluster.device"]             # statistics and bounds for each value of these keys
     [meta]                                    # title, source, url, quantity, ...
     organisation = "NVIDIA"                   # who measured; held out as a whole
     seen = "form"                             # or settings, nothing: see ScoreFile
@@ -14,6 +15,9 @@
     [derived]                                 # plan keys as multiples of a column
     "cluster.nodes" = { from = "gpus", divide_by = 8 }
     [baselines]                               # other predictors' MAPE, as a fraction
+    [bounds]                                  # limits on the absolute errors, as fractions
+    median = 0.1                              # also mape, p90, worst
+    rows = { "small GEMM" = 0.6 }             # a known miss, which the other bounds then ignore
     [[row]]
     id = "8 devices"
     set = { "parallelism.tensor" = 8 }
@@ -23,7 +27,7 @@
 
 Components have their own files. With `[plan.kernel]` (see `kernel_plan`), rows measure
 `kernel_time_s`. With a training plan, they may measure a step's GPU time per kernel class, such as
-`gemm_time_s`; each class becomes a row. `bounds` describes `group_by` and `[bounds]`.
+`gemm_time_s`; each class becomes a row.
 
 A malformed file raises `PlanError`, with `file:line:column` for each issue. A row with an invalid
 plan does not: the score report counts such rows.
@@ -38,12 +42,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.score_files.bounds import parse_bounds, parse_group_keys
 from rehearsal.calibration.score_files.csv_reader import CsvTable, read_csv_table
 from rehearsal.calibration.score_files.csv_rows import parse_csv_rows
 from rehearsal.calibration.score_files.kernel_plan import is_kernel_plan
-from rehearsal.calibration.score_files.number_parsing import is_integer, parse_positive
-from rehearsal.calibration.score_files.parse_context import IssueCollector, ParseContext
+from rehearsal.calibration.score_files.number_parsing import parse_positive
+from rehearsal.calibration.score_files.parse_context import ParseContext, locate_issue
 from rehearsal.calibration.score_files.records import (
     CLASS_QUANTITIES,
     CONSTANT_MFU,
@@ -54,6 +57,7 @@ from rehearsal.calibration.score_files.records import (
     ScoreFile,
     ScoreRow,
 )
+from rehearsal.calibration.score_files.schema import RowTable, ScoreTables
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -62,29 +66,17 @@ from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.suggestions import closest_name, format_choices
 from rehearsal.simulator.planning.text.toml_positions import KeyPath
 from rehearsal.topologies.long_numbers import find_long_number
+from rehearsal.topologies.validation_errors import InvalidKeysError, KeyIssue, validate_section
 
-_TOP_LEVEL_KEYS = (
-    *("meta", "plan", "row", "table", "columns", "derived", "fit_every", "fit_rows"),
-    *("relative_to", "baselines", "notes", "group_by", "bounds"),
-)
 _CSV_ONLY_KEYS = ("columns", "derived", "fit_every", "fit_rows")
 _META_TEXT_KEYS = ("organisation", "url", "seen", "chosen", "composed")
-_BASELINE_KEYS = ("mape", "rows", "source", "compute")
-_MAX_MAPE = 10.0  # as a fraction; larger values must be percentages
-
 _ROW_ENTRY_KEYS = ("id", "set", "measured", "fit", "relative_to")
 _ROW_HEADER = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)
 
 
-def parse_row_entries(context: ParseContext) -> list[ScoreRow]:
+def _parse_row_entries(context: ParseContext) -> list[ScoreRow]:
     """Parse a file's [[row]] entries, in order."""
-    row_tables = context.mapping["row"]
-    if not isinstance(row_tables, list) or not all(
-        isinstance(row_table, dict) for row_table in row_tables
-    ):
-        context.add_issue(("row",), "must be an array of tables", "start each row with [[row]]")
-        return []
-    text = context.collector.text
+    row_tables, text = context.tables.row, context.text
     line_numbers = [
         text.count("\n", 0, header.start()) + 1 for header in _ROW_HEADER.finditer(text)
     ]
@@ -96,45 +88,34 @@ def parse_row_entries(context: ParseContext) -> list[ScoreRow]:
     ]
 
 
-def _parse_row_entry(
-    context: ParseContext, index: int, row_table: dict[str, Any], location: str
-) -> ScoreRow:
+def _parse_row_entry(context: ParseContext, index: int, row: RowTable, location: str) -> ScoreRow:
     path = ("row", index)
-    for key, value in row_table.items():
-        if key in _ROW_ENTRY_KEYS or (
-            isinstance(value, str) and not closest_name(key, _ROW_ENTRY_KEYS)
-        ):
-            continue  # other keys with text values are remarks
-        hint = f"{format_choices(key, _ROW_ENTRY_KEYS)}; other keys must be text remarks"
-        context.add_issue((*path, key), f"unknown key {format_value(key)}", hint)
+    for key, remark in (row.model_extra or {}).items():
+        if not isinstance(remark, str) or closest_name(key, _ROW_ENTRY_KEYS):
+            hint = f"{format_choices(key, _ROW_ENTRY_KEYS)}; other keys must be text remarks"
+            context.add_issue((*path, key), f"unknown key {format_value(key)}", hint)
     overrides: dict[str, Any] = {}
-    for name, value in _flatten_keys(context.get_table((*path, "set"))):
+    for name, value in _flatten_keys(row.set):
         key = context.check_plan_key(name, (*path, "set", name))
         if key in overrides:
             context.add_issue((*path, "set", name), f"sets {key} again", "remove one of the two")
         overrides[key] = value
-    # Any other text under `outcome` is a remark, as it was before the key existed.
-    is_oom = str(row_table.get("outcome")).lower() == "oom"
-    if "measured" not in row_table and not is_oom:
+    is_oom = row.outcome.lower() == "oom"
+    if "measured" not in row.model_fields_set and not is_oom:
         hint = 'add measured = { step_time_s = ... }, or outcome = "oom"'
         context.add_issue((*path, "measured"), "is missing", hint)
-    measured = context.get_table((*path, "measured"))
-    baseline_id = row_table.get("relative_to", measured.get("relative_to"))
-    is_fit = row_table.get("fit", False)
-    if not isinstance(is_fit, bool):
-        message = f"must be true or false, got {format_value(is_fit)}"
-        context.add_issue((*path, "fit"), message)
+    measured = dict(row.measured)
+    measured_relative_to = str(measured.pop("relative_to", ""))
     return ScoreRow(
-        id=str(row_table.get("id", f"row {index + 1}")),
+        id=f"row {index + 1}" if row.id is None else row.id,
         location=location,
         overrides=overrides,
         measured={
             name: _parse_measured_value(context, name, value, (*path, "measured", name))
             for name, value in measured.items()
-            if name != "relative_to"
         },
-        is_fit=is_fit is True,
-        relative_to=str(baseline_id or context.mapping.get("relative_to", "")),
+        is_fit=row.fit,
+        relative_to=row.relative_to or measured_relative_to or context.tables.relative_to,
         is_oom=is_oom,
     )
 
@@ -215,10 +196,10 @@ def read_score_file(path: str | os.PathLike[str]) -> ScoreFile:
     if number := find_long_number(text, has_comments=True):
         issue = PlanIssue("file", number.problem, "", number.line, number.column)
         raise PlanError([issue], file_name)
-    context = ParseContext(file_name, mapping, IssueCollector(text))
-    score_file = _parse_score_file(context) if _check_structure(context) else None
-    if score_file is None or context.collector.issues:
-        raise PlanError(context.collector.issues, file_name)
+    context = ParseContext(file_name, text, _validate_tables(mapping, text, file_name))
+    score_file = _parse_score_file(context)
+    if context.issues:
+        raise PlanError(context.issues, file_name)
     return score_file
 
 
@@ -231,67 +212,76 @@ def _reword_for_score_file(issue: PlanIssue) -> PlanIssue:
     return replace(issue, problem=message, hint=hint)
 
 
-def _check_structure(context: ParseContext) -> bool:
-    """Report top-level issues, and return whether parsing can continue."""
-    mapping = context.mapping
+def _validate_tables(mapping: Mapping[str, Any], text: str, file_name: str) -> ScoreTables:
+    """Check which keys a file has, and their types."""
     if "plan" not in mapping and {"model", "cluster"} & mapping.keys():
         hint = "run `simulate FILE` to predict it, or put it under [plan] in a score file"
-        context.add_issue((), "is a plan, not a score file", hint)
-        return False
-    context.check_keys(mapping, _TOP_LEVEL_KEYS, ())
+        raise PlanError([PlanIssue("", "is a plan, not a score file", hint, 1, 1)], file_name)
+    issues = list(_find_structure_issues(mapping))
+    try:
+        tables = validate_section(ScoreTables, mapping)
+    except InvalidKeysError as error:
+        issues = [*error.issues, *issues]
+    else:
+        if not issues:
+            return tables
+    raise PlanError([locate_issue(issue, text) for issue in issues], file_name)
+
+
+def _find_structure_issues(mapping: Mapping[str, Any]) -> Iterator[KeyIssue]:
+    """Yield an issue for each top-level key that is missing or conflicts with another."""
     if "plan" not in mapping:
-        context.add_issue(("plan",), "the table is missing", "add [plan.model]")
-    if ("table" in mapping) == ("row" in mapping):
-        has_both = "table" in mapping
-        message = "has both a CSV `table` and [[row]] entries" if has_both else "there are no rows"
-        hint = "keep one of the two" if has_both else "add [[row]], or table = FILE"
-        context.add_issue(("row",) if has_both else (), message, hint)
-        return False
-    if "row" in mapping:
+        yield KeyIssue(("plan",), "the table is missing", "add [plan.model]")
+    if "table" in mapping and "row" in mapping:
+        problem = "has both a CSV `table` and [[row]] entries"
+        yield KeyIssue(("row",), problem, "keep one of the two")
+    elif "row" in mapping:
         for key in _CSV_ONLY_KEYS:
             if key in mapping:
                 hint = "fit = true belongs in [[row]]" if "fit" in key else ""
-                context.add_issue(
+                yield KeyIssue(
                     (key,), "only applies to a CSV `table`, and this file has none", hint
                 )
-    return True
+    elif "table" not in mapping:
+        yield KeyIssue((), "there are no rows", "add [[row]], or table = FILE")
+    elif "fit_every" in mapping and "fit_rows" in mapping:
+        yield KeyIssue(("fit_rows",), "cannot be combined with fit_every", "remove one of them")
 
 
-def _parse_score_file(context: ParseContext) -> ScoreFile | None:
+def _parse_score_file(context: ParseContext) -> ScoreFile:
     """Parse a file. The result is complete only if no issue was recorded."""
-    if "row" in context.mapping:
-        rows = parse_row_entries(context)
-    elif csv_table := _read_csv(context):
-        rows = parse_csv_rows(context, csv_table)
+    tables, folder = context.tables, Path(context.source).parent
+    if tables.table is None:
+        rows = _parse_row_entries(context)
     else:
-        return None
+        rows = parse_csv_rows(context, _read_csv(folder / tables.table, context.source))
     _check_references(context, rows)
     _check_component_quantities(context, rows)
     rows = [class_row for row in rows for class_row in _split_kernel_classes(row)]
-    folder = Path(context.source).parent
-    meta = context.get_table(("meta",))
+    _check_bounded_rows(context, rows)
+    meta = tables.meta
     quantity = str(meta.get("quantity"))
     return ScoreFile(
         path=context.source,
         title=str(meta.get("title", Path(context.source).stem)),
-        plan=resolve_paths(resolve_aliases(context.get_table(("plan",))), folder),
+        plan=resolve_paths(resolve_aliases(tables.plan), folder),
         rows=tuple(
             replace(row, overrides=resolve_override_paths(row.overrides, folder)) for row in rows
         ),
         quantity=quantity if quantity in QUANTITIES else "",
         baselines=tuple(_parse_baselines(context, rows)),
-        notes={k: str(v) for k, v in context.get_table(("notes",)).items()},
-        text=context.collector.text,
-        group_by=parse_group_keys(context),
-        bounds=parse_bounds(context, rows),
+        notes=tables.notes,
+        text=context.text,
+        group_by=tuple(context.check_plan_key(key, ("group_by",)) for key in tables.group_by),
+        bounds=tables.bounds,
         **{key: str(meta.get(key, "")) for key in _META_TEXT_KEYS},
     )
 
 
 def _check_component_quantities(context: ParseContext, rows: list[ScoreRow]) -> None:
     """Report the first quantity that does not belong in this kind of file."""
-    plan = context.mapping.get("plan")
-    is_kernel = isinstance(plan, dict) and is_kernel_plan(plan)
+    plan = context.tables.plan
+    is_kernel = is_kernel_plan(plan)
     measurements = [(row, name) for row in rows for name in row.measured if name in QUANTITIES]
     has_classes = any(name in CLASS_QUANTITIES for _, name in measurements)
     for row, name in measurements:
@@ -299,7 +289,7 @@ def _check_component_quantities(context: ParseContext, rows: list[ScoreRow]) -> 
             problem, hint = "is not a quantity of a kernel", f"allowed: {KERNEL_QUANTITY}"
         elif name == KERNEL_QUANTITY and not is_kernel:
             problem, hint = "needs a kernel", "add the table [plan.kernel]"
-        elif has_classes and isinstance(plan, dict) and "collective" in plan:
+        elif has_classes and "collective" in plan:
             problem, hint = "kernel classes need a training plan", "remove [plan.collective]"
         elif has_classes and name not in CLASS_QUANTITIES:
             problem, hint = "cannot share a file with kernel classes", "move it to its own file"
@@ -318,16 +308,12 @@ def _split_kernel_classes(row: ScoreRow) -> list[ScoreRow]:
     ] or [row]
 
 
-def _read_csv(context: ParseContext) -> CsvTable | None:
-    name = context.mapping["table"]
-    if not isinstance(name, str):
-        context.add_issue(("table",), f"must be a file name, got {format_value(name)}")
-        return None
+def _read_csv(path: Path, score_file_name: str) -> CsvTable:
+    """Read a score file's CSV table; its errors count as those of the score file."""
     try:
-        return read_csv_table(Path(context.source).parent / name)
+        return read_csv_table(path)
     except PlanError as error:
-        context.collector.issues += [_with_location(issue, error.source) for issue in error.faults]
-        return None
+        raise PlanError(error.faults, score_file_name) from None
 
 
 def _check_references(context: ParseContext, rows: list[ScoreRow]) -> None:
@@ -349,37 +335,26 @@ def _check_references(context: ParseContext, rows: list[ScoreRow]) -> None:
             context.add_issue_at(row.location, speedup_name, message, hint)
 
 
+def _check_bounded_rows(context: ParseContext, rows: list[ScoreRow]) -> None:
+    row_ids = [row.id for row in rows]
+    for row_id in context.tables.bounds.rows:
+        if rows and row_id not in row_ids:
+            message = f"{format_value(row_id)} is not a row id"
+            context.add_issue(("bounds", "rows", row_id), message, format_choices(row_id, row_ids))
+
+
 def _parse_baselines(context: ParseContext, rows: list[ScoreRow]) -> Iterator[Baseline]:
-    for name, raw_baseline in context.get_table(("baselines",)).items():
-        path = ("baselines", name)
-        baseline_fields = raw_baseline if isinstance(raw_baseline, dict) else {"mape": raw_baseline}
-        context.check_keys(baseline_fields, _BASELINE_KEYS, path)
-        compute, mape = baseline_fields.get("compute", ""), None
-        if compute not in {"", CONSTANT_MFU}:
-            hint = f"allowed: {CONSTANT_MFU}"
-            context.add_issue((*path, "compute"), f"unknown {format_value(compute)}", hint)
-        elif compute and not any(row.is_fit for row in rows):
-            message = "needs rows to fit on, but none is marked"
-            context.add_issue(path, message, "mark rows with fit = true, or set fit_every")
-        elif not compute:
-            mape = _parse_mape(context, baseline_fields.get("mape"), path)
-        num_rows = baseline_fields.get("rows")
+    for name, baseline in context.tables.baselines.items():
+        if baseline.compute and not any(row.is_fit for row in rows):
+            hint = "mark rows with fit = true, or set fit_every"
+            context.add_issue(("baselines", name), "needs rows to fit on, but none is marked", hint)
+        elif not baseline.compute and baseline.mape is None:
+            hint = f'add mape = 0.1, or compute = "{CONSTANT_MFU}"'
+            context.add_issue(("baselines", name, "mape"), "is missing", hint)
         yield Baseline(
             name=name,
-            mape=mape,
-            num_rows=num_rows if is_integer(num_rows) else None,
-            source=str(baseline_fields.get("source", "")),
-            compute=compute,
+            mape=None if baseline.compute else baseline.mape,
+            num_rows=baseline.rows if type(baseline.rows) is int else None,
+            source=baseline.source,
+            compute=baseline.compute,
         )
-
-
-def _parse_mape(context: ParseContext, value: object, path: KeyPath) -> float:
-    try:
-        mape = parse_positive(value, "1")
-    except ValueError as error:
-        context.add_issue(path, str(error))
-        return 0.0
-    if mape > _MAX_MAPE:
-        hint = f"write {mape / 100:g}, or '{mape:g} %'"
-        context.add_issue(path, f"must be a fraction, got {mape:g}", hint)
-    return mape

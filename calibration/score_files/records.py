@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, get_args
 
+from rehearsal.calibration.score_files.schema import ErrorBounds
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, DetailedClass
 from rehearsal.simulator.primitives.workload import Phase
 
@@ -54,8 +55,6 @@ SPEEDUPS: dict[str, str] = {"speedup": "samples_per_s", "flop_speedup": "flop_pe
 
 OUTCOMES = ("ran", "oom")  # values of a row's `outcome`; the first is the default
 
-BOUNDED_STATISTICS = ("median", "mape", "p90", "worst")
-
 CONSTANT_MFU = "constant-mfu"  # the only computed baseline; see `scoring.statistics`
 
 
@@ -98,19 +97,6 @@ class Baseline:
     num_rows: int | None = None
     source: str = ""
     compute: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ErrorBounds:
-    """Limits on the absolute errors of a score file, as fractions.
-
-    Fields:
-        statistics: By name in `BOUNDED_STATISTICS`. Each applies to every group of rows.
-        rows: By row ID. These rows are exempt from `statistics`.
-    """
-
-    statistics: Mapping[str, float] = field(default_factory=dict)
-    rows: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -30,9 +30,13 @@ def simulate_one_rank_job(plan):
     runs = [_simulate_depth(with_layers(stage_plan, depth), depth) for depth in depths]
     for depth in depths:
         variant = with_layers(probe, depth)
-        runs.append(MeasuredDepth(depth, True, [predict_lone_step(variant, variant.profile)]))
+        step_time = predict_lone_step(variant, variant.profile)
+        runs.append(MeasuredDepth.from_step_times(depth, [step_time], is_host_probe=True))
     environment = {"device": "NVIDIA H100 80GB HBM3"}
-    return format_result(OneRankResult(describe_job(stage_plan), True, environment, runs))
+    settings = describe_job(stage_plan)
+    return format_result(
+        OneRankResult(settings=settings, is_gpu=True, environment=environment, runs=runs)
+    )
 
 
 def _simulate_depth(plan, depth):
@@ -41,12 +45,13 @@ def _simulate_depth(plan, depth):
         layers=depth,
         is_host_probe=False,
         step_times_s=[predict_lone_step(plan, plan.profile)],
+        collective_copies_s=0.0,
         kernels_s=predict_lone_kernels(plan, plan.profile),
         passes_peak_bytes=memory.allocated,
         optimizer_peak_bytes=memory.states,
         reserved_bytes=memory.reserved,
         collectives=[
-            Collective(*kind, round(size / calls), round(calls))
-            for kind, (calls, size) in predict_traffic(plan).items()
+            Collective(op=op, group_size=group_size, bytes=round(size / calls), calls=round(calls))
+            for (op, group_size), (calls, size) in predict_traffic(plan).items()
         ],
     )

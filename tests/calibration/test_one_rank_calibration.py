@@ -175,15 +175,17 @@ def test_peak_that_moves_to_the_optimizer_with_depth_is_found(folder, tmp_path):
     ("path", "value", "message"),
     [
         (["version"], 2, "has version 2, but this Rehearsal reads up to 1"),
-        (["version"], "1", 'version = "1", but needs an integer'),
+        (["version"], "1", "version: expected an integer"),
         (["runs"], [], "one or two ascending depths"),
-        (["runs"], {}, "needs a list"),
-        (["runs", 0], {}, r"lacks runs\[0\].step_times_s"),
+        (["runs"], {}, "runs: "),
+        (["runs", 0], {}, r"runs\[0\].layers: is missing"),
         (["runs", 0, "layers"], 8, "one or two ascending depths"),
-        (["runs", 0, "step_times_s"], [], "a list of positive times"),
-        (["runs", 0, "step_times_s"], [float("nan")], r"step_times_s\[0\] = NaN"),
+        (["runs", 0, "step_times_s"], [], r"runs\[0\].step_times_s: "),
+        (["runs", 0, "step_times_s"], [0], r"runs\[0\].step_times_s\[0\]: "),
+        (["runs", 0, "collective_copies_s"], 99, "collective_copies_s: must be less than a step"),
+        (["runs", 0, "step_times_s"], [float("nan")], r"runs\[0\].step_times_s\[0\]: "),
         (["runs", 0, "step_times_s"], [99.0], "a shorter step with more layers"),
-        (["runs", 1, "kernels_s"], {"matmul": 1}, "times of gemm"),
+        (["runs", 1, "kernels_s"], {"matmul": 1}, "kernels_s.matmul: .*allowed: gemm"),
         (["runs", 1, "reserved_bytes"], -1, "at least 0"),
         (["runs", 1, "collectives", 0, "op"], "\x1b[2J", "one line of text"),
         (["settings"], {}, "lacks settings.model"),
@@ -198,7 +200,7 @@ def test_damaged_or_foreign_file_is_one_clear_error(folder, tmp_path, path, valu
 
     with pytest.raises(PlanError, match=message) as error:
         read_edited(folder, tmp_path, edit)
-    assert len(error.value.faults) == 1
+    assert (len(error.value.faults), error.value.exit_code) == (1, 2)
 
 
 def test_file_that_is_cut_off_exits_with_code_2(folder, tmp_path, monkeypatch, capsys):

@@ -120,6 +120,13 @@ def test_csv_rows_are_parsed_with_ids_overrides_scaled_times_and_location(write_
     assert file.rows[1].location.endswith("rows.csv:3:1")
 
 
+def test_ids_may_be_numbers_including_zero(write_score_file):
+    rows = "[[row]]\nid = 0\nmeasured.step_time_s = 1\noutcome = 'slow'\n"
+    rows += "[[row]]\nid = 1.5\nmeasured.speedup = 2\nrelative_to = 0\n"
+    file = read_score_file(write_score_file(PLAN + rows))
+    assert [(row.id, row.relative_to) for row in file.rows] == [("0", ""), ("1.5", "0")]
+
+
 def test_fit_rows_indices_are_zero_based(write_score_file):
     file = read_score_file(write_score_file("fit_rows = [1]\n" + PLAN_WITH_CSV + COLUMNS, CSV))
     assert [row.is_fit for row in file.rows] == [False, True, False]
@@ -186,7 +193,6 @@ def test_folders_and_glob_patterns_are_expanded(write_score_file):
         (ROW, 1, "plan: the table is missing"),
         (PLAN + ROW + "fitt = true\n", 16, "row.fitt: unknown key 'fitt'"),
         (PLAN + "[[row]]\nid = 'a'\n", 13, "row.measured: is missing"),
-        (PLAN + ROW + "fit = 'yes'\n", 16, "row.fit: must be true or false"),
         (
             PLAN + ROW + 'set = { "batch.macro" = 3 }\n',
             16,
@@ -263,7 +269,6 @@ def test_score_file_errors_include_file_name_and_line(write_score_file, text, li
             "rows.csv:3:1: time_ms: is empty",
         ),
         ("fit_rows = [7]\n" + PLAN_WITH_CSV + COLUMNS, CSV, "row 7 does not exist"),
-        ("fit_every = 0\n" + PLAN_WITH_CSV + COLUMNS, CSV, "must be a positive integer"),
         (
             PLAN_WITH_CSV + COLUMNS + '[derived]\n"cluster.nodes" = { from = "gpu" }\n',
             CSV,
@@ -275,6 +280,35 @@ def test_malformed_csv_or_column_mapping_gives_a_specific_error_message(
     write_score_file, text, table, message
 ):
     assert message in read_error(write_score_file(text, table))
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "line"),
+    [
+        (PLAN + ROW + "fit = 'yes'", "row.fit", 16),
+        (PLAN + ROW + "set = 3", "row.set", 16),
+        (PLAN + ROW + "[baselines.x]\nrows = 3", "baselines.x.mape", 16),
+        (PLAN + ROW + "[baselines.x]\ncompute = 'mean'", "baselines.x.compute", 17),
+        (PLAN + ROW + "[bounds]\nmedian = -1", "bounds.median", 17),
+        ("row = 3" + PLAN, "row", 1),
+        ("table = 3" + PLAN + COLUMNS, "table", 1),
+        ("fit_every = 0\n" + PLAN_WITH_CSV + COLUMNS, "fit_every", 1),
+        ("fit_rows = ['a']\n" + PLAN_WITH_CSV + COLUMNS, "fit_rows", 1),
+        ("fit_every = 2\nfit_rows = [0]\n" + PLAN_WITH_CSV + COLUMNS, "fit_rows", 2),
+        (PLAN_WITH_CSV + COLUMNS + "unused = 3", "columns.unused", 18),
+        (PLAN_WITH_CSV + COLUMNS.replace("0.001", "0"), "columns.time_ms.scale", 17),
+        (
+            PLAN_WITH_CSV + COLUMNS + "[derived]\nnodes = { divide_by = 8 }",
+            "derived.nodes.from",
+            19,
+        ),
+    ],
+)
+def test_invalid_value_is_one_error_with_its_key_and_line(write_score_file, text, key, line):
+    with pytest.raises(PlanError) as error:
+        read_score_file(write_score_file(text, CSV))
+    assert [(issue.key, issue.line) for issue in error.value.faults] == [(key, line)]
+    assert error.value.exit_code == 2
 
 
 def test_a_plan_is_rejected_as_a_score_file(write_score_file):
