@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_run.explanations import Explanation, list_explanations
-from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
+from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.next_run import NextRun, suggest_next_run
 from rehearsal.calibration.from_run.posterior import infer_posterior
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
@@ -16,10 +16,9 @@ from rehearsal.calibration.from_run.result import (
     format_next_run,
     join_sections,
 )
-from rehearsal.calibration.from_run.stored_runs import check_and_resolve, make_measured_run
-from rehearsal.simulator.analyses.traces.traced_step import TracedStep
-from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.calibration.from_run.stored_runs import make_measured_run
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.topologies.layers import default_parameter_values
 
 
@@ -42,23 +41,16 @@ class Diagnosis(NamedTuple):
         return diagnosis_json(self.explanations, self.next_run)
 
 
-def diagnose(
-    plan: Plan, source: MeasurementSource | TracedStep, *, num_steps: int | None = None
-) -> Diagnosis | None:
+def diagnose(plan: ResolvedPlan, measurement: RunMeasurement) -> Diagnosis | None:
     """Return what explains a measurement, relative to the plan's own profile.
 
-    Return None for what calibration does not accept: asynchronous workers, or a measurement that
-    has no step time or contradicts the plan.
+    Return None for asynchronous workers, which calibration does not accept.
     """
-    resolved = check_and_resolve(plan)
-    if resolved.is_run:
+    check_simulation_cost(plan.source)
+    if plan.is_run:
         return None
-    try:
-        measurement = read_measurement(source, resolved, num_steps=num_steps)
-    except PlanError:
-        return None
-    run = make_measured_run(resolved, measurement)
-    values = {**default_parameter_values(), **resolved.profile.parameters}
+    run = make_measured_run(plan, measurement)
+    values = {**default_parameter_values(), **plan.profile.parameters}
     posterior = infer_posterior([Response(run.plan, values, run.record)])
     target = scale_up_plan(run.plan)
     next_run = suggest_next_run(posterior, run.plan, "run 1", Response(target, values))

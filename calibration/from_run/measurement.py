@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import format_value
@@ -17,13 +17,6 @@ _LOGGED_ROLLOUT_KEYS = ("prompts", "samples_per_prompt", "max_response_length", 
 
 class UnusableMeasurementError(Exception):
     """The input has no usable step time. The arguments are a message and a hint."""
-
-
-class LoggedSetting(NamedTuple):
-    """A job setting and the log line that states it."""
-
-    value: int
-    line_number: int = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +46,8 @@ class RunMeasurement:
         companions: Further runs of the same file, each with its own `plan`.
         settings: Job settings found in the log, by plan key.
         notes: Caveats for the user.
+        num_megatron_steps: The logged steps behind `step_time`, if it is from a Megatron-LM log.
+        defect: Why `step_time` is too rough to fit, although it can be shown.
     """
 
     step_time: Seconds
@@ -70,6 +65,8 @@ class RunMeasurement:
     companions: Sequence[RunMeasurement] = ()
     settings: Mapping[str, LoggedSetting] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    num_megatron_steps: int = 0
+    defect: PlanIssue | None = None
 
 
 def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:

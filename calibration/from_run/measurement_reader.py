@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
-import gzip
-import io
 import json
 import os
 import re
@@ -16,33 +13,34 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.from_run.log_parser import parse_log, parse_trainer_state
+from rehearsal.calibration.from_run.log_measurement import measure_log, measure_trainer_state
 from rehearsal.calibration.from_run.measurement import (
-    LoggedSetting,
     RunMeasurement,
     UnusableMeasurementError,
     find_contradictions,
 )
 from rehearsal.calibration.from_run.one_rank_measurement import read_one_rank_measurement
 from rehearsal.calibration.from_run.trace_measurement import measure_trace
-from rehearsal.calibration.from_run.verl_measurement import STEP_TIMER, measure_verl_log
+from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
 from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.analyses.traces.loader import read_trace
-from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.logs.lines import decode_log
+from rehearsal.simulator.interop.logs.step_records import LoggedSetting
+from rehearsal.simulator.interop.logs.verl import STEP_TIMER
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.topologies.long_numbers import find_long_number
-from rehearsal.topologies.units import Seconds, UnitError, parse_quantity
+from rehearsal.topologies.units import UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
 
-_GZIP_MAGIC = b"\x1f\x8b"
 _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
 _MAX_FILE_SIZE = "256 MiB"
 _MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
-_STEP_TIME_RANGE = tuple(parse_quantity(limit, "s") for limit in ("1 us", "1 d"))
+_MIN_STEP_TIME, _MAX_STEP_TIME = parse_quantity("1 us", "s"), parse_quantity("1 d", "s")
 # The loss may be NaN: a run that has diverged still has a step time.
 _TRAINER_STATE_KEYS = (
     *("step", "save_steps", "train_batch_size"),
@@ -57,10 +55,7 @@ _FORMAT_HINT = (
 
 
 def read_measurement(
-    time_or_path: MeasurementSource | TracedStep,
-    plan: ResolvedPlan,
-    *,
-    num_steps: int | None = None,
+    time_or_path: MeasurementSource, plan: ResolvedPlan, *, num_steps: int | None = None
 ) -> RunMeasurement:
     """Read a measurement and check it against its plan.
 
@@ -69,24 +64,37 @@ def read_measurement(
     Raises:
         PlanError: It has no step time, or its settings contradict the plan.
     """
-    source = time_or_path.source if isinstance(time_or_path, TracedStep) else str(time_or_path)
-    try:
-        if isinstance(time_or_path, TracedStep):
-            return measure_trace(time_or_path, plan, source)
-        is_file = not isinstance(time_or_path, Real) and os.path.exists(source)  # noqa: PTH110 - Path raises on long names
-        measurement = _read_file(Path(source), plan, num_steps) if is_file else _parse_text(source)
-        _check_step_time_range(measurement.step_time)
-    except UnusableMeasurementError as error:
-        raise PlanError([PlanIssue("measurement", *error.args)], source) from None
-    if issues := find_contradictions(plan, measurement):
-        raise PlanError(issues, source)
+    measurement = parse_measurement(time_or_path, plan, num_steps)
+    if issues := find_issues(measurement, plan):
+        raise PlanError(issues, str(time_or_path))
     return measurement
 
 
-def _check_step_time_range(time: Seconds) -> None:
-    if not _STEP_TIME_RANGE[0] <= time <= _STEP_TIME_RANGE[1]:
-        message = f"has a step time of {time:g} s"
-        raise UnusableMeasurementError(message, "allowed: {:g} to {:g} s".format(*_STEP_TIME_RANGE))
+def parse_measurement(
+    time_or_path: MeasurementSource, plan: ResolvedPlan, num_steps: int | None = None
+) -> RunMeasurement:
+    """Read a measurement without the checks of `find_issues`.
+
+    Raises:
+        PlanError: It has no step time.
+    """
+    source = str(time_or_path)
+    is_file = not isinstance(time_or_path, Real) and os.path.exists(source)  # noqa: PTH110 - Path raises on long names
+    try:
+        return _read_file(Path(source), plan, num_steps) if is_file else _parse_text(source)
+    except UnusableMeasurementError as error:
+        raise PlanError([PlanIssue("measurement", *error.args)], source) from None
+
+
+def find_issues(measurement: RunMeasurement, plan: ResolvedPlan) -> list[PlanIssue]:
+    """Return the reasons why a measurement cannot calibrate a plan."""
+    if measurement.defect:
+        return [measurement.defect]
+    if not _MIN_STEP_TIME <= measurement.step_time <= _MAX_STEP_TIME:
+        problem = f"has a step time of {measurement.step_time:g} s"
+        hint = f"allowed: {_MIN_STEP_TIME:g} to {_MAX_STEP_TIME:g} s"
+        return [PlanIssue("measurement", problem, hint)]
+    return find_contradictions(plan, measurement)
 
 
 def _parse_text(text: str) -> RunMeasurement:
@@ -107,10 +115,8 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     if path.is_dir():
         return measure_trace(read_trace(path, num_steps), plan, str(path))
     try:
-        with path.open("rb") as file:
-            stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
-            # Bound the decompressed size; the extra byte reveals a file that is too large.
-            content = stream.read(_MAX_FILE_BYTES + 1)
+        # The extra byte reveals a file that is too large.
+        content = read_decompressed(path, _MAX_FILE_BYTES + 1)
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise UnusableMeasurementError(f"cannot be read: {reason}", "") from None
@@ -120,24 +126,22 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     if len(content) > _MAX_FILE_BYTES:
         raise UnusableMeasurementError(f"is larger than {_MAX_FILE_SIZE}", "pass a part of the log")
     if is_json and f'"{FORMAT_NAME}"'.encode() in content:
-        return read_one_rank_measurement(content, plan, str(path))
-    # PowerShell redirects output as UTF-16.
-    encoding = "utf-16" if content[:2] in {codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE} else "utf-8"
+        return read_one_rank_measurement(bytes(content), plan, str(path))
+    text = decode_log(content)
     try:
-        if is_json and (measurement := _parse_json(content, plan)):
+        if is_json and (measurement := _parse_json(text, plan)):
             return measurement
-        if STEP_TIMER in (text := content.decode(encoding, "replace")):
+        if STEP_TIMER in text:
             return measure_verl_log(text, plan)
         if plan.source.rollout:
             problem = f"has no step of verl ({STEP_TIMER}...), whose log an RL plan needs"
             raise UnusableMeasurementError(
                 problem, "or give the time of an RL step, such as '95 s'"
             )
-        # Only \n ends a line, so that line numbers are an editor's.
-        return parse_log(io.TextIOWrapper(io.BytesIO(content), encoding, "replace", "\n"), plan)
+        return measure_log(text, plan)
     except (OverflowError, UnitError):
         # Not checked in advance, since a log may print training samples with any digits.
-        raise _long_number_error(content.decode(encoding, "replace")) from None
+        raise _long_number_error(text) from None
 
 
 def _long_number_error(text: str) -> UnusableMeasurementError:
@@ -146,20 +150,20 @@ def _long_number_error(text: str) -> UnusableMeasurementError:
     return UnusableMeasurementError(problem, "correct or remove it")
 
 
-def _parse_json(content: bytes, plan: ResolvedPlan) -> RunMeasurement | None:
+def _parse_json(text: str, plan: ResolvedPlan) -> RunMeasurement | None:
     """Parse a JSON result. Return None for a log that merely starts with JSON."""
     try:
-        document = json.loads(content)
-    except (json.JSONDecodeError, UnicodeDecodeError, RecursionError):
+        document = json.loads(text)
+    except (json.JSONDecodeError, RecursionError):
         return None
     except ValueError:
-        raise _long_number_error(content.decode(errors="replace")) from None
+        raise _long_number_error(text) from None
     try:
         if "log_history" in document:
             _check_finite(document, _TRAINER_STATE_KEYS)
             for index, entry in enumerate(document["log_history"]):
                 _check_finite(entry, _TRAINER_STATE_KEYS, f"log_history[{index}].")
-            return parse_trainer_state(document)
+            return measure_trainer_state(document)
         _check_finite(document, _RUN_KEYS)
         return _parse_run_json(document, plan) if "step_time_s" in document else None
     except (TypeError, KeyError, ValueError, AttributeError) as error:

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from rehearsal.calibration.from_run.diagnosis import diagnose
-from rehearsal.calibration.from_run.measurement import RunMeasurement
-from rehearsal.calibration.from_run.measurement_reader import read_measurement
+from rehearsal.calibration.from_run.diagnosis import Diagnosis, diagnose
+from rehearsal.calibration.from_run.measurement import RunMeasurement, UnusableMeasurementError
+from rehearsal.calibration.from_run.measurement_reader import (
+    find_issues,
+    parse_measurement,
+)
+from rehearsal.calibration.from_run.trace_measurement import measure_trace
+from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.trace_comparison import (
     TraceComparison,
-    compare_with_trace,
     is_log_path,
 )
-from rehearsal.simulator.analyses.traces.traced_step import TracedStep, build_step_without_breakdown
+from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.logs import megatron
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.lazy_fields import compute_once
@@ -50,47 +57,64 @@ def compare_trace(
         PlanError: the file is not a supported trace.
     """
     loaded_plan, path = to_plan(plan, overrides), os.fspath(trace)
-    comparison = _compare_measurement(loaded_plan, path, num_steps, engine)
-    step = comparison.trace
+    try:
+        step = read_trace(path, to_builtin_types(num_steps))
+    except PlanError as trace_error:
+        return _compare_log(loaded_plan, path, engine, trace_error)
+    diagnosis = compute_once(partial(_diagnose_trace, loaded_plan, step))
+    return TraceComparison(step, simulate(loaded_plan, engine=engine), diagnosis)
+
+
+def _diagnose_trace(plan: Plan, step: TracedStep) -> Diagnosis | None:
+    """Return what explains a trace, or None if calibration does not accept it."""
     # A diagnosis from the total alone could contradict the parts that Rehearsal's own traces show.
     if not step.is_profiled and step.compute_s is not None:
-        return comparison
-    source: str | TracedStep = path if step.is_median else step
-    return replace(comparison, _diagnose=compute_once(partial(diagnose, loaded_plan, source)))
-
-
-def _compare_measurement(
-    plan: Plan, path: str, steps: int | None, engine: Engine
-) -> TraceComparison:
-    """Compare a plan with a trace, or else with the step time of any log that calibration reads."""
-
-    def read_log() -> RunMeasurement:
-        return read_measurement(path, resolve_plan(plan))
-
+        return None
+    resolved = resolve_plan(plan)
     try:
-        comparison = compare_with_trace(plan, path, steps, engine)
-    except PlanError as trace_error:
-        try:
-            log = read_log()
-        except PlanError as log_error:
-            contradicts_plan = log_error.faults[0].key not in {"measurement", "trace"}
-            if contradicts_plan or (is_log_path(path) and os.path.isfile(path)):  # noqa: PTH113 - Path raises on long names
-                raise
-            raise trace_error from None
-        notes = (*log.notes, *[_ONE_RANK_NOTE] * log.is_one_rank)
-        step = build_step_without_breakdown(log.origin, 1, log.step_time)
-        step = replace(step, is_median=True, notes=notes)
-        executed_plan = log.plan.source if log.plan and not log.is_one_rank else plan
-        return TraceComparison(step, simulate(executed_plan, engine=engine))
-    trace = comparison.trace
-    if not trace.is_median:
-        return comparison
-    # Calibration picks the plan's job from a log of several. Show the time that it diagnoses.
+        measurement = measure_trace(step, resolved, step.source)
+    except (PlanError, UnusableMeasurementError):
+        return None
+    return diagnose(resolved, measurement)
+
+
+def _compare_log(plan: Plan, path: str, engine: Engine, trace_error: PlanError) -> TraceComparison:
+    """Compare a plan with the step time of any file that calibration reads.
+
+    Raises:
+        PlanError: The file is unusable. If it does not look like a log, this is `trace_error`.
+    """
+    resolved = resolve_plan(plan)
     try:
-        log = read_log()
-    except PlanError as error:
-        # The comparison itself notes another world size.
-        issues = (issue for issue in error.faults if issue.key != "cluster" or not trace.world_size)
-        notes = tuple("the log " * (issue.key == "measurement") + issue.problem for issue in issues)
-        return replace(comparison, trace=replace(trace, notes=notes))
-    return replace(comparison, trace=replace(trace, step_time_s=log.step_time, notes=log.notes))
+        log = parse_measurement(path, resolved)
+    except PlanError as log_error:
+        contradicts_plan = log_error.faults[0].key not in {"measurement", "trace"}
+        if contradicts_plan or (is_log_path(path) and os.path.isfile(path)):  # noqa: PTH113 - Path raises on long names
+            raise
+        raise trace_error from None
+    issues = find_issues(log, resolved)
+    if issues and not log.num_megatron_steps:  # for a Megatron-LM log, they are only notes
+        raise PlanError(issues, path)
+    executed_plan = log.plan.source if log.plan and not log.is_one_rank else plan
+    diagnosis = None if issues else compute_once(partial(diagnose, resolved, log))
+    return TraceComparison(_to_step(log, issues), simulate(executed_plan, engine=engine), diagnosis)
+
+
+def _to_step(log: RunMeasurement, issues: Sequence[PlanIssue]) -> TracedStep:
+    """Return a log's step time as a step without a breakdown, with its issues as notes."""
+    notes = [*log.notes, *[_ONE_RANK_NOTE] * log.is_one_rank]
+    notes += [
+        f"the log {issue.problem}" if issue.key == "measurement" else issue.problem
+        for issue in issues
+        if issue.key != "cluster"  # the comparison itself notes another world size
+    ]
+    step = TracedStep(log.origin, 1, log.step_time, is_median=True, notes=tuple(notes))
+    if not log.num_megatron_steps:
+        return step
+    world_size = log.settings.get("cluster")
+    return replace(
+        step,
+        source=f"{megatron.NAME} log",
+        num_steps=log.num_megatron_steps,
+        world_size=world_size.value if world_size else None,
+    )

@@ -11,7 +11,9 @@ from rehearsal import Plan, calibrate
 from rehearsal.calibration.from_run import calibrate_runs
 from rehearsal.calibration.from_run.diagnosis import diagnose
 from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
 from tests.calibration.calibration_helpers import (
     MEGATRON_PLAN,
@@ -217,7 +219,8 @@ def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, ca
     measured = f"{1.5 * step_time(plan):.3f} s"
     arguments = ["calibrate", "--from-run", path, measured, "--out", site]
     assert exit_code([*arguments, "--json"]) == 0
-    document, diagnosis = json.loads(capsys.readouterr().out), diagnose(Plan.load(path), measured)
+    document, resolved = json.loads(capsys.readouterr().out), resolve_plan(Plan.load(path))
+    diagnosis = diagnose(resolved, read_measurement(measured, resolved))
     assert diagnosis.to_json() == {key: document[key] for key in ("explanations", "next_run")}
     flags = re.findall(r"--set .*", diagnosis.text())
     assert len(flags) >= 3  # a stalled loader, a slow node and the next run

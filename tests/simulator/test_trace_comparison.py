@@ -210,7 +210,7 @@ def test_world_size_mismatch_gets_a_note(tmp_path, world_size):
 
 
 def test_a_megatron_log_gives_the_step_time_after_warm_up(tmp_path):
-    line = " iteration 1/ 9 | elapsed time per iteration (ms): {} | loss: 1.0 |\n"
+    line = " iteration {}/ 9 | elapsed time per iteration (ms): {} | loss: 1.0 |\n"
     path = tmp_path / "train.log"
-    path.write_text("".join(map(line.format, (9000.0, 2001.0, 1999.0))))
-    assert read_trace(path).step_time_s == pytest.approx(2.0)
+    path.write_text("".join(map(line.format, (1, 2, 3), (9000.0, 2001.0, 1999.0))))
+    assert compare_trace(PLAN, path).trace.step_time_s == pytest.approx(2.0)

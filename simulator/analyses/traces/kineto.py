@@ -36,7 +36,7 @@ from rehearsal.simulator.analyses.traces.step_window import (
 from rehearsal.simulator.analyses.traces.traced_step import (
     InvalidTraceError,
     TracedDevice,
-    build_step_without_breakdown,
+    TracedStep,
     classify_collective,
 )
 from rehearsal.simulator.prediction.results.kernel_classes import SPLIT_CLASSES
@@ -110,7 +110,7 @@ def _get_int(table: Mapping[str, Any], key: str) -> int | None:
 
 
 def _build_trace(window: StepWindow, compute: Sequence[TraceEvent], **fields: Any) -> RankTrace:
-    facts = build_step_without_breakdown("", window.num_steps, 0.0)
+    facts = TracedStep("", window.num_steps, 0.0)
     return RankTrace(
         facts=replace(facts, has_step_count=window.is_counted, is_profiled=True),
         start=window.start,

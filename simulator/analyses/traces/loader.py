@@ -1,4 +1,4 @@
-"""Load trace files: plain or gzipped JSON, possibly truncated; logs; directories of ranks."""
+"""Load trace files: plain or gzipped JSON, possibly truncated, or a directory of ranks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from math import inf, isfinite
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from rehearsal.models.integer_parsing import explain_json_error
@@ -26,49 +25,20 @@ from rehearsal.simulator.analyses.traces.rank_matching import combine_ranks
 from rehearsal.simulator.analyses.traces.rank_trace import RankTrace
 from rehearsal.simulator.analyses.traces.traced_step import InvalidTraceError, TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
+from rehearsal.topologies.units import UnitError, parse_quantity
 
-_GZIP_MAGIC = b"\x1f\x8b"
 _RECORDING_HINT = "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
 _DEFAULT_SIZE_LIMIT = "256 MiB"  # uncompressed; parsed JSON takes several times as much memory
 _SIZE_LIMIT_ENV_VAR = "REHEARSAL_MAX_TRACE_SIZE"
-_CHUNK_BYTES = int(parse_quantity("1 MiB", "B"))
 
 _JSON_SUFFIXES = (".json", ".json.gz")
 _RANK_IN_NAME = re.compile(r"(?:rank|worker)[-_]?(\d{1,9})")
-_ITERATION_PATTERN = re.compile(r"elapsed time per iteration \((m?s)\): *(\d{1,12}(?:\.\d+)?)")
-_WORLD_SIZE_PATTERN = re.compile(r"\sworld_size \.{3,60} (\d{1,9})")
-
-
-def read_megatron_log(text: str) -> TracedStep | None:
-    """Return the median iteration time in a Megatron-LM log; None if it logs no iteration.
-
-    The first iteration is skipped, because it includes compilation and communicator setup.
-    """
-    iteration_times = [
-        float(value) * parse_quantity(f"1 {unit}", "s")
-        for unit, value in _ITERATION_PATTERN.findall(text)
-    ]
-    if not iteration_times:
-        return None
-    steady_times = iteration_times[1:] or iteration_times
-    world_size_match = _WORLD_SIZE_PATTERN.search(text)
-    return TracedStep(
-        source="Megatron-LM log",
-        num_steps=len(steady_times),
-        step_time_s=median(steady_times),
-        compute_s=None,
-        exposed_s=None,
-        under_way_s={},
-        idle_s=None,
-        world_size=int(world_size_match[1]) if world_size_match else None,
-        is_median=True,
-    )
 
 
 def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> TracedStep:
-    """Read step timings from a trace, a Megatron-LM log or a directory of ranks' traces.
+    """Read step timings from a trace or a directory of ranks' traces.
 
     A trace comes from PyTorch's profiler, Horovod or Rehearsal. `num_steps` is the step count of a
     trace without step markers.
@@ -80,8 +50,7 @@ def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> Tr
         if os.path.isdir(path):  # noqa: PTH112 - Path raises on long names
             step = _read_directory(Path(path), num_steps)
         else:
-            text = _read_text(Path(path))
-            trace = read_megatron_log(text) or _parse_trace(_parse_json(text), num_steps)
+            trace = _parse_trace(_parse_json(_read_text(Path(path))), num_steps)
             step = trace.summarize() if isinstance(trace, RankTrace) else trace
         if not 0 < step.step_time_s < inf:
             raise InvalidTraceError("the step duration is not a positive, finite number", "")
@@ -143,7 +112,17 @@ def _is_trace(text: str) -> bool:
 
 
 def _read_text(path: Path) -> str:
-    return _read_decompressed(path).decode("utf-8-sig", errors="replace").strip()
+    """Read a plain or gzipped file, unless it exceeds the size limit."""
+    size_limit = os.environ.get(_SIZE_LIMIT_ENV_VAR) or _DEFAULT_SIZE_LIMIT
+    try:
+        max_bytes = max(int(parse_quantity(size_limit, "B")), 0)
+    except UnitError as error:
+        raise InvalidTraceError(f"{_SIZE_LIMIT_ENV_VAR}: {error}", "") from None
+    content = read_decompressed(path, max_bytes + 1)
+    if len(content) > max_bytes:
+        hint = f"profile fewer steps, or raise the limit with {_SIZE_LIMIT_ENV_VAR} (e.g. '2 GiB')"
+        raise InvalidTraceError(f"is larger than {size_limit} uncompressed", hint)
+    return content.decode("utf-8-sig", errors="replace").strip()
 
 
 def _parse_trace(document: Any, num_steps: int | None) -> TracedStep | RankTrace:
@@ -183,27 +162,6 @@ def _is_finite(value: Any) -> bool:
         return isfinite(float(value))
     except (TypeError, ValueError, OverflowError):
         return False
-
-
-def _read_decompressed(path: Path) -> bytearray:
-    """Read a plain or gzipped file, stopping at the size limit."""
-    size_limit_text = os.environ.get(_SIZE_LIMIT_ENV_VAR) or _DEFAULT_SIZE_LIMIT
-    try:
-        max_bytes: Bytes = parse_quantity(size_limit_text, "B")
-    except UnitError as error:
-        raise InvalidTraceError(f"{_SIZE_LIMIT_ENV_VAR}: {error}", "") from None
-    content = bytearray()
-    with path.open("rb") as file:
-        stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
-        while chunk := stream.read(_CHUNK_BYTES):
-            content += chunk
-            if len(content) > max_bytes:
-                hint = (
-                    f"profile fewer steps, or raise the limit with {_SIZE_LIMIT_ENV_VAR}"
-                    " (e.g. '2 GiB')"
-                )
-                raise InvalidTraceError(f"is larger than {size_limit_text} uncompressed", hint)
-    return content
 
 
 def _parse_json(text: str) -> Any:

@@ -14,7 +14,6 @@ from rehearsal.simulator.analyses.traces.traced_step import (
     InvalidTraceError,
     TracedDevice,
     TracedStep,
-    build_step_without_breakdown,
     classify_collective,
     event_interval,
 )
@@ -89,7 +88,7 @@ def _read_without_summary(spans: Sequence[_Event]) -> TracedStep:
         event_interval({"ts": 0, "dur": span["args"]["compute_us"]})[1] for span in spans
     )
     return replace(
-        build_step_without_breakdown(_SIMULATED_SOURCE, 1, step_time),
+        TracedStep(_SIMULATED_SOURCE, 1, step_time),
         compute_s=compute_time / len({str(span.get("pid")) for span in spans}),
         is_simulated=True,
     )
@@ -109,7 +108,7 @@ def _read_validation(spans: Sequence[tuple[str, _Event]]) -> TracedStep:
             collectives[rank].append(TracedCollective(kind, event_interval(span)))
     if not compute:
         raise InvalidTraceError("has no measured step", "")
-    facts = build_step_without_breakdown("run of `simulate validate`", 1, 0.0)
+    facts = TracedStep("run of `simulate validate`", 1, 0.0)
     traces = {}
     for rank, intervals in compute.items():
         busy = IntervalUnion([*intervals, *(call.interval for call in collectives[rank])])

@@ -11,16 +11,13 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
-from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
-from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.api import Result
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, SPLIT_CLASSES
-from rehearsal.simulator.prediction.results.prediction import Engine, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_summary import summarize_step
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -187,14 +184,6 @@ class TraceComparison(Tabular):
 def is_log_path(path: str) -> bool:
     """Return whether a path has the extension of a training log."""
     return path.removesuffix(".gz").endswith((".log", ".out", ".txt"))
-
-
-def compare_with_trace(
-    plan: Plan, trace: str | os.PathLike[str], num_steps: int | None, engine: Engine
-) -> TraceComparison:
-    """Compare a trace with its prediction; `compare_trace` adds logs and the diagnosis."""
-    traced = read_trace(trace, to_builtin_types(num_steps))
-    return TraceComparison(traced, simulate(plan, engine=engine))
 
 
 def _pair_times(measured: Seconds | None, predicted: Seconds | None) -> dict[str, Any]:

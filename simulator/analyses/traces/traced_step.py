@@ -94,10 +94,10 @@ class TracedStep:
     source: str
     num_steps: int
     step_time_s: Seconds
-    compute_s: Seconds | None
-    exposed_s: Mapping[str, Seconds] | None
-    under_way_s: Mapping[str, Seconds]
-    idle_s: Seconds | None
+    compute_s: Seconds | None = None
+    exposed_s: Mapping[str, Seconds] | None = None
+    under_way_s: Mapping[str, Seconds] = field(default_factory=dict)
+    idle_s: Seconds | None = None
     world_size: int | None = None
     is_median: bool = False
     device: TracedDevice = field(default_factory=TracedDevice)
@@ -118,11 +118,6 @@ class TracedStep:
     is_profiled: bool = False
     is_simulated: bool = False
     notes: tuple[str, ...] = ()
-
-
-def build_step_without_breakdown(source: str, num_steps: int, step_time: Seconds) -> TracedStep:
-    """Build a step of which only the duration is known."""
-    return TracedStep(source, num_steps, step_time, None, None, {}, None)
 
 
 def classify_collective(name: str) -> str:

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import ast
 import codecs
-import gzip
 import json
 import re
 import warnings
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.process.compressed_files import read_decompressed
+
 _MAX_LOG_BYTES = 8_000_000  # the configuration comes before the first step
 _MAX_VALUE_LENGTH = 20_000
 _MAX_DUMP_LINES = 20_000
-_GZIP_MAGIC = b"\x1f\x8b"
 # Syslog and CloudWatch write control characters as #015 and #033, and `cat -v` as ^M and ^[.
-_LINE_END = re.compile(r"\r\n|\r|\n|#015|\^M")
+_CARRIAGE_RETURN = re.compile(r"\r|#015|\^M")
 _ANSI_ESCAPE = re.compile(r"(?:\x1b|#033|\^\[)\[[0-9;?]*[A-Za-z]")
 _PREFIX = re.compile(
     r"(?:\s*(?:"
@@ -36,6 +36,7 @@ _FOREIGN_LINE = re.compile(r"\[[\w|]|\{'")
 _ENUM = re.compile(r"<\w+\.\w+: ('[^']*'|\d+)>")
 _FIELD = re.compile(r"(\w+)=(.*?),?$", re.DOTALL)
 _REPR_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[][(){},]""")
+NUMBER = r"\d+(?:\.\d+)?(?:[eE][+-]?\d+)?"
 
 
 class LogLine(NamedTuple):
@@ -54,28 +55,26 @@ class LogLine(NamedTuple):
 def read_log_head(path: Path) -> str:
     """Return the start of a text file, which may be gzipped, or "" if it cannot be read."""
     try:
-        if not path.is_file():  # a pipe can only be read once
-            return ""
-        with path.open("rb") as file:
-            stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
-            content = stream.read(_MAX_LOG_BYTES)
+        # A pipe can only be read once.
+        return decode_log(read_decompressed(path, _MAX_LOG_BYTES)) if path.is_file() else ""
     except (OSError, ValueError, EOFError, zlib.error):
         return ""
-    # PowerShell redirects output as UTF-16.
-    is_utf_16 = content[:2] in {codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE}
+
+
+def decode_log(content: bytearray) -> str:
+    """Decode a log as UTF-8, or as the UTF-16 in which PowerShell redirects output."""
+    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
 
 
-def split_log(text: str) -> list[LogLine]:
-    """Split a log into its lines that are not blank."""
+def iter_lines(text: str) -> Iterator[LogLine]:
+    """Yield the lines of a log that are not blank, numbered as in an editor."""
     text = _ANSI_ESCAPE.sub("", text).replace("\N{NO-BREAK SPACE}", " ")
-    lines = []
     for number, physical_line in enumerate(text.split("\n"), start=1):
-        for part in _LINE_END.split(physical_line):
+        for part in _CARRIAGE_RETURN.split(physical_line):  # tqdm redraws its bar
             prefix = _PREFIX.match(part)
             if prefix and (rest := part[prefix.end() :].rstrip()):
-                lines.append(LogLine(number, prefix["rank"] or "", rest))
-    return lines
+                yield LogLine(number, prefix["rank"] or "", rest)
 
 
 def _iter_following(lines: Sequence[LogLine], index: int) -> Iterator[str]:
@@ -153,12 +152,26 @@ def parse_value(text: str) -> Any:
     return value
 
 
-def search_lines(lines: Sequence[LogLine], pattern: str) -> re.Match[str] | None:
+def search_lines(lines: Sequence[LogLine], pattern: str | re.Pattern[str]) -> re.Match[str] | None:
     """Return the first match of a pattern in a log."""
     return next(filter(None, map(re.compile(pattern).search, (line.text for line in lines))), None)
 
 
+def compile_count(label: str) -> re.Pattern[str]:
+    """Return the pattern of a number that follows a label, itself a pattern without groups."""
+    return re.compile(rf"(?:{label}) *(\d[\d,]{{0,20}})")
+
+
 def find_count(lines: Sequence[LogLine], label: str) -> int:
-    """Return the first number that follows a pattern in a log, or 0."""
-    match = search_lines(lines, rf"(?:{label}) *(\d[\d,]{{0,20}})")
-    return int(match[match.lastindex or 0].replace(",", "")) if match else 0
+    """Return the first number that follows a label in a log, or 0."""
+    match = search_lines(lines, compile_count(label))
+    return int(match[1].replace(",", "")) if match else 0
+
+
+def parse_counts(text: str, patterns: Mapping[str, re.Pattern[str]]) -> dict[str, int]:
+    """Return the number that each pattern captures in a line, by the pattern's key."""
+    return {
+        key: int(match[1].replace(",", ""))
+        for key, pattern in patterns.items()
+        if (match := pattern.search(text))
+    }

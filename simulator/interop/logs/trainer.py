@@ -1,7 +1,8 @@
-"""Read the arguments, model and batch that Hugging Face Trainer programs and DeepSpeed log.
+"""Read the arguments, model, batch and times that Hugging Face Trainer and DeepSpeed log.
 
-Source: transformers 4.37 and 5.27, `TrainingArguments.__str__` and `Trainer.train`; PEFT 0.22,
-`print_trainable_parameters`; DeepSpeed 0.20.3, `DeepSpeedConfig.print`; LLaMA-Factory's loggers.
+Source: transformers 4.37 and 5.27, `TrainingArguments.__str__`, `Trainer.train` and `Trainer.log`;
+PEFT 0.22, `print_trainable_parameters`; DeepSpeed 0.20.3, `DeepSpeedConfig.print`; LLaMA-Factory's
+loggers.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, pairwise
+from math import inf
 from typing import Any
 
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
@@ -20,21 +22,49 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.interop.logs.lines import (
+    NUMBER,
     LogLine,
+    compile_count,
     find_count,
     find_json,
+    parse_counts,
     parse_fields,
     parse_value,
     search_lines,
 )
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.step_records import LogInterval
 
+_MICRO_BATCH = "Instantaneous batch size per device ="
+_GLOBAL_BATCH = r"Total train batch size \(.*\) ="
+_DEEPSPEED_CONFIG = "DeepSpeedEngine configuration|print_user_config"
+_LAUNCH = r"\bcmd = |run sh: `"
+
+NAME = "Hugging Face Trainer"
+CONFIGURATION = rf"{_DEEPSPEED_CONFIG}|{_MICRO_BATCH}|adam_epsilon=\d|Namespace\(\w+=|\[axolotl"
+START_UP = (
+    rf"{_LAUNCH}|Process rank: "
+    r"|(?:parameters|[aA]rgs:?|arguments:?) \w*(?:Arguments|Config)\(|^\w*TrainingArguments\("
+)
+TRAINING_START = "* Running training"
+LOSS = "{'loss':"
+TRAINING = f"{re.escape(TRAINING_START)}|{re.escape(LOSS)}"
+EVALUATION_START = r"running (?:evaluation|prediction)|\* (?:evaluate|predict) \*"  # in any case
+EVALUATION_END = "'eval_runtime'"
+
+_SETTINGS = {
+    "batch.global": compile_count(_GLOBAL_BATCH),
+    "batch.micro": compile_count(_MICRO_BATCH),
+}
+_RUNTIME_METRIC = re.compile(
+    rf"'(train_runtime|train_steps_per_second|eval_runtime)': '?({NUMBER})"
+)
 _DATACLASS = re.compile(
     r"\b((?!Generat)\w{0,40}(?:Arguments|Args)|Namespace"
     r"|(?:SFT|DPO|KTO|ORPO|CPO|GRPO|GKD|Reward|Model|Lora|Train|Training)Config)\((?=\w+=|$)"
 )
 _MAX_DATACLASSES = 200
-_COMMAND = r"(?:\bcmd = |run sh: `|^\++ (?=.*(?:python|torchrun|deepspeed|launch) .*--))([^`]*)"
+_COMMAND = rf"(?:{_LAUNCH}|^\++ (?=.*(?:python|torchrun|deepspeed|launch) .*--))([^`]*)"
 _CHECKPOINT = (
     r"loading (?:configuration|weights) file (?:\S+ from cache at )?"
     r"(?:https://huggingface.co/)?(\S+?)(?:/(?:snapshots|resolve)/\w+)?/(?!gener)[\w.-]+(?: |$)"
@@ -83,7 +113,7 @@ def parse_trainer_log(lines: Sequence[LogLine]) -> PrintedJob:
     samples_per_rank = (parse_int(settings.get("per_device_train_batch_size")) or 0) * (
         parse_int(settings.get(ACCUMULATION_OPTION)) or 0
     )
-    global_batch_size = find_count(lines, r"Total train batch size \(.*\) =")
+    global_batch_size = find_count(lines, _GLOBAL_BATCH)
     return PrintedJob(
         settings=settings,
         model_config=model_config,
@@ -99,6 +129,33 @@ def parse_trainer_log(lines: Sequence[LogLine]) -> PrintedJob:
         ),
         tokens_per_step=_read_tokens_per_step(lines, settings),
     )
+
+
+def parse_settings(text: str) -> dict[str, int]:
+    """Return the settings that a line states, by plan key."""
+    return parse_counts(text, _SETTINGS)
+
+
+def parse_runtimes(text: str) -> dict[str, float]:
+    """Return the metrics of a line that time the training or an evaluation."""
+    return {name: float(value) for name, value in _RUNTIME_METRIC.findall(text)}
+
+
+def read_state_intervals(state: Mapping[str, Any]) -> list[LogInterval]:
+    """Return the intervals between the entries of a `trainer_state.json` that have a time."""
+    history = state["log_history"]
+    # With include_num_input_tokens_seen, every entry has the time so far.
+    timed_entries = [entry for entry in history if "train_runtime" in entry and "loss" in entry]
+    clock = [(entry["step"], entry["train_runtime"]) for entry in timed_entries]
+    eval_steps = [entry["step"] for entry in history if "eval_runtime" in entry]
+    save_steps = state.get("save_steps") or inf
+    intervals = []
+    for (first, start), (last, end) in pairwise([(0, 0.0), *clock]):
+        if last > first and end > start:  # the clock of a resumed run starts again
+            evaluates = any(first <= step < last for step in eval_steps)
+            saves = (last - 1) // save_steps > (first - 1) // save_steps
+            intervals.append(LogInterval(last, (end - start) / (last - first), evaluates or saves))
+    return intervals
 
 
 def read_command(words: Sequence[str]) -> dict[str, Any]:
@@ -165,7 +222,7 @@ def _read_dataclasses(lines: Sequence[LogLine]) -> dict[str, Any]:
 def _read_batch(lines: Sequence[LogLine]) -> dict[str, int]:
     """Return the sizes that Trainer logs when it starts, which are the ones that it uses."""
     labels = {
-        "per_device_train_batch_size": "Instantaneous batch size per device =",
+        "per_device_train_batch_size": _MICRO_BATCH,
         ACCUMULATION_OPTION: "Gradient Accumulation steps =",
         "max_steps": "Total optimization steps =",
     }
@@ -197,7 +254,7 @@ def _read_quantization(config: object) -> dict[str, Any]:
 
 def _read_deepspeed_config(lines: Sequence[LogLine]) -> dict[str, Any]:
     """Return the user's config, with the batch sizes that DeepSpeed derived from it."""
-    if not search_lines(lines, r"DeepSpeedEngine configuration|print_user_config"):
+    if not search_lines(lines, _DEEPSPEED_CONFIG):
         return {}
 
     def get_printed(name: str) -> Any:

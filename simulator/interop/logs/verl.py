@@ -1,7 +1,15 @@
 """Read the configuration and the per-step metrics that verl prints to its console.
 
-Source: volcengine/verl @b178a3cd, `trainer/main_ppo.py`, `trainer/ppo/metric_utils.py` and
-`utils/logger/aggregate_logger.py`.
+verl's timers do not mean what their names suggest:
+
+* `gen` includes the weight synchronization, unless that has a timer of its own. If generators run
+  ahead of the trainer, it is only the trainer's wait for samples.
+* `step` includes validation and checkpoints in some versions. The fully asynchronous trainer's
+  excludes the synchronization.
+
+Source: volcengine/verl @b178a3cd, `trainer/main_ppo.py`, `trainer/ppo/ray_trainer.py` and
+`metric_utils.py`, `utils/logger/aggregate_logger.py`, and the trainers in
+`experimental/one_step_off_policy` and `fully_async_policy`; v0.5.0 for `reshard`.
 """
 
 from __future__ import annotations
@@ -16,9 +24,17 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import LogLine, parse_value
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.interop.logs.step_records import LoggedSetting
+from rehearsal.topologies.step_components import RlPhase
+from rehearsal.topologies.units import Seconds
 
 CONFIG_START = "{'actor_rollout_ref':"
+STEP_TIMER = "timing_s/step:"
 
+_SCORING_TIMERS = ("old_log_prob", "ref", "values")
+_UPDATE_TIMERS = ("update_actor", "update_critic")
+_SYNC_TIMERS = ("update_weights", "sync_rollout_weights", "param_sync")
+_STREAMING_KEY = "async_training.require_batches"  # of the fully asynchronous trainer
 _TOKEN = re.compile(r"""'((?:[^'\\\n]|\\.)*)'(:)?|"(?:[^"\\\n]|\\.)*"|[][{}]|[\w.+-]+""")
 _CONFIG_LINE = re.compile(r"""['"{\[\]}]|(?:-?[\d.e+-]+|True|False|None)[,\]}]+$""")
 _STEP = re.compile(r"(?<![\w/])step:(\d{1,9}) - ")
@@ -42,9 +58,29 @@ class VerlLog(NamedTuple):
     config_line: int
     steps: Sequence[StepMetrics]
 
+    @property
+    def settings(self) -> dict[str, LoggedSetting]:
+        """The sizes that the configuration states, by plan key."""
+        sizes = _read_sizes(self.config)
+        return {key: LoggedSetting(size, self.config_line) for key, size in sizes.items() if size}
+
+    @property
+    def update_times(self) -> list[Seconds]:
+        """The median times of the policy's and the critic's update; 0 without one [s]."""
+        return [self.get_median(f"timing_s/{name}") for name in _UPDATE_TIMERS]
+
+    @property
+    def has_separate_generators(self) -> bool:
+        """Whether the timers show that the weights are sent to other GPUs."""
+        return any(self.get_median(f"timing_s/{name}") for name in _SYNC_TIMERS[1:])
+
+    def list_values(self, name: str) -> list[float]:
+        """Return the values of a metric in the steps that have it."""
+        return [step[name] for step in self.steps if name in step]
+
     def get_median(self, name: str) -> float:
         """Return the median of a metric over the steps that have it, or 0."""
-        return median([step[name] for step in self.steps if name in step] or [0.0])
+        return median(self.list_values(name) or [0.0])
 
     def estimate_lengths(self, num_samples: int) -> dict[str, float]:
         """Return the keys of `[rollout]` that describe a typical step of `num_samples`."""
@@ -117,17 +153,66 @@ def _parse_config(lines: Sequence[LogLine]) -> dict[str, Any]:
     return values
 
 
-def count_step_samples(config: Mapping[str, Any]) -> int:
-    """Return the samples that a printed config generates per step, or 0 if it does not say."""
-    names = ("data.train_batch_size", "actor_rollout_ref.rollout.n")
-    num_prompts, group_size = (max(parse_int(config.get(name)) or 0, 0) for name in names)
-    if "async_training.require_batches" in config:  # its metrics are those of one mini-batch
-        num_prompts = parse_int(config.get("actor_rollout_ref.actor.ppo_mini_batch_size")) or 0
-    return num_prompts * group_size
+def _read_sizes(config: Mapping[str, Any]) -> dict[str, int]:
+    """Return the sizes in a printed config by plan key; 0 for those that it lacks."""
+
+    def get(name: str) -> int:
+        return max(parse_int(config.get(name)) or 0, 0)
+
+    group_size = get("actor_rollout_ref.rollout.n")
+    return {
+        "cluster": get("trainer.nnodes") * get("trainer.n_gpus_per_node"),
+        "batch.global": get("actor_rollout_ref.actor.ppo_mini_batch_size") * group_size,
+        "rollout.prompts": 0 if _STREAMING_KEY in config else get("data.train_batch_size"),
+        "rollout.samples_per_prompt": group_size,
+        "rollout.max_response_length": get("data.max_response_length"),
+        "rollout.gpus": get("rollout.nnodes") * get("rollout.n_gpus_per_node"),
+        "rollout.tensor": get("actor_rollout_ref.rollout.tensor_model_parallel_size"),
+    }
 
 
 def parse_verl_job(lines: Sequence[LogLine]) -> PrintedJob:
     """Return the job that verl printed, with the lengths of its samples."""
     verl_log = read_verl_log(lines)
-    lengths = verl_log.estimate_lengths(count_step_samples(verl_log.config))
-    return PrintedJob(verl=verl_log.config, rollout_lengths=lengths)
+    sizes = _read_sizes(verl_log.config)
+    if _STREAMING_KEY in verl_log.config:  # its metrics are those of one mini-batch
+        num_samples = sizes["batch.global"]
+    else:
+        num_samples = sizes["rollout.prompts"] * sizes["rollout.samples_per_prompt"]
+    return PrintedJob(verl=verl_log.config, rollout_lengths=verl_log.estimate_lengths(num_samples))
+
+
+def _sum_timers(step: StepMetrics, *names: str) -> Seconds:
+    return sum(step.get(f"timing_s/{name}", 0.0) for name in names)
+
+
+def sum_pauses(step: StepMetrics) -> Seconds:
+    """Return the time that a step spent on validation and checkpoints."""
+    return _sum_timers(step, "testing", "save_checkpoint")
+
+
+def find_step_time(step: StepMetrics) -> Seconds:
+    """Return a step's time with the weight synchronization, without validation and checkpoints."""
+    time, pauses = _sum_timers(step, "step", "param_sync"), sum_pauses(step)
+    work = _sum_timers(step, "gen", *_SCORING_TIMERS, *_UPDATE_TIMERS, *_SYNC_TIMERS)
+    # The pauses were inside the timer if the rest of the step leaves room for them.
+    return time - pauses if time - work >= pauses else time
+
+
+def split_step(step: StepMetrics, *, is_asynchronous: bool) -> dict[RlPhase, Seconds]:
+    """Return the time of each phase. `is_asynchronous` means that the generators run ahead."""
+    generation, sync = _sum_timers(step, "gen", "gen_max"), _sum_timers(step, *_SYNC_TIMERS)
+    phases: dict[RlPhase, Seconds]
+    if is_asynchronous:
+        phases = {"generation_wait": generation, "weight_sync": sync}
+        if overlapped := _sum_timers(step, "generate_async"):  # one step off times the generators
+            phases = {"generation": overlapped, "weight_sync": sync}
+    elif sync:
+        phases = {"generation": generation, "weight_sync": sync}
+    elif reshard := _sum_timers(step, "reshard"):
+        phases = {"generation": generation - reshard, "weight_sync": reshard}
+    else:
+        phases = {"sync_and_generation": generation}
+    phases["logprob"] = _sum_timers(step, *_SCORING_TIMERS)
+    phases["update"] = _sum_timers(step, *_UPDATE_TIMERS)
+    return phases

@@ -1,4 +1,4 @@
-"""Tell the training loop's tqdm bar from the other bars in a log, and read its step time.
+"""Tell the training loop's tqdm bar from the other bars in a log, and read its updates.
 
 Source: tqdm/tqdm, `format_meter`; huggingface/transformers, `ProgressCallback`, whose training and
 evaluation bars have no description.
@@ -9,11 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
-from statistics import median
 from typing import NamedTuple
 
-from rehearsal.calibration.from_run.measurement import RunMeasurement, UnusableMeasurementError
+from rehearsal.simulator.interop.logs import trainer
 from rehearsal.topologies.units import Ratio, Seconds
 
 _TQDM_BAR = re.compile(r"\| *(\d+)/(\d+) \[(\d+(?::\d\d)+)<[^,]*, *(\d+(?:\.\d+)?)(s/it|it/s)")
@@ -21,8 +19,7 @@ _NON_TRAINING_BAR = re.compile(
     r"(?i)loading|fetching|tokeniz|generating|writing|map\b"
     r"|\b(?:(?:eval|valid|predict|testing|sanity)[\w ]{0,30}|epochs?): *\d+%"
 )
-_EVALUATION_START = re.compile(r"(?i)running (?:evaluation|prediction)|\* (?:evaluate|predict) \*")
-_STALL_FACTOR: Ratio = 1.5  # steps this much slower than typical include other work
+_EVALUATION_START = re.compile(trainer.EVALUATION_START, re.IGNORECASE)
 _RUNTIME_TOLERANCE: Ratio = 0.05  # between a bar's clock and the Trainer's
 _MAX_RANK_LAG: Seconds = 2.0
 _MAX_NESTING = 8
@@ -68,8 +65,8 @@ class ProgressBars:
     _open_bars: list[ProgressBar] = field(default_factory=list)  # outermost first
     _is_evaluation_next: bool = False
 
-    def parse_line(self, line: str, line_number: int) -> None:
-        """Record a bar's update, or what the line says about a bar's purpose."""
+    def parse_line(self, line: str, line_number: int) -> bool:
+        """Record a bar's update or a hint at a bar's purpose; return whether the line has a bar."""
         match = _TQDM_BAR.search(line)
         if match and float(match[4]) and not _NON_TRAINING_BAR.search(line, 0, match.start() + 1):
             clock_fields = reversed(match[3].split(":"))
@@ -78,12 +75,13 @@ class ProgressBars:
             self._add_update(int(match[2]), _Update(int(match[1]), elapsed, step_time), line_number)
         if _EVALUATION_START.search(line):
             self._is_evaluation_next = True
-        elif "'eval_runtime'" in line:
+        elif trainer.EVALUATION_END in line:
             self._is_evaluation_next = False
-        elif "{'loss':" in line and self._open_bars:
+        elif trainer.LOSS in line and self._open_bars:
             bar = self._open_bars[-1]
             if bar.is_training is None and bar.latest.step < bar.total:
                 bar.is_training = True
+        return match is not None
 
     def _add_update(self, total: int, update: _Update, line_number: int) -> None:
         bar = next((bar for bar in reversed(self._open_bars) if _extends(bar, total, update)), None)
@@ -126,34 +124,3 @@ def _extends(bar: ProgressBar, total: int, update: _Update) -> bool:
     if total != bar.total or update.elapsed < latest.elapsed - _MAX_RANK_LAG:
         return False
     return update.step >= latest.step or (latest.step < total and update.elapsed <= latest.elapsed)
-
-
-def measure_bar(bar: ProgressBar) -> RunMeasurement:
-    """Estimate the step time from tqdm's displayed rate, clamped by its elapsed time.
-
-    The rate is a moving average, so it is biased by the warm-up and by evaluations. The clock is
-    unbiased, but shows only whole seconds.
-    """
-    updates = [bar.updates[step] for step in sorted(bar.updates)]
-    spans = [(b.step - a.step, b.elapsed - a.elapsed) for a, b in pairwise(updates)]
-    displayed_time = median(update.step_time for update in updates[len(updates) // 2 :])
-    typical_time = min(
-        displayed_time, median((elapsed + 1) / num_steps for num_steps, elapsed in spans)
-    )
-    is_clean = [
-        elapsed <= _STALL_FACTOR * typical_time * num_steps + 1 for num_steps, elapsed in spans
-    ]
-    clean_spans = [span for span, keep in zip(spans, is_clean, strict=True) if keep]
-    num_steps, elapsed = (sum(span[k] for span in clean_spans) for k in (0, 1))
-    # Rounding errors cancel within a segment of clean steps, leaving at most 1 s.
-    num_segments = sum(b and not a for a, b in pairwise([False, *is_clean]))
-    if not num_steps:
-        raise UnusableMeasurementError("has a progress bar without steady steps", "log more steps")
-    max_clock_error = num_segments**0.5
-    return RunMeasurement(
-        step_time=min(
-            max(displayed_time, (elapsed - max_clock_error) / num_steps),
-            (elapsed + max_clock_error) / num_steps,
-        ),
-        origin=f"tqdm bar, {num_steps} of {updates[-1].step} steps",
-    )

@@ -1,0 +1,273 @@
+"""Choose the plan's run in a training log, and estimate its steady-state step time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from statistics import median
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.from_run.measurement import (
+    RunMeasurement,
+    UnusableMeasurementError,
+    find_contradictions,
+)
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.logs import megatron, torchtitan, trainer
+from rehearsal.simulator.interop.logs.progress_bars import ProgressBar
+from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
+from rehearsal.simulator.interop.logs.timed_jobs import TimedJob, read_timed_jobs, times_agree
+from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.units import Ratio, format_quantity
+
+_MAX_LISTED_JOBS = 4
+_WARMUP_FACTOR: Ratio = 1.1  # early steps this much slower than later ones are warm-up
+_STALL_FACTOR: Ratio = 1.5  # steps this much slower than typical include other work
+
+
+class _Candidate(NamedTuple):
+    """A part of a log that may be the measured run.
+
+    Fields:
+        is_training: False if it is only a progress bar, which may be of other work.
+    """
+
+    line_number: int
+    measure: Callable[[], RunMeasurement]
+    is_training: bool = True
+
+
+def measure_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
+    """Return the steady-state step time of the plan's job in a training log.
+
+    If a Megatron-LM log has none, return the median of its steps, with the reason as `defect`.
+
+    Raises:
+        UnusableMeasurementError: The log has no step time after the warm-up, or several jobs that
+            match the plan and differ in speed.
+    """
+    tokens_per_step = plan.batch.global_ * plan.built_model.tokens_per_sample
+    tokens_per_step *= sequences_per_sample(plan.training)
+    jobs = read_timed_jobs(text, tokens_per_step / plan.world_size)
+    try:
+        return _select_run(_measure_runs(jobs, plan), plan)
+    except UnusableMeasurementError as error:
+        jobs = [job for job in jobs if job.library == megatron.NAME]
+        times = [interval.step_time for job in jobs for interval in job.intervals.values()]
+        if not times:
+            raise
+        times = times[1:] or times  # the first includes start-up and compilation
+        return RunMeasurement(
+            step_time=median(times),
+            settings=jobs[0].settings,
+            num_megatron_steps=len(times),
+            defect=PlanIssue("measurement", *error.args),
+        )
+
+
+def _measure_runs(jobs: Sequence[TimedJob], plan: ResolvedPlan) -> list[tuple[int, RunMeasurement]]:
+    """Return each run that has a step time, with the line at which it starts."""
+    candidates = [(job, run) for job in jobs for run in _list_candidates(job, plan)]
+    error = UnusableMeasurementError(
+        "has no step times",
+        "allowed: a log of Megatron-LM (elapsed time per iteration), torchtitan"
+        " (tps) or the Hugging Face Trainer (tqdm bar, train_runtime), a"
+        " trainer_state.json, a profiler trace, or the JSON of `simulate run`",
+    )
+    runs = []
+    for job, run in [pair for pair in candidates if pair[1].is_training] or candidates:
+        try:
+            runs.append((run.line_number, _add_job_details(run.measure(), job, plan)))
+        except UnusableMeasurementError as unusable:  # such as a job that crashed at its start
+            error = unusable
+    if not runs:
+        raise error
+    return runs
+
+
+def _list_candidates(job: TimedJob, plan: ResolvedPlan) -> list[_Candidate]:
+    """Return each run whose step time a job has logged, from its most exact source."""
+    if job.intervals:
+        return [_Candidate(job.line_number, partial(_measure_from_intervals, job, plan))]
+    history = [entry for _, entry in job.runtimes]
+    train_runtimes, eval_runtimes = (
+        [entry[name] for entry in history if name in entry]
+        for name in ("train_runtime", "eval_runtime")
+    )
+    return [
+        _Candidate(bar.line_number, partial(_measure_bar, bar), bar.is_training or job.has_started)
+        for bar in job.bars.find_training_bars(train_runtimes, eval_runtimes)
+    ] or [
+        _Candidate(line_number, partial(_measure_from_summary, history[:count]))
+        for count, (line_number, entry) in enumerate(job.runtimes, start=1)
+        if entry.keys() >= {"train_runtime", "train_steps_per_second"}
+    ]
+
+
+def _add_job_details(run: RunMeasurement, job: TimedJob, plan: ResolvedPlan) -> RunMeasurement:
+    """Add a job's memory, settings and caveats to its step time."""
+    notes = run.notes
+    if job.uses_tcp_sockets and plan.cluster.nodes > 1:
+        notes += ("NCCL reports that it uses TCP sockets between nodes, not RDMA",)
+    # torchtitan logs one pipeline stage, which may not have the peak memory.
+    is_partial = job.library == torchtitan.NAME and plan.parallelism.pipeline > 1
+    return replace(
+        run,
+        reserved_bytes=None if is_partial else job.peak_reserved_bytes or None,
+        settings={**job.settings, **run.settings},
+        notes=notes,
+    )
+
+
+def _select_run(runs: Sequence[tuple[int, RunMeasurement]], plan: ResolvedPlan) -> RunMeasurement:
+    """Return the last run that matches the plan, or else the one that contradicts it least.
+
+    Each run comes with the line at which it starts.
+    """
+    matching = [run for run in runs if not find_contradictions(plan, run[1])]
+    if len(runs) == 1 or not matching:
+        return min((run for _, run in runs), key=lambda run: len(find_contradictions(plan, run)))
+    if not times_agree([run.step_time for _, run in matching]):
+        listed = ", ".join(
+            f"{format_quantity(run.step_time, 's')} from line {line_number}"
+            for line_number, run in matching[:_MAX_LISTED_JOBS]
+        )
+        raise UnusableMeasurementError(
+            f"has {len(matching)} runs that may be the plan's, with different step times:"
+            f" {listed}{', …' * (len(matching) > _MAX_LISTED_JOBS)}",
+            "pass only the lines of the measured run, or give its step time, such as '4.1 s'",
+        )
+    line_number, run = matching[-1]
+    note = f"the log has {len(runs)} runs; the one from line {line_number} is used"
+    return replace(run, notes=(*run.notes, note))
+
+
+def measure_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
+    """Extract the step time from a `trainer_state.json`.
+
+    Raises:
+        UnusableMeasurementError: It has no timing, as in most checkpoints.
+    """
+    history, intervals = state["log_history"], trainer.read_state_intervals(state)
+    if len(intervals) > 1:
+        measurement = _measure_steady_state(intervals, len(intervals), trainer.NAME)
+    elif any("train_steps_per_second" in entry for entry in history):
+        measurement = _measure_from_summary(history)
+    else:
+        raise UnusableMeasurementError(
+            "has no train_runtime",
+            "call trainer.save_state() after training, or pass the console log",
+        )
+    micro_batch_size = state.get("train_batch_size")
+    return replace(
+        measurement,
+        settings={"batch.micro": LoggedSetting(micro_batch_size)} if micro_batch_size else {},
+    )
+
+
+def _measure_from_intervals(job: TimedJob, plan: ResolvedPlan) -> RunMeasurement:
+    """Measure the step time from the log intervals with the plan's global batch size.
+
+    If none has it, use the last logged batch size.
+    """
+    intervals = list(job.intervals.values())
+    if job.library == megatron.NAME and len(intervals) > 1:
+        intervals[1] = megatron.subtract_first_step(intervals[0], intervals[1])
+    batches = {
+        interval.global_batch.value: interval.global_batch
+        for interval in intervals
+        if interval.global_batch
+    }
+    batch = batches.get(plan.batch.global_, intervals[-1].global_batch)
+    batch_size = batch and batch.value
+    selected = [
+        interval
+        for interval in intervals
+        if (interval.global_batch and interval.global_batch.value) == batch_size
+    ]
+    measurement = _measure_steady_state(selected, len(intervals), job.library)
+    return replace(measurement, settings={"batch.global": batch} if batch else {})
+
+
+def _measure_steady_state(
+    intervals: Sequence[LogInterval], num_logged: int, library: str
+) -> RunMeasurement:
+    """Return the median step time after warm-up, excluding evaluations and checkpoints."""
+    # The first interval includes start-up and compilation.
+    after_first = intervals[1:]
+    if not after_first:
+        raise UnusableMeasurementError(
+            "has only one logged step, which includes the warm-up",
+            "log more steps, or give the step time itself, such as '4.1 s'",
+        )
+    uninterrupted_times = [interval.step_time for interval in after_first if not interval.has_pause]
+    times = uninterrupted_times or [interval.step_time for interval in after_first]
+    warmup_threshold = _WARMUP_FACTOR * median(times[len(times) // 2 :])
+    times = times[next(k for k, time in enumerate(times) if time <= warmup_threshold) :]
+    notes = ["every logged interval follows an evaluation or a checkpoint"] * (
+        not uninterrupted_times
+    )
+    if len(after_first) == 1:
+        notes.append("only one interval follows the first step, and may include the warm-up")
+    return RunMeasurement(
+        step_time=median(times),
+        origin=f"{library} log, median of {len(times)} of {num_logged} logged intervals",
+        notes=tuple(notes),
+        num_megatron_steps=len(times) if library == megatron.NAME else 0,
+    )
+
+
+def _measure_from_summary(log_history: Sequence[Mapping[str, Any]]) -> RunMeasurement:
+    """Return the Hugging Face Trainer's mean step time over the run, minus evaluations."""
+    ends = [k for k, entry in enumerate(log_history) if "train_steps_per_second" in entry]
+    summary = log_history[ends[-1]]
+    runtime = summary["train_runtime"]
+    num_steps = summary.get("step") or runtime * summary["train_steps_per_second"]
+    # The entry after an earlier run's summary is that run's final evaluation.
+    start = ends[-2] + 2 if len(ends) > 1 else 0
+    eval_time = sum(entry.get("eval_runtime", 0.0) for entry in log_history[start : ends[-1]])
+    if not num_steps or runtime <= eval_time:
+        raise UnusableMeasurementError("has a train_runtime without training steps", "")
+    note = (
+        "train_runtime includes warm-up and checkpoints, and is wrong for a resumed"
+        " run; a console log with the progress bar is more exact"
+    )
+    return RunMeasurement(
+        step_time=(runtime - eval_time) / num_steps,
+        origin=f"Hugging Face Trainer summary, mean of {num_steps:.0f} steps",
+        notes=(note,),
+    )
+
+
+def _measure_bar(bar: ProgressBar) -> RunMeasurement:
+    """Estimate the step time from tqdm's displayed rate, clamped by its elapsed time.
+
+    The rate is a moving average, so it is biased by the warm-up and by evaluations. The clock is
+    unbiased, but shows only whole seconds.
+    """
+    updates = [bar.updates[step] for step in sorted(bar.updates)]
+    spans = [(b.step - a.step, b.elapsed - a.elapsed) for a, b in pairwise(updates)]
+    displayed_time = median(update.step_time for update in updates[len(updates) // 2 :])
+    typical_time = min(
+        displayed_time, median((elapsed + 1) / num_steps for num_steps, elapsed in spans)
+    )
+    is_clean = [
+        elapsed <= _STALL_FACTOR * typical_time * num_steps + 1 for num_steps, elapsed in spans
+    ]
+    clean_spans = [span for span, keep in zip(spans, is_clean, strict=True) if keep]
+    num_steps, elapsed = (sum(span[k] for span in clean_spans) for k in (0, 1))
+    # Rounding errors cancel within a segment of clean steps, leaving at most 1 s.
+    num_segments = sum(b and not a for a, b in pairwise([False, *is_clean]))
+    if not num_steps:
+        raise UnusableMeasurementError("has a progress bar without steady steps", "log more steps")
+    max_clock_error = num_segments**0.5
+    return RunMeasurement(
+        step_time=min(
+            max(displayed_time, (elapsed - max_clock_error) / num_steps),
+            (elapsed + max_clock_error) / num_steps,
+        ),
+        origin=f"tqdm bar, {num_steps} of {updates[-1].step} steps",
+    )
