@@ -63,6 +63,7 @@ MEGATRON_SETTINGS = {
 }
 LOGS = {
     "Megatron-LM": (MEGATRON_START + MEGATRON_STEPS, MEGATRON_SETTINGS),
+    "Megatron-DeepSpeed": (MEGATRON_START + DEEPSPEED + MEGATRON_STEPS, MEGATRON_SETTINGS),
     "torchtitan": (TORCHTITAN, {"cluster": 4, "batch.global": 8, "model.sequence_length": 512}),
     "Trainer": (TRAINER, {"batch.global": 8, "batch.micro": 2}),
     "DeepSpeed": (DEEPSPEED + TRAINER, {"cluster": 4, "batch.global": 8, "batch.micro": 2}),

@@ -66,6 +66,10 @@ def read_timed_jobs(text: str, tokens_per_gpu: float) -> list[TimedJob]:
     parser = _JobParser(tokens_per_gpu)
     for line in iter_lines(text):
         parser.parse_line(LogLine(line.number, line.rank, line.text[:_MAX_LINE_LENGTH]))
+    for job in parser.jobs:
+        # DeepSpeed counts replicas. Under model parallelism, Megatron states the GPUs too.
+        if replicas := job.settings.pop("parallelism.data", None):
+            job.settings.setdefault("cluster", replicas)
     return parser.jobs
 
 
@@ -98,10 +102,14 @@ class _JobParser:
     def _parse_message(self, text: str, line_number: int) -> None:
         if trainer.TRAINING_START in text:
             self._get_starting_job(line_number).has_started = True
-        for parse in (megatron.parse_settings, torchtitan.parse_settings, trainer.parse_settings):
-            for key, value in parse(text).items():
-                job = self._get_starting_job(line_number)
-                job.settings[key] = LoggedSetting(value, line_number)
+        # DeepSpeed prints its config like Megatron's arguments, so it must come first.
+        settings = (
+            trainer.parse_settings(text)
+            or megatron.parse_settings(text)
+            or torchtitan.parse_settings(text)
+        )
+        for key, value in settings.items():
+            self._get_starting_job(line_number).settings[key] = LoggedSetting(value, line_number)
         job = self.jobs[-1]
         has_bar = job.bars.parse_line(text, line_number)
         runtimes = trainer.parse_runtimes(text)

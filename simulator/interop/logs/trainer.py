@@ -38,6 +38,7 @@ from rehearsal.simulator.interop.logs.step_records import LogInterval
 _MICRO_BATCH = "Instantaneous batch size per device ="
 _GLOBAL_BATCH = r"Total train batch size \(.*\) ="
 _DEEPSPEED_CONFIG = "DeepSpeedEngine configuration|print_user_config"
+_DEEPSPEED_WORLD_SIZE = r"\] +world_size \.{3,}"  # its data-parallel size
 _LAUNCH = r"\bcmd = |run sh: `"
 
 NAME = "Hugging Face Trainer"
@@ -55,6 +56,7 @@ EVALUATION_END = "'eval_runtime'"
 _SETTINGS = {
     "batch.global": compile_count(_GLOBAL_BATCH),
     "batch.micro": compile_count(_MICRO_BATCH),
+    "parallelism.data": compile_count(_DEEPSPEED_WORLD_SIZE),
 }
 _RUNTIME_METRIC = re.compile(
     rf"'(train_runtime|train_steps_per_second|eval_runtime)': '?({NUMBER})"
@@ -119,7 +121,7 @@ def parse_trainer_log(lines: Sequence[LogLine]) -> PrintedJob:
         model_config=model_config,
         deepspeed=deepspeed,
         dp_size=(global_batch_size // samples_per_rank if samples_per_rank > 0 else 0)
-        or find_count(lines, r"\] +world_size \.{3,}"),
+        or find_count(lines, _DEEPSPEED_WORLD_SIZE),
         world_size=find_count(
             lines, r"dist_world_size=|Num processes:|, world size:|global_world_size="
         ),
