@@ -17,17 +17,14 @@ from rehearsal.topologies.units import Bytes, parse_quantity
 _MIB = parse_quantity("1 MiB", "B")
 _DDP_DEFAULT_BUCKET_MIB = 25
 _TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
-_TORCHTITAN_0_2 = frozenset({"torchtitan", "torchtitan-compiled"})
-_WITHOUT_DTENSOR = frozenset({"deepspeed", "internevo", "llm-foundry", "fms-fsdp", "maxtext"})
-"""Libraries that may count as native PyTorch, but have FSDP1 or sharding code of their own."""
 
 
 def has_dtensor_parameters(plan: ResolvedPlan) -> bool:
     """Return whether a plan's sharded parameters are DTensors, as under FSDP2 and torch's TP."""
-    training, parallelism = plan.training, plan.parallelism
-    is_native = training.framework == "torch" and plan.model.kernels != "xla"
+    traits, parallelism = plan.traits, plan.parallelism
+    is_native = traits.uses_torch_sharding and plan.model.kernels != "xla"
     is_fsdp2 = parallelism.fsdp_version == 2 and parallelism.gather == "layer"
-    return is_native and is_fsdp2 and training.library not in _WITHOUT_DTENSOR
+    return is_native and is_fsdp2 and traits.has_dtensors
 
 
 def uses_transformers_tp(plan: ResolvedPlan) -> bool:
@@ -40,7 +37,7 @@ def uses_transformers_tp(plan: ResolvedPlan) -> bool:
 
 def has_projection_modules(plan: ResolvedPlan) -> bool:
     """Return whether unfused Q, K, V, gate and up projections each have their own parameters."""
-    return plan.model.kernels in _TRANSFORMERS_KERNELS or plan.training.library in _TORCHTITAN_0_2
+    return plan.model.kernels in _TRANSFORMERS_KERNELS or plan.traits.has_projection_modules
 
 
 def first_bucket_bytes(plan: ResolvedPlan) -> Bytes:
@@ -50,7 +47,7 @@ def first_bucket_bytes(plan: ResolvedPlan) -> Bytes:
     """
     bucket = plan.synchronization.bucket
     is_default = round(bucket / _MIB) == _DDP_DEFAULT_BUCKET_MIB
-    return _MIB if is_default and plan.training.library in {"hf-ddp", "hf-ddp-5"} else bucket
+    return _MIB if is_default and plan.traits.has_small_first_bucket else bucket
 
 
 def shares_frozen_table(plan: ResolvedPlan) -> bool:
@@ -90,17 +87,12 @@ def _is_lora_a(linear: Linear) -> bool:
     return linear.name.endswith("adapter down")
 
 
-def gathers_moe_tokens(plan: ResolvedPlan) -> bool:
-    """Return whether every TP rank of an MoE layer routes and combines all tokens."""
-    return plan.training.library in _TORCHTITAN_0_2
-
-
 def resends_moe_tokens(plan: ResolvedPlan) -> bool:
     """Return whether per-operator checkpointing recomputes the experts' all-to-alls.
 
     torchtitan 0.2 saves their outputs for DeepSeek, Llama 4 and gpt-oss, but not for Qwen3.
     """
     shape = plan.built_model.shape
-    if not gathers_moe_tokens(plan) or shape is None or shape.experts is None:
+    if not plan.traits.gathers_moe_tokens or shape is None or shape.experts is None:
         return False
     return not (shape.experts.shared_ffn_hidden or shape.traits.has_sinks)

@@ -256,7 +256,7 @@ def _ddp_bucket_deps(
     Source: torch 2.13, distributed/pipelining/stage.py, backward_maybe_with_nosync,
         and, from memory, c10/d/reducer.cpp, finalize_backward.
     """
-    if action.kind != "B" or plan.training.framework != "torch":
+    if action.kind != "B" or not plan.traits.uses_torch_ddp:
         return ()
     parallelism = plan.parallelism
     if parallelism.pipeline == 1 or SCHEDULES[parallelism.schedule].splits_backward:

@@ -17,7 +17,7 @@ from rehearsal.topologies.units import Bytes
 def caches_quantized_weights(plan: ResolvedPlan) -> bool:
     """Return whether quantized weights are cached for the whole step."""
     kernels = plan.model.kernels
-    is_megatron_default = kernels in {None, "library"} and plan.training.framework == "megatron"
+    is_megatron_default = kernels in {None, "library"} and not plan.traits.defaults_to_eager_kernels
     return kernels == "engine" or is_megatron_default
 
 

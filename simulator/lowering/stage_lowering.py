@@ -25,7 +25,6 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_o
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
 from rehearsal.simulator.lowering.library_parallelism import (
-    gathers_moe_tokens,
     has_dtensor_parameters,
     resends_moe_tokens,
     uses_transformers_tp,
@@ -265,7 +264,7 @@ def sends_activation_shards(plan: ResolvedPlan) -> bool:
     parallelism = plan.parallelism
     is_scattered = parallelism.scatter_sends
     if is_scattered is None:
-        is_scattered = plan.training.framework == "megatron"
+        is_scattered = plan.traits.scatters_sends
     return is_scattered or parallelism.sequence
 
 
@@ -312,9 +311,8 @@ def lower_layer(
 ) -> LayerPasses:
     """Build a layer's forward and backward kernels; `recompute` overrides the plan's mode."""
     parallelism, settings = plan.parallelism, resolve_layer_settings(plan.parallelism, layer)
-    is_torch = plan.training.framework == "torch"
     context_options = ContextParallelOptions(
-        settings.context_method, parallelism.context_balanced, is_torch
+        settings.context_method, parallelism.context_balanced, plan.traits.uses_torch_cp
     )
     is_transformers_tp = uses_transformers_tp(plan)
     has_fp32_stream = is_transformers_tp and plan.model.kernels == "huggingface-autocast"
@@ -322,7 +320,7 @@ def lower_layer(
         parallelism.overlap_tensor,
         context_options,
         parallelism.async_tensor,
-        is_torch,
+        plan.traits.uses_torch_tp,
         uses_early_stop(plan),
         parallelism.recompute_divided,
         reduces_each_projection=is_transformers_tp,
@@ -392,7 +390,7 @@ def build_shard_spec_for_dims(
             dispatch_dtype_bytes=dispatch_dtype_bytes(plan.training.dispatch_precision),
             dispatch_group_size=dims.dispatch_group_size,
             max_groups_per_token=parallelism.expert_nodes or 0,
-            gathers_tokens=gathers_moe_tokens(plan),
+            gathers_tokens=plan.traits.gathers_moe_tokens,
         ),
         saves_gathered_input=parallelism.sequence and has_dtensor_parameters(plan),
     )
@@ -416,7 +414,7 @@ def build_quantization_spec(plan: ResolvedPlan, tp_size: Count) -> QuantizationS
             saves_quantized_inputs=is_cached or quant_format.peak_dtype == "fp4",
         )
     # In PyTorch, each TP rank casts its shard before the all-gather.
-    casts_before_gather = plan.training.framework == "torch" and plan.parallelism.sequence
+    casts_before_gather = plan.traits.uses_torch_tp and plan.parallelism.sequence
     num_cast_shards = tp_size if casts_before_gather else 1
     return QuantizationSpec(
         quant_format.bytes_per_element, num_cast_reads(plan.model.kernels), num_cast_shards, scope

@@ -29,7 +29,7 @@ def frees_gradients(plan: ResolvedPlan) -> bool:
     training = plan.training
     has_buffers = training.cuda_graph or training.fused_accumulation
     has_buffers = has_buffers or offloads_gradients(plan)
-    return training.framework == "torch" and training.set_to_none and not has_buffers
+    return plan.traits.allocates_gradients_lazily and training.set_to_none and not has_buffers
 
 
 def lazy_grad_bytes_by_layer(

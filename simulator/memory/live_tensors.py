@@ -92,7 +92,9 @@ def is_captured_fsdp(plan: ResolvedPlan) -> bool:
         return False
     is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
     is_fsdp2 = sharding.zero_stage == 3 and sharding.has_copy_out
-    is_unsupported = sharding.gathers_per_weight or training.gradient_copies or training.offload
+    is_unsupported = (
+        sharding.gathers_per_weight or plan.traits.keeps_gradient_partitions or training.offload
+    )
     return is_fsdp2 and is_default and not (is_unsupported or plan.parallelism.layers)
 
 
@@ -237,7 +239,7 @@ def _reduce_scatter_input_bytes(sharding: ShardingConfig, unit: ShardingUnit) ->
 def supports_live_peak(plan: ResolvedPlan) -> bool:
     """Return whether the plan's live tensors can be told apart from the allocator's cache."""
     parallelism = plan.parallelism
-    is_native = plan.training.framework == "torch" or plan.model.kernels == "xla"
+    is_native = plan.traits.uses_torch_sharding or plan.model.kernels == "xla"
     has_standard_passes = not (
         parallelism.recompute_early or parallelism.overlaps_passes or plan.stage_times
     )
@@ -410,7 +412,7 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
     is_one_pass = frees_gradients(plan) and plan.num_microbatches == 1
     if tracker.new_grad_bytes or not is_one_pass or parallelism.zero != 3 or parallelism.layers:
         return tracker.new_grad_bytes
-    if plan.training.gradient_copies:  # DeepSpeed keeps its partitions
+    if plan.traits.keeps_gradient_partitions:
         return {}
     params_by_layer = {
         layer: count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)

@@ -72,14 +72,15 @@ class LogitsMemory(NamedTuple):
 def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     """Return whether the plan's loss all-gathers the logits and upcasts them to fp32."""
     training, kernels = plan.training, plan.model.kernels
-    is_torch = training.framework == "torch"
     is_parallel = training.loss_parallel
     if is_parallel is None:
-        is_parallel = bool(is_torch or training.library or kernels not in _TORCH_KERNELS)
+        is_parallel = bool(
+            plan.traits.uses_torch_tp or training.library or kernels not in _TORCH_KERNELS
+        )
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
     shape = plan.built_model.shape
     hf_code = shape.hf_implementation if shape else None
-    is_pure_16bit = is_torch and not training.master_weights
+    is_pure_16bit = plan.traits.defaults_to_eager_kernels and not training.master_weights
     is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
     return LossSetup(not is_parallel, is_upcast or training.autocast, has_dtensor_parameters(plan))
 

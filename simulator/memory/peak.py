@@ -85,7 +85,7 @@ def num_updated_at_once(plan: ResolvedPlan, shard_params: Count) -> Count:
 
     DeepSpeed's ZeRO-3 updates one sub-group at a time (`sub_group_size`).
     """
-    has_groups = plan.training.gradient_copies and plan.parallelism.zero > 2
+    has_groups = plan.traits.updates_in_sub_groups and plan.parallelism.zero > 2
     return min(shard_params, _SUB_GROUP_SIZE) if has_groups else shard_params
 
 

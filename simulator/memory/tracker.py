@@ -130,7 +130,7 @@ class MemoryTracker:
         full_memory = (
             estimate_memory_by_layer(plan, stages, "none") if skips_first or is_early else None
         )
-        retains_outputs = plan.training.gradient_copies  # identifies DeepSpeed
+        retains_outputs = plan.traits.retains_stage_outputs
         input_bytes = _stage_input_bytes(plan, stages) if is_early or retains_outputs else {}
         early_inputs = input_bytes if is_early else {}
         layer_memory = full_memory if is_early and full_memory else default_memory

@@ -9,8 +9,6 @@ from rehearsal.simulator.planning.tables.section_registry import ModelSection, T
 
 _PEFT_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 """Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too."""
-_CASTING_LIBRARIES = frozenset({"deepspeed", "fsdp", "hf-fsdp"})
-"""Their mixed precision hands 16-bit parameters to every module."""
 
 
 def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
@@ -19,7 +17,7 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     is_valid = isinstance(model, ModelSection) and isinstance(training, TrainingSection)
     if not is_valid or model.adapter_rank is None:
         return dict(sections)
-    is_peft = model.kernels in _PEFT_KERNELS and training.library not in _CASTING_LIBRARIES
+    is_peft = model.kernels in _PEFT_KERNELS and not training.traits.casts_parameters
     precision = model.adapter_precision or ("autocast" if is_peft else "base")
     if training.precision in {"fp32", "tf32"}:  # there is nothing to cast
         precision = "base"

@@ -8,7 +8,7 @@ from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.loader import load_captured_model
 from rehearsal.models.model import LayerRole, Model
 from rehearsal.simulator.planning.model_source import ModelSource
-from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
+from rehearsal.simulator.planning.tables.model import ModelSection
 
 KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metrics")
 """Keys that libraries set. A capture fixes its kernels, except that they can be compiled."""
@@ -42,10 +42,3 @@ def find_ignored_kernel_keys(section: ModelSection) -> list[str]:
     applied = ("kernels", "fused_loss") if section.kernels == "compiled" else ()
     written = (name for name in KERNEL_KEYS if name in section.model_fields_set)
     return [f"model.{name}" for name in written if name not in applied and getattr(section, name)]
-
-
-def select_trace_precision(training: TrainingSection) -> Precision:
-    """Return which of a captured model's traces (fp32, autocast, bf16) the plan needs."""
-    if training.precision in {"fp32", "tf32"}:
-        return "fp32"
-    return "autocast" if training.autocast else "bf16"

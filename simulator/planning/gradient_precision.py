@@ -17,8 +17,9 @@ def resolve_gradient_precision(
     Applies only to bf16 plans with `framework = "megatron"` that name no library.
     """
     is_unset = "gradient_precision" not in training.model_fields_set
-    is_megatron = training.framework == "megatron" and training.library is None
-    if not (is_unset and is_megatron and training.precision == "bf16"):
+    if not (
+        is_unset and training.traits.defaults_to_fp32_gradients and training.precision == "bf16"
+    ):
         return training
     accumulates_gradients = parallelism.context > 1 or batch.global_ > batch.micro
     return training.with_derived(gradient_precision="fp32" if accumulates_gradients else "bf16")

@@ -20,7 +20,7 @@ from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weigh
 from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
-from rehearsal.simulator.planning.tables.section_registry import ModelSection
+from rehearsal.simulator.planning.tables.model import ModelSection
 
 _LORA_KEYS = ("adapter_matrices", "adapter_precision", "quantization", "double_quantization")
 _DIMENSION_KEYS = tuple(

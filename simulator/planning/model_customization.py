@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal
 
+from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.convolutional.batch_norm_fusion import (
     fuse_batch_norms,
     fuse_norms_into_convolutions,
@@ -16,7 +17,6 @@ from rehearsal.models.model import Model
 from rehearsal.models.objective_heads import HeadSpec, with_objective_head, without_adapters
 from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.planning.block_selection import with_block_selection
-from rehearsal.simulator.planning.captured_models import select_trace_precision
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
@@ -53,7 +53,7 @@ def build_customized_model(
     """
     model = build_model(section)
     if model.is_captured:
-        model = build_model(section, select_trace_precision(training))
+        model = build_model(section, _select_trace_precision(training))
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers
     depends_on_stages = "cudnn-lstm" in fusions or any(
@@ -65,6 +65,13 @@ def build_customized_model(
     return _customize_model(_ModelCacheKey(model, fusions, layer_settings, head, parallelism))
 
 
+def _select_trace_precision(training: TrainingSection) -> Precision:
+    """Return which of a captured model's traces (fp32, autocast, bf16) the plan needs."""
+    if training.precision in {"fp32", "tf32"}:
+        return "fp32"
+    return "autocast" if training.autocast else "bf16"
+
+
 def with_role_head(model: Model, training: TrainingSection, role: Role) -> Model:
     """Return a plan's model with the scoring or value head of `role` in place of its loss."""
     head = _select_head(training, role)
@@ -73,8 +80,7 @@ def with_role_head(model: Model, training: TrainingSection, role: Role) -> Model
 
 def _select_head(training: TrainingSection, role: Role | None) -> HeadSpec:
     dtype_bytes = 4.0 if training.precision in {"fp32", "tf32"} else 2.0
-    # Under mixed precision accelerate casts a model's outputs to fp32, unless DeepSpeed runs it.
-    logit_bytes = dtype_bytes if training.library == "deepspeed" else 4.0
+    logit_bytes = 4.0 if training.traits.upcasts_head_outputs else dtype_bytes
     head = HeadSpec(training.objective, "loss", dtype_bytes, logit_bytes)
     match role:
         case "policy":
@@ -105,10 +111,11 @@ def _default_fusions(
         return ("compiled-norms", "norms-into-convolutions")
     if device_spec.has_compiler and kernels == "compiled":
         return ("norms-into-convolutions",)
-    uses_cudnn_norms = training.framework != "torch" and training.precision in {"fp16", "bf16"}
+    defaults_to_eager = training.traits.defaults_to_eager_kernels
+    uses_cudnn_norms = not defaults_to_eager and training.precision in {"fp16", "bf16"}
     if uses_cudnn_norms and kernels is None:
         return ("cudnn-norms", "library-pooling")
-    is_eager_torch = kernels == "eager" or (kernels is None and training.framework == "torch")
+    is_eager_torch = kernels == "eager" or (kernels is None and defaults_to_eager)
     return () if is_eager_torch else ("library-pooling",)
 
 

@@ -17,7 +17,7 @@ from rehearsal.models.huggingface.quantization_config import (
     CheckpointFormat,
     parse_checkpoint_format,
 )
-from rehearsal.simulator.planning.tables.section_registry import ModelSection
+from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
 from rehearsal.topologies.units import parse_quantity
 

@@ -38,7 +38,7 @@ def resolve_moe_software(plan: Plan, model: Model, device: Device) -> MoeSoftwar
     grouped_gemm = resolve_grouped_gemm(plan)
     if grouped_gemm == "torch" and not _has_torch_kernel(device, training.precision):
         return MoeSoftware("torch-fallback", router)
-    if grouped_gemm == "loop" and training.library == "hf-ddp-5":
+    if grouped_gemm == "loop" and training.traits.stacks_experts:
         return MoeSoftware("stacked-loop", router)
     return MoeSoftware(grouped_gemm, router)
 
@@ -48,19 +48,17 @@ def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
 
     Megatron-LM loops without `--moe-grouped-gemm`, but its recipes set that option.
     """
-    if plan.training.grouped_gemm is not None:
-        return plan.training.grouped_gemm
+    if grouped_gemm := plan.training.grouped_gemm or plan.training.traits.grouped_gemm:
+        return grouped_gemm
     if _select_router(plan) == "megatron":
         return "transformer-engine"
-    if plan.training.library == "hf-ddp":  # transformers 4 has one module per expert
-        return "loop"
     return "triton" if plan.model.kernels in {"liger", "unsloth"} else "torch"
 
 
 def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:
     """Yield the grouped GEMM of the other release of transformers, if the plan may use either."""
     is_open = plan.training.grouped_gemm is None and plan.model.kernels in _TRANSFORMERS_KERNELS
-    if not is_open or plan.training.library == "hf-ddp-5" or not has_experts(model):
+    if not is_open or plan.training.traits.stacks_experts or not has_experts(model):
         return
     if resolve_grouped_gemm(plan) == "loop":
         yield 'training.grouped_gemm = "torch" (transformers 5)'
@@ -69,14 +67,11 @@ def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:
 
 
 def _select_router(plan: Plan) -> MoeRouter:
-    library = plan.training.library
-    if library is None:
-        is_transformers = plan.model.kernels in _TRANSFORMERS_KERNELS
-        is_megatron = plan.training.framework == "megatron" and not is_transformers
-        return "megatron" if is_megatron else "transformers"
-    if library.startswith(("megatron", "nemo")):
-        return "megatron"
-    return "torchtitan" if library.startswith("torchtitan") else "transformers"
+    traits = plan.training.traits
+    is_transformers = (
+        plan.model.kernels in _TRANSFORMERS_KERNELS or traits.defaults_to_eager_kernels
+    )
+    return traits.moe_router or ("transformers" if is_transformers else "megatron")
 
 
 def _has_torch_kernel(device: Device, precision: str) -> bool:

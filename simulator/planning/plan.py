@@ -21,7 +21,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.adapter_precision import with_adapter_precision
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
-from rehearsal.simulator.planning.libraries import (
+from rehearsal.simulator.planning.libraries.application import (
     annotate_library_defaults,
     library_defaults,
     with_library_defaults,
@@ -162,7 +162,7 @@ class Plan(PlanFile):
             "parallelism.recompute": library is not None
             and parallelism.recompute == "none"
             and not parallelism.layers,
-            "training.offload_activations": library == "maxtext",
+            "training.offload_activations": self.training.traits.offloads_to_fit,
         }
         return frozenset(
             key for key in is_automatic if is_automatic[key] and not self.is_written(key)
@@ -251,8 +251,7 @@ class Plan(PlanFile):
     @property
     def has_grpc(self) -> bool:
         """Whether the parameter servers use TensorFlow's gRPC transport."""
-        is_torch = self.training.framework == "torch"
-        return self.synchronization.whole_variables and not is_torch
+        return self.synchronization.whole_variables and not self.training.traits.uses_torch_servers
 
     def dump(self) -> str:
         """Return the plan as TOML text with canonical keys, including defaults.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields, replace
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
@@ -60,6 +61,11 @@ class ResolvedPlan:
         """Copy the sections and derived values from the underlying `Plan`."""
         for name in _COPIED_FIELDS:
             object.__setattr__(self, name, getattr(self.source, name))
+
+    @property
+    def traits(self) -> Traits:
+        """How the plan's library and framework behave where no key describes it."""
+        return self.training.traits
 
     def with_profile(self, profile: Profile) -> ResolvedPlan:
         """Return a copy with another calibration profile, keeping the chosen defaults."""

@@ -7,17 +7,15 @@ mapping of plan overrides.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, cast
+from typing import Any
 
-from rehearsal.simulator.planning.libraries import LIBRARIES
-from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.low_precision import supports_precision
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import Library
 
 Change = Mapping[str, Any]
 Ladder = list[Change]
@@ -43,8 +41,10 @@ class MemorySavers:
 
     def __init__(self, plan: Plan, resolved: ResolvedPlan, library: str | None) -> None:
         """Look up the library's options; without a library, every plan key is one."""
-        self._plan, self._resolved, self._library = plan, resolved, library
-        self._options = get_memory_options(library, plan) if library else None
+        self._plan, self._resolved = plan, resolved
+        self._library = LIBRARIES[library] if library else None
+        self._is_own_library = library == plan.training.library
+        self._options = self._library.get_memory_options(plan) if self._library else None
 
     def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
         """Return the non-empty ladders, each with the rungs that the library has options for."""
@@ -79,19 +79,29 @@ class MemorySavers:
             yield [{"parallelism.reshard": True}]
         if parallelism.zero and parallelism.shard != parallelism.num_replicas:
             yield [{"parallelism.shard": parallelism.num_replicas}]
-        is_switch_to_fsdp = self._library == "hf-fsdp" != plan.training.library
-        if (parallelism.zero > 1 and parallelism.reduce_each is False) or is_switch_to_fsdp:
+        if self._defers_gradient_reduction():
             yield [{"parallelism.reduce_each": True}]
         micro, per_replica = self._resolved.batch.micro, plan.batch.global_ // parallelism.data
         sizes = {1, *(micro >> shift for shift in range(1, micro.bit_length()))} - {micro}
         yield [{"batch.micro": n} for n in sorted(sizes, reverse=True) if per_replica % n == 0]
         yield [{"parallelism.recompute": mode} for mode in self._iter_recompute_modes()]
 
+    def _defers_gradient_reduction(self) -> bool:
+        """Return whether unsharded gradients accumulate, now or after the switch of library."""
+        plan = self._plan
+        if self._library and not self._is_own_library:
+            return self._library.get_defaults(dict(plan)).get("parallelism.reduce_each") is False
+        return plan.parallelism.zero > 1 and plan.parallelism.reduce_each is False
+
     def _iter_recompute_modes(self) -> Iterator[str]:
         current = self._plan.parallelism.recompute
         if current == "none" and materializes_attention_scores(self._resolved.built_model):
             yield "selective"
-        if current == "none" and self._library in {"torchtitan", "torchtitan-compiled"}:
+        if (
+            current == "none"
+            and self._library
+            and "operators" in self._library.support.recompute_modes
+        ):
             yield "operators"
         if current != "full":
             yield "full"
@@ -99,8 +109,7 @@ class MemorySavers:
     def list_zero_stages(self) -> Ladder:
         """Return the higher ZeRO stages."""
         parallelism = self._plan.parallelism
-        is_own_library = self._library == self._plan.training.library
-        lowest = parallelism.zero + 1 if is_own_library else max(parallelism.zero, 1)
+        lowest = parallelism.zero + 1 if self._is_own_library else max(parallelism.zero, 1)
         highest = 1 if parallelism.pipeline > 1 and self._library else 3
         stages = range(lowest, highest + 1) if parallelism.num_replicas > 1 else ()
         ladders = self._supported([[{"parallelism.zero": stage} for stage in stages]])
@@ -130,7 +139,7 @@ class MemorySavers:
         if axis == "pipeline" and num_blocks % (parallelism.num_stages * factor):
             change["parallelism.balance"] = "time"
         if axis == "context" and self._library:
-            methods = LIBRARIES[cast("Library", self._library)].support.context_methods
+            methods = self._library.support.context_methods
             if parallelism.context_method not in methods:
                 change["parallelism.context_method"] = methods[0]
         return change
@@ -139,10 +148,11 @@ class MemorySavers:
         """Return the offloads to host memory, each with the ZeRO stage that it needs."""
         training, zero = self._plan.training, self._plan.parallelism.zero
         has_replicas = self._plan.parallelism.num_replicas > 1
+        can_shard = has_replicas or (self._options and self._options.offloads_on_one_gpu)
         activations = {"training.offload_activations": True}
         changes: Ladder = [] if training.offload_activations else [activations]
         stages = [zero] if zero or not self._library else []
-        stages += [s for s in (2, 3) if s > zero and (has_replicas or self._library == "deepspeed")]
+        stages += [s for s in (2, 3) if s > zero and can_shard]
 
         def at_stage(key: str, stage: int) -> Change:
             return {key: True} | ({} if stage == zero else {"parallelism.zero": stage})

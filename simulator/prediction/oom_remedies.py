@@ -21,8 +21,8 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.host_memory import estimate_host_memory
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.memory.peak import min_required_bytes
-from rehearsal.simulator.planning.libraries import check_library_support
-from rehearsal.simulator.planning.libraries.memory_options import get_memory_options
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -140,7 +140,9 @@ class _RemedySearch:
         changes = changes or [*self._iter_climbed(sizes, sharded)]
         changes = changes or [*self._iter_climbed(sizes[1:], [*sizes[:1], *adjustments])]
         yield [*changes, *self._iter_climbed([savers.list_offloads()], adjustments)]
-        alternatives = get_memory_options(library, self._plan).alternatives if library else ()
+        alternatives = (
+            LIBRARIES[library].get_memory_options(self._plan).alternatives if library else ()
+        )
         yield [] if changes else [c for name in alternatives for c in self._iter_switched(name)]
         yield [*self._iter_climbed(savers.list_training_changes(), sharded)]
 
@@ -295,6 +297,6 @@ def _format_options(change: Change, plan: Plan) -> tuple[str, ...]:
     """Return a change in the option names of the changed plan's library."""
     if plan.training.library is None:
         return ()
-    options = get_memory_options(plan.training.library, plan)
+    options = LIBRARIES[plan.training.library].get_memory_options(plan)
     texts = (options.format_option(key, value, plan) for key, value in change.items())
     return tuple(dict.fromkeys(filter(None, texts)))

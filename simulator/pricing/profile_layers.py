@@ -20,7 +20,6 @@ from rehearsal.simulator.pricing.machine_measurements import select_machine_meas
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import (
-    default_attention_kernel,
     select_attention_kernel,
 )
 from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
@@ -93,7 +92,7 @@ def build_layered_profile(
         attention_kernel=resolve_attention_kernel(plan, device, profile),
         is_eager=plan.model.kernels in _EAGER_KERNELS,
         is_plain_pytorch=plan.model.kernels == "eager",
-        has_zero_3_hooks=training.library == "deepspeed" and parallelism.zero == 3,
+        has_zero_3_hooks=training.traits.has_zero_3_hooks and parallelism.zero == 3,
         has_engine_modules=plan.model.kernels == "engine",
         has_engine_loss=plan.model.kernels == "engine" and plan.model.fused_loss is not False,
         has_deepep=plan.moe_dispatcher == "deepep",
@@ -141,13 +140,22 @@ def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profi
     )
 
 
+def _default_attention_kernel(plan: Plan, device: Device) -> str:
+    """Return the kernel that the library, or else `model.kernels`, asks for."""
+    traits = plan.training.traits
+    if traits.prefers_cudnn_attention and device.architecture == "hopper":
+        return "cudnn"
+    uses_transformer_engine = plan.model.kernels in {"engine", "xla"}
+    return traits.attention_kernel or ("cudnn" if uses_transformer_engine else "sdpa")
+
+
 def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
     """Return the name of the plan's attention kernel; empty if the device lists none."""
     device, training = with_architecture(device), plan.training
     requested = (
         training.attention_kernel
         or profile.software.attention_kernel
-        or default_attention_kernel(device, training.library, plan.model.kernels)
+        or _default_attention_kernel(plan, device)
     )
     return select_attention_kernel(device, requested, training.precision)
 

@@ -14,8 +14,8 @@ from rehearsal.calibration.torch_engine.plan_key_support import (
     list_backend_overrides,
 )
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import Library
 from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
@@ -59,7 +59,7 @@ def llama_plan(overrides):
     )
 
 
-@pytest.mark.parametrize("library", get_args(Library))
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_default_settings_of_every_training_library_can_run_on_pytorch(library):
     plan = apply_backend_overrides(llama_plan({"training.library": library}))
     check_runnable(freeze_plan(plan))

@@ -17,7 +17,7 @@ import torch
 from transformers import AutoConfig
 
 from rehearsal import export_plan, search
-from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from tests.exporting import validators
 from tests.exporting.helpers import make_plan, random_supported_plans
 from tests.exporting.torchtitan_on_cpu import train_recipe

@@ -11,7 +11,8 @@ from itertools import takewhile
 from types import ModuleType
 
 from rehearsal import Plan, PlanError
-from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
@@ -58,7 +59,7 @@ def random_supported_plans(library, count):
     return tuple(plans)
 
 
-def _random_parallelism(rng, support, models):  # noqa: C901 - one branch for each feature
+def _random_parallelism(rng, support, models):
     def maybe_set(key, *values):
         if key in support.features and rng.random() < 0.5:
             layout[key] = rng.choice(values)

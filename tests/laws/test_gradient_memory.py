@@ -1,18 +1,17 @@
 """Gradient memory follows each library, at every ZeRO stage and on one GPU."""
 
 from itertools import pairwise
-from typing import get_args
 
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 GIB = 2**30
-LIBRARIES_WITH_ZERO = [None, *sorted(set(get_args(Library)) - {"tensorflow", "mxnet"})]
+LIBRARIES_WITH_ZERO = [None, *sorted(set(LIBRARIES) - {"tensorflow", "mxnet"})]
 
 
 def peak_breakdown(

@@ -6,7 +6,7 @@ from rehearsal import Plan, PlanError, search, simulate
 from rehearsal.simulator.interop.exporting import export_plan
 from rehearsal.simulator.output.reporting.default_notes import hardware_default_warnings
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
-from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.freeze import freeze_plan
 
 DENSE_PLAN = {

@@ -13,7 +13,7 @@ long after it reached the op, without waiting for other ranks.
 """
 
 
-def simulate_reference(workload, timings):  # noqa: C901 - nested, to stay on one page
+def simulate_reference(workload, timings):
     """Return the end time of every op, or None for an op that can never run."""
     ops = workload.ops
     queues = {}  # by rank, and by rank and stream: ops in order

@@ -3,7 +3,6 @@
 import re
 import tomllib
 from pathlib import Path
-from typing import get_args
 
 import pytest
 
@@ -13,14 +12,13 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.plan_notes import library_notes
-from rehearsal.simulator.planning.libraries import library_defaults
-from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 
 ROOT = Path(__file__).parents[2]
-LIBRARIES = get_args(Library)
 PARAMETER_SERVER_LIBRARIES = {"mxnet", "tensorflow"}
 PURE_DP_PLANS = ("resnet50-16gpu-ethernet", "alexnet-k20")
 EXAMPLE_PLAN_NAMES = (

@@ -1,16 +1,15 @@
 """Plans are checked against the parallel layouts that each training library supports."""
 
 import json
-from typing import get_args
 
 import pytest
 
 from rehearsal import Plan, catalog
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import Library
 
 INTERLEAVED = {"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}
 RECOMPUTE_FIRST_TWO = [{"match": "block", "stage_blocks": ":2", "recompute": "full"}]
@@ -33,7 +32,7 @@ def unsupported_keys(plan):
     return [issue.key.removeprefix("parallelism.") for issue in check_library_support(plan)]
 
 
-@pytest.mark.parametrize("library", get_args(Library))
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_every_library_can_launch_its_own_defaults(library):
     support = LIBRARIES[library].support
 
@@ -112,7 +111,7 @@ def test_layout_that_the_library_cannot_launch_is_simulated_with_a_warning(tmp_p
 def test_catalog_lists_what_each_library_supports(capsys):
     rows = {row["name"]: row for row in catalog("libraries")}
 
-    assert set(rows) == set(get_args(Library))
+    assert set(rows) == set(LIBRARIES)
     assert (rows["fsdp"]["zero"], rows["fsdp"]["schedules"]) == ("2, 3", None)
     assert rows["fsdp"]["features"] == "shard, reshard"
     assert run_command(["list", "libraries"]) == 0

@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal import PlanError, export_plan, simulate
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from tests.exporting.helpers import make_plan
 
 BERT_CLASSIFIER = {

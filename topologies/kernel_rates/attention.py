@@ -44,17 +44,6 @@ _COUNTERPARTS = {
     # ROCm's `flash_attn` package calls Composable Kernel, and SDPA calls AOTriton.
     "amd": {"flash-1": "ck", "flash-2": "ck", "sdpa": "triton", "efficient": "triton"},
 }
-_KERNEL_BY_LIBRARY = {
-    "internevo": "flash-1",  # a submodule of InternLM
-    "llm-foundry": "flash-1",  # its Triton kernel implements that algorithm
-    "maxtext": "cudnn",
-    "nanotron": "flash-2",
-    "unsloth": "flash-2",  # or the same kernel in xFormers
-    "torchtitan-0.4": "flash-3",  # its variable-length attention, where the GPU has it
-}
-_LIBRARIES_WITH_CUDNN_SDPA = frozenset({"hf-ddp-5", "torchtitan-2026-08"})
-"""Libraries whose PyTorch is recent enough to prefer cuDNN on Hopper."""
-_TRANSFORMER_ENGINE_KERNELS = frozenset({"engine", "xla"})
 _BASELINE_BY_KERNEL = {
     **dict.fromkeys(("flash-1", "efficient", FP32_KERNEL), "flash-2"),
     "triton": "ck",
@@ -76,14 +65,6 @@ def attention_kernels(device: Device, precision: str = "bf16") -> tuple[str, ...
     if device.architecture == "blackwell" and peak_16_bit(device) <= max_rtx_peak:
         return _AMPERE_KERNELS  # RTX GPUs lack the B200's tensor memory, so cuDNN gains nothing
     return _KERNELS_BY_ARCHITECTURE[device.architecture]
-
-
-def default_attention_kernel(device: Device, library: str | None, kernels: str | None) -> str:
-    """Return the kernel that `training.library`, or else `model.kernels`, asks for."""
-    if library in _LIBRARIES_WITH_CUDNN_SDPA and device.architecture == "hopper":
-        return "cudnn"
-    default = "cudnn" if kernels in _TRANSFORMER_ENGINE_KERNELS else "sdpa"
-    return _KERNEL_BY_LIBRARY.get(library or "", default)
 
 
 def select_attention_kernel(device: Device, requested: str, precision: str = "bf16") -> str:

@@ -270,7 +270,7 @@ class LayoutEstimator:
 
 def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:
     """Return the plan settings that vary in a search and change the calibration profile."""
-    has_hooks = plan.training.library == "deepspeed" and plan.parallelism.zero == 3
+    has_hooks = plan.training.traits.has_zero_3_hooks and plan.parallelism.zero == 3
     return plan.model.kernels, plan.moe_dispatcher, has_hooks
 
 

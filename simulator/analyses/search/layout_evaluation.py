@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.search.training_budget import (
     compute_run_metrics,
 )
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.worker_layout import even_worker_layout

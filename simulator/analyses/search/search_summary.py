@@ -27,7 +27,7 @@ from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
-from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 

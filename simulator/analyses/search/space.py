@@ -23,7 +23,10 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
-from rehearsal.simulator.planning.libraries import check_library_support, with_library_defaults
+from rehearsal.simulator.planning.libraries.application import (
+    check_library_support,
+    with_library_defaults,
+)
 from rehearsal.simulator.planning.model_builder import (
     count_recurrent_heads,
     has_attention,

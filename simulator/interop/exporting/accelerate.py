@@ -11,7 +11,7 @@ from rehearsal.simulator.interop.exporting.export_job import ExportJob, one_line
 from rehearsal.simulator.interop.exporting.launch_script import format_option
 from rehearsal.simulator.interop.exporting.objective import describe_script
 from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS
-from rehearsal.simulator.planning.libraries.supported_layouts import HF_DDP, HF_FSDP
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.topologies.units import parse_quantity
 
 SUPPORTED_KEYS = (
@@ -47,9 +47,8 @@ def render(job: ExportJob) -> str:
 
 def check_layout(job: ExportJob) -> None:
     """Record an error for each part of the layout that accelerate cannot configure."""
-    if job.plan.training.library in {"ddp", "fsdp"}:  # plain PyTorch allows more
-        support = HF_DDP if job.plan.training.library == "ddp" else HF_FSDP
-        job.issues.extend(support.check(job.plan.source, job.target))
+    if trainer := job.library.trainer_library:  # plain PyTorch allows more
+        job.issues.extend(LIBRARIES[trainer].support.check(job.plan.source, job.target))
     if job.plan.training.has_cpu_optimizer and not is_sharded(job):
         job.reject("training.offload", "it needs FSDP")
 

@@ -9,6 +9,8 @@ from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
@@ -53,6 +55,17 @@ class ExportJob:
     issues: list[PlanIssue] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     applied_keys: set[str] = field(default_factory=set)
+
+    @property
+    def library(self) -> Library:
+        """The record of the library that the export launches."""
+        assert self.plan.training.library is not None
+        return LIBRARIES[self.plan.training.library]
+
+    @property
+    def uses_deepspeed(self) -> bool:
+        """Whether DeepSpeed's engine runs the job, also under a Transformers script."""
+        return "deepspeed" in self.library.export_formats
 
     @property
     def model(self) -> Model:

@@ -27,9 +27,9 @@ from rehearsal.simulator.interop.exporting.objective import (
     refuse_rollout,
 )
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
-from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
-from rehearsal.simulator.planning.libraries.supported_layouts import MEGATRON
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -50,7 +50,6 @@ class _ExportFormat(NamedTuple):
     """An output format of `export_plan`.
 
     Fields:
-        libraries: The values of `training.library` that it launches.
         render: Returns the file's text, and adds errors to `job.issues`.
         supported_keys: The plan keys that it can express, besides `_COMMON_KEYS`.
         applied_keys: The keys of `DESCRIPTIVE_KEYS` that it sets whatever their value.
@@ -60,7 +59,6 @@ class _ExportFormat(NamedTuple):
         grouped_gemms: The values of `training.grouped_gemm` that it can run, each with any note.
     """
 
-    libraries: tuple[str, ...]
     render: Callable[[ExportJob], str]
     supported_keys: tuple[str, ...]
     applied_keys: tuple[str, ...] = ()
@@ -72,7 +70,6 @@ class _ExportFormat(NamedTuple):
 _GRADIENT_KEYS = ("synchronization.overlap", "training.gradient_precision")
 _FORMATS: Mapping[str, _ExportFormat] = {
     "megatron-lm": _ExportFormat(
-        tuple(name for name in LIBRARIES if LIBRARIES[name].support is MEGATRON),
         megatron.render,
         megatron.SUPPORTED_KEYS,
         (
@@ -86,7 +83,6 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         grouped_gemms={"transformer-engine": "", "loop": ""},
     ),
     "torchtitan": _ExportFormat(
-        ("torchtitan", "torchtitan-compiled"),
         torchtitan.render,
         torchtitan.SUPPORTED_KEYS,
         ("training.gradient_precision",),
@@ -94,7 +90,6 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         grouped_gemms={"torch": ""},
     ),
     "torchtitan-0.4": _ExportFormat(
-        ("torchtitan-0.4",),
         torchtitan_recipe.render,
         torchtitan_recipe.SUPPORTED_KEYS,
         ("training.gradient_precision", "training.foreach"),
@@ -102,15 +97,13 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         grouped_gemms={"torch": ""},
     ),
     "deepspeed": _ExportFormat(
-        ("deepspeed",), deepspeed.render, deepspeed.SUPPORTED_KEYS, carried_keys=_GRADIENT_KEYS
+        deepspeed.render, deepspeed.SUPPORTED_KEYS, carried_keys=_GRADIENT_KEYS
     ),
     "accelerate": _ExportFormat(
-        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp", "unsloth"),
         accelerate.render,
         accelerate.SUPPORTED_KEYS,
     ),
     "transformers": _ExportFormat(
-        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp", "deepspeed"),
         transformers_script.render,
         transformers_script.SUPPORTED_KEYS,
         ("model.attention", "batch.mean_length", "batch.padding"),
@@ -181,8 +174,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
         job.add_note(*_model_notes(job))
     _export_grouped_gemm(job, export_format)
     check_objective(job)
-    if resolved.training.library in {"ddp", "fsdp"} and resolved.built_model.shape:
-        library = f"hf-{resolved.training.library}"
+    if resolved.built_model.shape and (library := job.library.trainer_library):
         job.add_note(
             f'Transformers has other kernels than the plan: predict with library = "{library}".'
         )
@@ -233,9 +225,10 @@ def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:
 
 def _select_format(to: str | None, library: str | None) -> str:
     requested = to or library
-    for name, export_format in _FORMATS.items():
-        if requested in {name, *export_format.libraries}:
-            return name
+    if requested in _FORMATS:
+        return requested
+    if requested in LIBRARIES and (formats := LIBRARIES[requested].export_formats):
+        return formats[0]
     choices = ", ".join(_FORMATS)
     if to:
         problem = f"cannot export to {to!r}"
@@ -260,7 +253,7 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
         changes["parallelism.balance"] = None
     if to not in {None, target}:
         changes["training.library"] = to
-    elif library not in _FORMATS[target].libraries:
+    elif library is None or target not in LIBRARIES[library].export_formats:
         trainer = "hf-fsdp" if parallelism.zero or parallelism.tensor > 1 else "hf-ddp"
         changes["training.library"] = (
             trainer if target in {"accelerate", "transformers"} else target

@@ -21,7 +21,7 @@ from rehearsal.simulator.interop.option_names import (
     MEGATRON_OPTIONS,
     MEGATRON_SHARDING_BY_ZERO_STAGE,
 )
-from rehearsal.simulator.planning.libraries.supported_layouts import checkpointed_blocks_per_stage
+from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 

@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.option_names import (
     TORCHTITAN_SCHEDULES,
 )
 from rehearsal.simulator.interop.torchtitan_models import find_flavor
-from rehearsal.simulator.planning.libraries.supported_layouts import checkpoint_interval
+from rehearsal.simulator.planning.libraries.layout_rules import checkpoint_interval
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 
 SUPPORTED_KEYS = (
@@ -112,7 +112,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         if parallelism.zero != 3:
             job.reject("training.offload", "it needs parallelism.zero = 3")
         yield _format_key_option("training.offload")
-    is_compiled = plan.training.library == "torchtitan-compiled"
+    is_compiled = plan.traits.compiles_blocks
     yield format_option("compile.enable" if is_compiled else "compile.no_enable")
     if is_compiled:
         yield format_option("compile.components", "model,loss")

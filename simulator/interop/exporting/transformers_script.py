@@ -67,10 +67,6 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
     }
 
 
-def _is_deepspeed(job: ExportJob) -> bool:
-    return job.plan.training.library == "deepspeed"
-
-
 def _batch_settings(job: ExportJob) -> _Settings:
     batch, shape = job.plan.batch, job.model.shape
     yield "micro_batch_size", batch.micro
@@ -188,10 +184,10 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     optimizer = {**_OPTIMIZERS.get(training.optimizer, {}), "lr": _LEARNING_RATE}
     if training.foreach and optimizer.pop("fused", False):
         optimizer["foreach"] = True
-    if not _is_deepspeed(job):
+    if not job.uses_deepspeed:
         job.applied_keys.update(("training.foreach", "training.set_to_none"))
-    yield "optimizer", {} if _is_deepspeed(job) else optimizer
-    if training.ema and job.plan.parallelism.zero == 3 and _is_deepspeed(job):
+    yield "optimizer", {} if job.uses_deepspeed else optimizer
+    if training.ema and job.plan.parallelism.zero == 3 and job.uses_deepspeed:
         job.reject("training.ema", "DeepSpeed's ZeRO-3 hides the weights' shards")
     yield "ema_decay", _EMA_DECAY if training.ema else None
     yield "max_grad_norm", 1.0
@@ -200,7 +196,7 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
 
 def _parallel_settings(job: ExportJob) -> _Settings:
     parallelism = job.plan.parallelism
-    if _is_deepspeed(job):
+    if job.uses_deepspeed:
         for name in ("tensor", "pipeline", "context", "expert"):
             job.require(f"parallelism.{name}", 1)
         if parallelism.reduce_each is False:

@@ -52,9 +52,9 @@ def assign_buckets(
 ) -> list[tuple[GradBucket, ...]]:
     """Return the gradient buckets that each layer fills; `layers` are in backward order."""
     grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
-    is_torch = plan.training.framework == "torch"
+    is_ddp = plan.traits.uses_torch_ddp
     param_precision = plan.training.parameter_precision or plan.training.precision
-    counted_dtype_bytes = get_dtype_bytes(param_precision) if is_torch else grad_dtype_bytes
+    counted_dtype_bytes = get_dtype_bytes(param_precision) if is_ddp else grad_dtype_bytes
     buckets_by_layer: list[tuple[GradBucket, ...]] = []
     num_params, num_expert_params = 0.0, 0.0
     limit = first_bucket_bytes(plan)
@@ -74,7 +74,7 @@ def assign_buckets(
                 layer_buckets += _partition_bucket(plan, GradBucket(*bucket_bytes))
                 num_params, num_expert_params = 0.0, 0.0
         buckets_by_layer.append(tuple(layer_buckets))
-    if is_torch:
+    if is_ddp:
         parallelism = plan.parallelism
         num_expert_params = sum(
             count_expert_params(
@@ -116,7 +116,7 @@ def _iter_param_groups(
     parallel_sizes = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
     num_params = count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy)
     num_expert_params = count_expert_params(layer, *parallel_sizes)
-    if plan.training.framework == "megatron":
+    if not plan.traits.uses_torch_ddp:
         yield num_params, num_expert_params
         return
     is_split = has_projection_modules(plan)

@@ -99,7 +99,7 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
     buffer_precision = training.gradient_buffers
     is_explicit = "gradient_buffers" in training.model_fields_set
     is_single_replica = (replicas or plan.parallelism.num_replicas) == 1
-    if is_single_replica and training.framework == "torch" and not is_explicit:
+    if is_single_replica and plan.traits.uses_torch_ddp and not is_explicit:
         buffer_precision = None
     on_device = not training.has_cpu_optimizer
     weight_bytes = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
@@ -141,7 +141,7 @@ def ddp_bucket_bytes_per_param(plan: ResolvedPlan) -> Bytes:
     """
     training = plan.training
     is_explicit = training.library is not None or training.gradient_buffers is not None
-    is_ddp = training.framework == "torch" and plan.synchronization.overlap
+    is_ddp = plan.traits.uses_torch_ddp and plan.synchronization.overlap
     if is_explicit or not is_ddp:
         return 0.0
     return float(get_dtype_bytes(training.gradient_precision))
@@ -238,5 +238,5 @@ def optimizer_traffic_per_param(plan: ResolvedPlan) -> Bytes:
         grad_precision,
         training.history,
         has_master=training.master_weights,
-        is_clipped=not (training.framework == "torch" and plan.model.kernels == "eager"),
+        is_clipped=not (plan.traits.defaults_to_eager_kernels and plan.model.kernels == "eager"),
     )

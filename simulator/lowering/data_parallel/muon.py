@@ -109,7 +109,7 @@ def adam_moment_bytes(
 def _iter_matrices(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[_MatrixBatch, int]]:
     """Yield the batch and number of matrices of each of a layer's weights on one TP and EP rank."""
     sharding, settings = get_sharding_config(plan), resolve_layer_settings(plan.parallelism, layer)
-    is_layer_wise = plan.parallelism.zero == 1 and plan.training.framework == "megatron"
+    is_layer_wise = plan.parallelism.zero == 1 and not plan.traits.uses_torch_sharding
     has_whole_tensors = is_layer_wise or uses_zero_redundancy(plan)
     for operator in layer.operators:
         ep_size = settings.ep_size if isinstance(operator, ExpertLinear) else 1

@@ -74,7 +74,7 @@ def _post_backward_reductions(
     parallelism = plan.parallelism
     items: list[SequenceItem] = []
     reduces_on_gpus = scheme.updates_on_devices  # not with parameter servers
-    if parallelism.sequence and plan.training.framework == "megatron" and reduces_on_gpus:
+    if parallelism.sequence and not plan.traits.uses_torch_tp and reduces_on_gpus:
         replicated_params = sum_by_zero_stage(
             (
                 resolve_layer_settings(parallelism, layer).zero_stage,

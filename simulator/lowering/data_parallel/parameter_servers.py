@@ -117,8 +117,7 @@ class ParameterServerScheme(ReplicatedScheme):
             plan.parallelism, plan.cluster, plan.parallelism.num_replicas
         )
         sums_on_hosts = plan.synchronization.sum_on == "host" and num_local_replicas > 1
-        is_torch = plan.training.framework == "torch"
-        return sums_on_hosts and has_remote_servers(plan) and not is_torch
+        return sums_on_hosts and has_remote_servers(plan) and not plan.traits.uses_torch_servers
 
     @override
     def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:

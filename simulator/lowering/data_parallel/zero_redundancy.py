@@ -57,7 +57,7 @@ def uses_zero_redundancy(plan: ResolvedPlan) -> bool:
     """
     parallelism = plan.parallelism
     shards_evenly = parallelism.overlap_gather or parallelism.sum_whole
-    return parallelism.zero == 1 and plan.training.framework == "torch" and not shards_evenly
+    return parallelism.zero == 1 and plan.traits.uses_torch_sharding and not shards_evenly
 
 
 @dataclass(frozen=True)

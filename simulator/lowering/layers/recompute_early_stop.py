@@ -37,7 +37,7 @@ def uses_early_stop(plan: ResolvedPlan) -> bool:
     if parallelism.recompute_stops is not None:
         return parallelism.recompute_stops
     is_standard_checkpoint = parallelism.gather == "layer" and not parallelism.recompute_early
-    return is_standard_checkpoint and plan.training.framework == "torch"
+    return is_standard_checkpoint and plan.traits.stops_recompute_early
 
 
 def operators_until_early_stop(operators: Sequence[Operator]) -> Sequence[Operator]:

@@ -15,7 +15,7 @@ from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
-from rehearsal.simulator.planning.libraries import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import (
     display_key,
@@ -214,6 +214,7 @@ def _library_rows() -> list[CatalogueRow]:
     def join(values: Iterable[object]) -> str | None:
         return ", ".join(map(str, values)) or None
 
+    supports = {name: library.support for name, library in LIBRARIES.items()}
     return [
         {
             "name": name,
@@ -223,7 +224,7 @@ def _library_rows() -> list[CatalogueRow]:
             "schedules": join(support.schedules),
             "features": join(support.features),
         }
-        for name, (_, support) in LIBRARIES.items()
+        for name, support in sorted(supports.items())
     ]
 
 

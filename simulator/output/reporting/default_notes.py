@@ -6,7 +6,10 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.libraries import check_library_support, library_defaults
+from rehearsal.simulator.planning.libraries.application import (
+    check_library_support,
+    library_defaults,
+)
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain, requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan

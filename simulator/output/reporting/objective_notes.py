@@ -64,7 +64,7 @@ def iter_objective_assumptions(plan: ResolvedPlan) -> Iterator[str]:
         yield "the loss holds all logits, as in TRL until 1.14 (later: model.fused_loss = true)"
     is_fsdp2 = plan.parallelism.zero == 3 and plan.parallelism.fsdp_version == 2
     is_separate = has_reference(training) and not reference_shares_weights(plan.model, training)
-    is_trl = training.library == "hf-fsdp" and training.objective == "dpo"
+    is_trl = training.traits.gathers_whole_reference and training.objective == "dpo"
     if is_trl and is_fsdp2 and is_separate and plan.parallelism.num_replicas > 1:
         model = derive_role_plan(plan, "reference").built_model
         size = get_dtype_bytes(training.precision) * model.parameters / plan.parallelism.tensor

@@ -14,7 +14,9 @@ from rehearsal.simulator.output.reporting.default_notes import (
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
-from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import iter_grouped_gemm_settings
 from rehearsal.simulator.planning.plan import Plan
@@ -38,7 +40,6 @@ _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8
 _KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath")
 
-_MEGATRON_LIBRARY_PREFIXES = ("megatron", "nemo")  # libraries with Megatron's pipelines
 _FULLY_SHARDED_STAGE = 3  # the ZeRO stage that also shards parameters
 
 
@@ -53,19 +54,19 @@ def optional_setting_notes(plan: ResolvedPlan) -> list[str]:
         return []
     if not has_attention(plan.built_model):
         return []
-    suggestions = [*_iter_megatron_flags(plan), *_iter_release_settings(plan)]
+    suggestions = [*_iter_megatron_flags(plan, LIBRARIES[library]), *_iter_release_settings(plan)]
     note = f"optional settings, if your job uses them: {'; '.join(suggestions)}"
     return [note] if suggestions else []
 
 
-def _iter_megatron_flags(plan: ResolvedPlan) -> Iterator[str]:
+def _iter_megatron_flags(plan: ResolvedPlan, library: Library) -> Iterator[str]:
     """Yield plan settings, unset here, that large Megatron-LM runs commonly use."""
-    parallelism, library = plan.parallelism, str(plan.training.library)
-    if not library.startswith(_MEGATRON_LIBRARY_PREFIXES):
+    parallelism = plan.parallelism
+    if not library.has_tuning_flags:
         return
-    has_default_optimizer = library == "megatron-lm" and "zero" not in parallelism.model_fields_set
+    has_default_optimizer = library.sharded_recipe and "zero" not in parallelism.model_fields_set
     if has_default_optimizer and parallelism.num_replicas > 1:
-        yield 'training.library = "megatron-recipe" (distributed optimizer)'
+        yield f'training.library = "{library.sharded_recipe}" (distributed optimizer)'
     if not plan.model.fused_loss and "fused_loss" not in plan.model.model_fields_set:
         yield "model.fused_loss = true"
     num_blocks = len(plan.built_model.layers) - 2  # without the embedding and the head
@@ -91,7 +92,7 @@ def _iter_release_settings(plan: ResolvedPlan) -> Iterator[str]:
             yield f"training.attention_kernel = {kernel_names_text}"
     yield from iter_grouped_gemm_settings(plan.source, model)
     is_deepspeed_zero3 = (
-        plan.training.library == "deepspeed" and plan.parallelism.zero == _FULLY_SHARDED_STAGE
+        plan.traits.has_zero_3_hooks and plan.parallelism.zero == _FULLY_SHARDED_STAGE
     )
     if has_default_profile and device.profile == "a100" and is_deepspeed_zero3:
         yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 as of 2021)'

@@ -1,23 +1,4 @@
-"""Training libraries: their default settings and the parallel layouts they support.
+"""Training libraries: one record each, with defaults, traits, layouts and option names.
 
-`training.library` names a record in `LIBRARIES`. Its defaults fill in the keys that a plan does not
-set, and `check_library_support` checks a plan against it.
+`training.library` names a record. The records are in `families/`, where `registry.py` finds them.
 """
-
-from rehearsal.simulator.planning.libraries.registry import (
-    LIBRARIES,
-    LibraryRecord,
-    annotate_library_defaults,
-    check_library_support,
-    library_defaults,
-    with_library_defaults,
-)
-
-__all__ = [
-    "LIBRARIES",
-    "LibraryRecord",
-    "annotate_library_defaults",
-    "check_library_support",
-    "library_defaults",
-    "with_library_defaults",
-]

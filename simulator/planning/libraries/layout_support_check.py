@@ -8,16 +8,21 @@ from typing import NamedTuple, Protocol
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import build_model, count_recurrent_heads
-from rehearsal.simulator.planning.tables.section_registry import (
-    BatchSection,
-    ClusterSection,
-    LayerSection,
-    ModelSection,
-    ParallelismSection,
-    SynchronizationSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.batch import BatchSection
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.simulator.planning.tables.value_types import AmaxReductionGroup, Precision
 from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+
+class TrainingKeys(Protocol):
+    """The keys of `[training]` that records read. That section itself is built from the records."""
+
+    library: str | None
+    precision: Precision
+    scale_group: AmaxReductionGroup
 
 
 class PlanSections(Protocol):
@@ -26,9 +31,12 @@ class PlanSections(Protocol):
     model: ModelSection
     batch: BatchSection
     parallelism: ParallelismSection
-    training: TrainingSection
     synchronization: SynchronizationSection
     cluster: ClusterSection
+
+    @property
+    def training(self) -> TrainingKeys:
+        """The `[training]` section."""
 
 
 class LayoutFeature(NamedTuple):

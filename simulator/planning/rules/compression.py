@@ -115,7 +115,7 @@ def _check_compression_with_sharding(
     `ZeroRedundancyOptimizer`.
     """
     method, zero_stage = synchronization.compression, parallelism.zero
-    is_torch = training is None or training.framework == "torch"
+    is_torch = training is None or training.traits.uses_torch_sharding
     uses_zero_redundancy_optimizer = zero_stage == 1 and is_torch
     uses_zero_redundancy_optimizer &= not (parallelism.overlap_gather or parallelism.sum_whole)
     if zero_stage and synchronization.compression_between_nodes:

@@ -80,7 +80,7 @@ def check_scatter_sends(
         )
         hint = "remove scatter_sends or sequence"
         yield PlanIssue(key, problem, hint, related_keys=("parallelism.sequence",))
-    if training.framework == "torch" and is_scattered and not parallelism.sequence:
+    if is_scattered and not (training.traits.scatters_sends or parallelism.sequence):
         problem = 'PyTorch pipelines (framework = "torch") always send full activations'
         hint = "remove scatter_sends or training.framework"
         yield PlanIssue(key, problem, hint, related_keys=("training.framework",))

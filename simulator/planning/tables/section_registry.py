@@ -7,10 +7,11 @@ TOML keys, except `BatchSection.global_`, whose key is `global`.
 from __future__ import annotations
 
 import re
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import Field
 
+from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import (
     BackgroundSection,
     ClusterSection,
@@ -30,16 +31,13 @@ from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
-    Dimension,
     PositiveCount,
     Section,
-    remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.tables.value_types import (
-    MAX_DIMENSION,
     MAX_LAYERS,
     Quantity,
     Threshold,
@@ -79,44 +77,6 @@ __all__ = [
 
 # MFU can exceed 1, because fast convolution algorithms skip FLOP that are counted.
 _MAX_MFU = 10.0
-
-
-class BatchSection(Section):
-    """Global batch size and micro-batch size, in samples (sequences)."""
-
-    global_: Dimension = Field(
-        alias="global",
-        description="Global batch size: samples per optimizer step, across all"
-        " data-parallel ranks.",
-        examples=[1536],
-    )
-    micro: Dimension = Field(
-        default=DERIVED,
-        description="Micro-batch size: samples per forward pass on each data-parallel rank."
-        " Default: the fastest size that fits in memory, without OOM risk if possible, and leaves"
-        " at least four micro-batches per pipeline rank (the largest such size if it needs less"
-        " than 16 GiB).",
-        examples=[2],
-        json_schema_extra=remove_schema_default,
-    )
-    mean_length: Annotated[float, Field(ge=1, le=MAX_DIMENSION)] | None = Field(
-        default=None,
-        description="Mean length of the samples in tokens, if they vary. They are"
-        " truncated at `model.sequence_length`, which still sets the peak memory.",
-        examples=[400],
-    )
-    length_deviation: Annotated[float, Field(ge=0, le=MAX_DIMENSION)] | None = Field(
-        default=None,
-        description="Standard deviation of the sample lengths in tokens. Default: half"
-        " of `mean_length`.",
-        examples=[250],
-    )
-    padding: Literal["longest", "max-length", "none", "packed"] | None = Field(
-        default=None,
-        description="How samples of varying length are batched: padded to the `longest` of the"
-        " micro-batch or to the `max-length`, concatenated without padding (`none`), or `packed`"
-        " into full sequences, which `global` and `micro` then count. Default: longest.",
-    )
 
 
 class ExpectSection(Section):

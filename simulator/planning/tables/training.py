@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, resolve_traits
+from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
@@ -17,7 +19,6 @@ from rehearsal.simulator.planning.tables.value_types import (
     DispatchPrecision,
     Framework,
     GradientPrecision,
-    Library,
     Optimizer,
     Precision,
     QuantizedGemms,
@@ -27,6 +28,10 @@ from rehearsal.topologies.moe_software import GroupedGemm
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
 
 Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
+if TYPE_CHECKING:  # type checkers cannot compute a Literal
+    LibraryName = str
+else:
+    LibraryName = Literal[*sorted(LIBRARIES)]
 
 
 def is_model_path(name: str) -> bool:
@@ -61,8 +66,8 @@ def _default_gradient_precision(training: dict[str, Any]) -> GradientPrecision:
         (`accumulate_allreduce_grads_in_fp32`, which bf16 switches on).
     """
     precision = high_precision_dtype(training["precision"])
-    is_megatron = training["framework"] == "megatron" and training["library"] is None
-    if is_megatron and precision == "bf16":
+    traits = resolve_traits(training["library"], training["framework"])
+    if traits.defaults_to_fp32_gradients and precision == "bf16":
         return "fp32"
     return "fp32" if precision == "tf32" else cast("GradientPrecision", precision)
 
@@ -70,7 +75,7 @@ def _default_gradient_precision(training: dict[str, Any]) -> GradientPrecision:
 class TrainingSection(Section):
     """Training library, objective, precision and optimizer."""
 
-    library: Library | None = Field(
+    library: LibraryName | None = Field(
         default=None,
         description="Training library. Unset keys in all tables then take [that"
         " library's defaults](libraries.md) instead of the defaults listed here.",
@@ -272,6 +277,11 @@ class TrainingSection(Section):
         " global gradient norm is known and rolls it back if needed (post-validation in"
         " Zero Bubble). This removes the synchronization between steps.",
     )
+
+    @property
+    def traits(self) -> Traits:
+        """How the library and the framework behave where no key describes it."""
+        return resolve_traits(self.library, self.framework, gradient_copies=self.gradient_copies)
 
     @property
     def has_cpu_optimizer(self) -> bool:

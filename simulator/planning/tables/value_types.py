@@ -60,33 +60,6 @@ RecomputedModule = Literal[
     "core_attn", "mla_up_proj", "layernorm", "mlp", "moe", "moe_act", "shared_experts"
 ]
 Framework = Literal["megatron", "torch"]
-Library = Literal[
-    "ddp",
-    "deepspeed",
-    "fms-fsdp",
-    "fsdp",
-    "hf-ddp",
-    "hf-ddp-5",
-    "hf-fsdp",
-    "horovod",
-    "internevo",
-    "llm-foundry",
-    "maxtext",
-    "megatron-bridge",
-    "megatron-bridge-performance",
-    "megatron-lm",
-    "megatron-recipe",
-    "mxnet",
-    "nanotron",
-    "nemo",
-    "nemo-performance",
-    "tensorflow",
-    "torchtitan",
-    "torchtitan-0.4",
-    "torchtitan-2026-08",
-    "torchtitan-compiled",
-    "unsloth",
-]
 DispatchPrecision = Literal["compute", "fp8"]
 AmaxReductionGroup = Literal["none", "tensor", "stage"]
 LayerSplit = Literal["samples", "neurons"]

@@ -56,7 +56,6 @@ def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
 def classify_workload(job: ScheduledPlan) -> Regime:
     """Return a job's workload category, such as `moe` or `long-context`; `dense` by default."""
     plan = job.plan
-    is_hugging_face = (plan.training.library or "").startswith("hf-")
     architecture = with_architecture(job.cluster.device).architecture
     # The order matters: a job often meets several conditions.
     conditions: Mapping[Regime, bool] = {
@@ -67,7 +66,7 @@ def classify_workload(job: ScheduledPlan) -> Regime:
         "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
         "moe": num_experts(job.model) > 0,
         "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
-        "fine-tuning": plan.model.adapter_rank is not None or is_hugging_face,
+        "fine-tuning": plan.model.adapter_rank is not None or plan.training.traits.runs_hf_trainer,
         "very-large": plan.world_size >= 1024,
     }
     return next((category for category, applies in conditions.items() if applies), "dense")

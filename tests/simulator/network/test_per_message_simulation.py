@@ -18,7 +18,7 @@ from tests.simulator.network.test_fair_rates import reference_rates
 property_settings = settings(derandomize=True, deadline=None, max_examples=60, database=None)
 
 
-def reference_simulation(router, rounds, latency, start_delays, max_rate):  # noqa: C901 - one obvious loop
+def reference_simulation(router, rounds, latency, start_delays, max_rate):
     """Simulate sends naively, event by event; return the last arrival and link bytes."""
     steps = [
         list(zip(round_.sender.tolist(), round_.receiver.tolist(), round_.size, strict=True))

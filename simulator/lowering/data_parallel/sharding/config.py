@@ -103,7 +103,7 @@ def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
         reduce_dtype_bytes=compressed_bytes(plan.synchronization, GradBuffer(1, grad_dtype_bytes)),
         prefetch=parallelism.prefetch,
         keeps_params_until_step_end=has_pipeline,
-        keeps_params_after_backward=has_pipeline and training.framework == "torch",
+        keeps_params_after_backward=has_pipeline and plan.traits.uses_torch_sharding,
         reduces_every_microbatch=reduces_every_microbatch,
         reduces_after_each_run=parallelism.zero == 2 and is_default_pipeline,
         all_reduces_grads=parallelism.sum_whole,

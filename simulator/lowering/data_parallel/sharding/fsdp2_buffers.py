@@ -26,7 +26,6 @@ from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers,
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
-from rehearsal.simulator.lowering.library_parallelism import gathers_moe_tokens
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
@@ -43,8 +42,8 @@ def iter_fsdp2_fields(
     """Refine the buffers in use of each part of a step without a pipeline."""
     gathered = [s.span.unit if s.span and s.is_gathered else _NO_UNIT for s in segments]
     is_cast = get_dtype_bytes(param_storage_precision(plan)) > sharding.grad_dtype_bytes
-    regathers_experts = gathers_moe_tokens(plan) and plan.parallelism.recompute != "none"
-    divides_experts = gathers_moe_tokens(plan) and sharding.num_expert_shards == 1
+    regathers_experts = plan.traits.gathers_moe_tokens and plan.parallelism.recompute != "none"
+    divides_experts = plan.traits.gathers_moe_tokens and sharding.num_expert_shards == 1
     table_excess = _accumulated_table_excess(plan, sharding)
     kept_bytes, last_reduced, has_grads = 0.0, _NO_UNIT, False
     for index, (layer_range, buffer_bytes, has_separate_wgrads, live) in enumerate(fields):

@@ -20,7 +20,6 @@ from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
 from rehearsal.simulator.lowering.library_parallelism import (
-    gathers_moe_tokens,
     has_dtensor_parameters,
     shares_frozen_table,
 )
@@ -272,7 +271,7 @@ def _bucket_spans(
 
 def _pad_bucket(plan: ResolvedPlan, unit: ShardingUnit) -> ShardingUnit:
     """Pad a bucket to equal shards, as torch's collectives require."""
-    if plan.training.framework != "torch" or not unit.zero_stage:
+    if not plan.traits.uses_torch_sharding or not unit.zero_stage:
         return unit
     # In Python, -n % s is what n lacks to a multiple of s. Experts are not padded.
     num_padded = (unit.num_expert_params - unit.num_params) % plan.parallelism.shard
@@ -330,7 +329,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         frozen_layer = replace(layer, operators=layer.frozen_operators)
         num_frozen += _fsdp_padding(plan, frozen_layer, settings)
     num_expert_params = count_expert_params(layer, tp_size, ep_size)
-    if ep_size == 1 and parallelism.has_unsharded_experts and gathers_moe_tokens(plan):
+    if ep_size == 1 and parallelism.has_unsharded_experts and plan.traits.gathers_moe_tokens:
         # The TP ranks alone form the EP group, and the experts are still a unit of their own.
         num_expert_params = layer.expert_parameters / tp_size
     return ShardingUnit(
@@ -378,8 +377,8 @@ def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> 
     and every shard is padded to the size of the first.
     """
     parallelism = plan.parallelism
-    is_fsdp = settings.zero_stage == 3 and plan.training.framework == "torch"
-    is_xla = plan.training.library == "maxtext" or plan.model.kernels == "xla"
+    is_fsdp = settings.zero_stage == 3 and plan.traits.uses_torch_sharding
+    is_xla = plan.traits.shards_evenly or plan.model.kernels == "xla"
     if not is_fsdp or is_xla or parallelism.num_replicas == 1:
         return 0.0
     has_replicated_experts = settings.ep_size == 1

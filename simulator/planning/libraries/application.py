@@ -1,0 +1,138 @@
+"""Apply the library that `training.library` names to a plan: its defaults and layout checks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    device_fuses_kernels,
+    is_transformer,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
+from rehearsal.simulator.planning.tables.section_registry import (
+    ClusterSection,
+    Section,
+    TrainingSection,
+)
+from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+_TRANSFORMER_KEY_PREFIXES = ("model.", "parallelism.recompute", "parallelism.sequence")
+"""Prefixes of the keys that apply only to transformers."""
+
+
+def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that the plan's library gives to unset keys, by dotted key.
+
+    The library's overrides are included. `sections` may have the defaults applied already.
+    """
+    training = sections.get("training")
+    if not isinstance(training, TrainingSection) or training.library is None:
+        return {}
+    values = {
+        name: dict(section) for name, section in sections.items() if isinstance(section, Section)
+    }
+    library = LIBRARIES[training.library]
+    defaults = library.get_defaults(sections)
+    applied_defaults = dict(_iter_applicable_defaults(defaults, sections, values))
+    for key, override in library.overrides.items():
+        if (value := _evaluate_default(override, values)) is not None:
+            applied_defaults[key] = value
+    return applied_defaults
+
+
+def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply the library's defaults, without marking the keys as set by the user."""
+    changes: dict[str, dict[str, Any]] = {}
+    for key, value in library_defaults(sections).items():
+        section, _, name = key.partition(".")
+        changes.setdefault(section, {})[name] = value
+    updated = dict(sections)
+    for section, values in changes.items():
+        updated[section] = sections[section].with_derived(**values)
+    training, cluster = updated.get("training"), updated.get("cluster")
+    if isinstance(cluster, ClusterSection) and training and training.library:
+        updated["cluster"] = cluster.with_default_nics()
+    return updated
+
+
+def annotate_library_defaults(
+    issues: Iterable[PlanIssue], sections: Mapping[str, Any]
+) -> Iterator[PlanIssue]:
+    """Add to each plan error the library defaults that set the keys it mentions."""
+    applied_defaults = library_defaults(sections)
+    for issue in issues:
+        keys = [key for key in (issue.key, *issue.related_keys) if key in applied_defaults]
+        if not keys:
+            yield issue
+            continue
+        library = sections["training"].library
+        assignments = " and ".join(f"{key} = {toml_value(applied_defaults[key])}" for key in keys)
+        yield replace(
+            issue,
+            problem=f'{issue.problem} (library = "{library}" sets {assignments})',
+            related_keys=(*issue.related_keys, "training.library"),
+        )
+
+
+def _iter_applicable_defaults(
+    defaults: LibraryDefaults, sections: Mapping[str, Any], values: dict[str, dict[str, Any]]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the library's default for each unset plan key, and add it to `values`."""
+    has_attention = is_transformer(sections.get("model"))
+    # Order matters: a computed default sees the defaults that precede it.
+    for key, default in defaults.items():
+        section, _, name = key.partition(".")
+        is_explicit = section in values and name in sections[section].model_fields_set
+        if section not in values or is_explicit or not _key_has_effect(key, values):
+            continue
+        if key.startswith(_TRANSFORMER_KEY_PREFIXES) and not has_attention:
+            continue
+        value = _evaluate_default(default, values)
+        if key == "model.kernels" and value != "xla" and device_fuses_kernels(values):
+            value = "compiled"
+        if value is not None:
+            values[section][name] = value
+            yield key, value
+
+
+def _evaluate_default(default: Any, values: SectionValues) -> Any:
+    """Evaluate a library default, or return None if it reads an invalid plan section."""
+    try:
+        return default(values) if callable(default) else default
+    except KeyError:
+        return None
+
+
+def _key_has_effect(key: str, values: SectionValues) -> bool:
+    """Return whether a plan key matters under the plan's ZeRO, recompute and sync settings."""
+    section, _, name = key.partition(".")
+    if key == "parallelism.recompute" and values[section]["recompute_modules"]:
+        return False
+    if section == "parallelism":
+        return has_effect_at_zero_stage(name, values[section]["zero"])
+    if section == "synchronization":
+        schemes = schemes_accepting(name)
+        return schemes is None or values[section]["scheme"] in schemes
+    return True
+
+
+def check_library_support(plan: PlanSections) -> list[PlanIssue]:
+    """Return the settings of a plan that its `training.library` cannot launch.
+
+    The list is empty if the library can launch the layout, or if the plan names no
+    library. Nothing is simulated, so a search can call this for every candidate.
+    """
+    library = plan.training.library
+    if library is None:
+        return []
+    return list(LIBRARIES[library].support.check(plan, library))

@@ -1,0 +1,73 @@
+"""Library defaults that depend on the plan, and that several families share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.hardware import Device
+
+SectionValues = Mapping[str, Mapping[str, Any]]
+LibraryDefaults = Mapping[str, object]
+"""Defaults by dotted key. A function gets the values so far; None means no default."""
+
+
+def compute_dtype(values: SectionValues) -> str | None:
+    """Return the training precision if it is fp16, bf16 or fp32, otherwise None."""
+    precision = values["training"]["precision"]
+    return precision if precision in {"fp16", "bf16", "fp32"} else None
+
+
+def uses_tensor_parallelism(values: SectionValues) -> bool:
+    """Return whether the TP size exceeds 1."""
+    return bool(values["parallelism"]["tensor"] > 1)
+
+
+def lookup_device(values: SectionValues) -> Device | None:
+    """Return the plan's device, or None if it is invalid, which validation reports."""
+    try:
+        return catalogue.get_device(values["cluster"]["device"])
+    except (KeyError, UnknownHardwareError):
+        return None
+
+
+def device_fuses_kernels(values: SectionValues) -> bool:
+    """Return whether the device's compiler fuses kernels under every library."""
+    device = lookup_device(values)
+    return device is not None and device.has_compiler
+
+
+def fused_attention(values: SectionValues) -> str | None:
+    """Select PyTorch's fused attention, except for BERT, whose scripts predate it."""
+    model = values["model"]
+    is_bert = "bert" in f"{model['family']} {model['name']}"
+    return None if is_bert else "flash"
+
+
+def transformers_attention(values: SectionValues) -> str:
+    """Return the `model.attention` that Hugging Face transformers uses for the model.
+
+    "materialized" without SDPA support, "masked" if SDPA needs a sliding-window mask, else "flash".
+    """
+    shape = build_model(ModelSection.model_construct(**values["model"])).shape
+    kernel = values["training"].get("attention_kernel")
+    if shape is None or kernel not in {None, "sdpa"}:
+        return "flash"
+    if shape.modeling and not shape.modeling.has_sdpa:
+        return "materialized"
+    is_masked = shape.masked_block_fraction and values["parallelism"]["context"] == 1
+    return "masked" if is_masked else "flash"
+
+
+def is_transformer(model: object) -> bool:
+    """Return whether a `[model]` section describes a valid transformer."""
+    if not isinstance(model, ModelSection):
+        return False
+    try:
+        return build_model(model).attention != "none"
+    except (AssertionError, ValueError):  # validation reports these
+        return False

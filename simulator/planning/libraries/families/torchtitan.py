@@ -1,0 +1,316 @@
+"""torchtitan, in three versions.
+
+Source: torchtitan 0.2.2, `config`; torchtitan 0.4.0, `config` and
+`torchtitan_recipes/models/llama3.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    uses_tensor_parallelism,
+)
+from rehearsal.simulator.planning.libraries.families.pytorch import (
+    FSDP_DEFAULTS,
+)
+from rehearsal.simulator.planning.libraries.layout_rules import (
+    SHARD_GROUP_SPLITS_CP,
+    ULYSSES_SPLITS_KV_HEADS,
+    checkpoint_interval,
+    has_experts,
+    is_model_parallel,
+    sequence_length,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LayoutConflict,
+    LibrarySupport,
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import (
+    MemoryOptions,
+    Spelling,
+)
+from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.traits import Traits
+from rehearsal.simulator.planning.model_builder import build_model
+
+
+def _has_no_pipeline(values: SectionValues) -> bool | None:
+    """Return True without a pipeline, when torchtitan can use CUDA graphs; otherwise None."""
+    return values["parallelism"]["pipeline"] == 1 or None
+
+
+def _has_no_expert_parallelism(values: SectionValues) -> bool | None:
+    """Return True without EP, whose all-to-alls torchtitan cannot capture; otherwise None."""
+    return values["parallelism"]["expert"] == 1 or None
+
+
+def _default_unsharded_experts(values: SectionValues) -> int | None:
+    """Return 1 if the EP group can include the TP ranks, otherwise None."""
+    tp_size, ep_size = values["parallelism"]["tensor"], values["parallelism"]["expert"]
+    return 1 if tp_size > 1 and ep_size % tp_size == 0 else None
+
+
+def _has_tied_embeddings(plan: PlanSections) -> bool:
+    shape = build_model(plan.model).shape
+    return shape is not None and shape.tied
+
+
+def _model_name_starts_with(plan: PlanSections, *prefixes: str) -> bool:
+    name = build_model(plan.model).name
+    return name.lower().replace("_", "-").startswith(prefixes)
+
+
+def _num_microbatches(plan: PlanSections) -> int:
+    return plan.batch.global_ // (plan.batch.micro * plan.parallelism.data)
+
+
+_TORCHTITAN: LibraryDefaults = {
+    **FSDP_DEFAULTS,
+    "model.kernels": "fused-norm",
+    "training.gradient_precision": "fp32",
+    "parallelism.sequence": uses_tensor_parallelism,
+    "parallelism.recompute": "operators",
+    "parallelism.recompute_stops": False,
+}
+_TORCHTITAN_CONFLICTS = (
+    SHARD_GROUP_SPLITS_CP,
+    LayoutConflict(
+        "shard",
+        "a shard group that does not contain whole expert-parallel groups",
+        "use a multiple of parallelism.expert",
+        lambda _, layout: (
+            layout.zero > 0
+            and layout.shard
+            * (layout.tensor if layout.has_unsharded_experts else 1)
+            % layout.expert
+            > 0
+        ),
+    ),
+    LayoutConflict(
+        "zero",
+        "DDP combined with another kind of parallelism",
+        "use zero = 3",
+        lambda _, layout: (
+            layout.zero == 0 and layout.num_replicas > 1 and is_model_parallel(layout)
+        ),
+    ),
+    LayoutConflict(
+        "context",
+        "a sequence length that is not a multiple of 2 x tensor x context",
+        "lower tensor or context",
+        lambda plan, layout: (
+            layout.tensor * layout.context > 1
+            and sequence_length(plan) % (2 * layout.tensor * layout.context) > 0
+        ),
+    ),
+    LayoutConflict(
+        "schedule",
+        "the 1f1b schedule with fewer micro-batches than stages",
+        'lower batch.micro, or use "gpipe"',
+        lambda plan, layout: (
+            layout.schedule == "1f1b" and _num_microbatches(plan) < layout.pipeline
+        ),
+    ),
+)
+_TORCHTITAN_0_2_CONFLICTS = (
+    LayoutConflict(
+        "sequence",
+        "tensor parallelism without sequence parallelism",
+        "set sequence = true",
+        lambda _, layout: layout.tensor > 1 and not layout.sequence,
+    ),
+    LayoutConflict(
+        "expert_neighbours",
+        "DeepEP with expert tensor parallelism",
+        "set expert_tensor = 1",
+        lambda _, layout: (
+            layout.expert_neighbours > 1 and layout.tensor > 1 and not layout.has_unsharded_experts
+        ),
+    ),
+    LayoutConflict(
+        "pipeline",
+        "pipeline parallelism for Qwen3 and gpt-oss",
+        "remove the key",
+        lambda plan, layout: (
+            layout.pipeline > 1 and _model_name_starts_with(plan, "qwen3", "gpt-oss")
+        ),
+    ),
+    LayoutConflict(
+        "context",
+        "context parallelism for DeepSeek and gpt-oss, which use FlexAttention",
+        "remove the key",
+        lambda plan, layout: (
+            layout.context > 1 and _model_name_starts_with(plan, "deepseek", "gpt-oss")
+        ),
+    ),
+)
+_SUPPORT_0_2 = LibrarySupport(
+    version="torchtitan 0.2.2, torch 2.13",
+    source="torchtitan/: config/job_config.py, distributed/, models/*/infra/;"
+    " torch/distributed/pipelining/schedules.py",
+    zero_stages=(0, 3),
+    features=(
+        *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
+        *("expert_neighbours", "context_balanced", "shard", "reshard", "stages", "balance"),
+    ),
+    schedules=("1f1b", "gpipe", "interleaved", "zb-v", "dualpipe-v"),
+    recompute_modes=("none", "operators", "full"),
+    allows_overrides=lambda parallelism: checkpoint_interval(parallelism) is not None,
+    conflicts=(*_TORCHTITAN_CONFLICTS, *_TORCHTITAN_0_2_CONFLICTS),
+)
+_SUPPORT_2026_08 = replace(
+    _SUPPORT_0_2,
+    version="torchtitan (b5bcd76c)",
+    source="torchtitan/: config/configs.py, distributed/activation_checkpoint.py,"
+    " models/common/decoder.py",
+    allows_overrides=lambda _: False,
+    conflicts=(
+        *_TORCHTITAN_CONFLICTS,
+        LayoutConflict(
+            "expert_tensor",
+            "sharding experts over both expert and tensor ranks",
+            "set expert_tensor = 1",
+            lambda _, layout: (
+                min(layout.expert, layout.tensor) > 1 and not layout.has_unsharded_experts
+            ),
+        ),
+    ),
+)
+_SUPPORT_0_4 = replace(
+    _SUPPORT_2026_08,
+    version="torchtitan 0.4.0",
+    source="torchtitan/: config/validation.py, config/parallelism.py, config/transform/,"
+    " distributed/activation_remat.py",
+    features=(*_SUPPORT_0_2.features, "async_tensor"),
+    context_methods=("all-gather", "ulysses"),
+    shards_recurrence=True,
+    recompute_modes=("none", "elementwise", "full"),
+    conflicts=(
+        *_SUPPORT_2026_08.conflicts,
+        ULYSSES_SPLITS_KV_HEADS,
+        LayoutConflict(
+            "expert",
+            "MoE layers with fewer expert-parallel than tensor-parallel ranks",
+            "use a multiple of parallelism.tensor",
+            lambda plan, layout: layout.expert < layout.tensor and has_experts(plan),
+        ),
+        LayoutConflict(
+            "pipeline",
+            "pipeline parallelism with tied embeddings or MTP layers",
+            "remove the key",
+            lambda plan, layout: (
+                layout.pipeline > 1 and (bool(plan.model.mtp_layers) or _has_tied_embeddings(plan))
+            ),
+        ),
+        LayoutConflict(
+            "context_method",
+            "Ulysses for gpt-oss",
+            'use "all-gather"',
+            lambda plan, layout: (
+                layout.context > 1
+                and layout.context_method == "ulysses"
+                and _model_name_starts_with(plan, "gpt-oss")
+            ),
+        ),
+    ),
+)
+_OPTIONS: Mapping[str, Spelling] = {
+    "parallelism.zero": {3: "parallelism.data_parallel_shard_degree = -1"},
+    "parallelism.shard": "parallelism.data_parallel_replicate_degree = 1",
+    "parallelism.reshard": 'parallelism.fsdp_reshard_after_forward = "always"',
+    **{
+        f"parallelism.{axis}": f"parallelism.{axis}_parallel_degree = {{value}}"
+        for axis in ("tensor", "pipeline", "context", "expert")
+    },
+    "training.offload_parameters": "training.enable_cpu_offload = true",
+}
+_MEMORY_OPTIONS_0_2 = MemoryOptions(
+    {
+        **_OPTIONS,
+        "batch.micro": lambda plan: (
+            f"parallelism.pipeline_parallel_microbatch_size = {plan.batch.micro}"
+            if plan.parallelism.pipeline > 1
+            else f"training.local_batch_size = {plan.batch.micro}"
+        ),
+        "parallelism.recompute": {
+            "operators": 'activation_checkpoint.mode = "selective"',
+            "full": 'activation_checkpoint.mode = "full"',
+        },
+        "model.fused_loss": 'compile.enable = true, compile.components = ["loss"]',
+        "model.sequence_length": "training.seq_len = {value}",
+    }
+)
+_MEMORY_OPTIONS_0_4 = MemoryOptions(
+    {
+        **_OPTIONS,
+        "batch.micro": "training.num_tokens_per_microbatch_per_dp_rank ="
+        " {value} * max_context_length",
+        "parallelism.recompute": {"full": "activation_remat = FullActivationRematConfig()"},
+        "model.sequence_length": "training.max_context_length = {value}",
+        "training.optimizer": {"adam-bf16": 'AdamW.Config(moment_dtype="bfloat16")'},
+    }
+)
+
+_VERSION_0_2 = Library(
+    name="torchtitan",
+    defaults=_TORCHTITAN,
+    traits=Traits(moe_router="torchtitan", has_projection_modules=True, gathers_moe_tokens=True),
+    support=_SUPPORT_0_2,
+    memory_options=_MEMORY_OPTIONS_0_2,
+    export_formats=("torchtitan",),
+)
+LIBRARIES = (
+    _VERSION_0_2,
+    Library(
+        name="torchtitan-0.4",
+        defaults={
+            **_TORCHTITAN,
+            # It compiles RoPE, SwiGLU and the loss, and the norm is fused.
+            "model.kernels": "compiled",
+            "model.fused_loss": True,
+            "model.loss_chunks": 8,
+            "parallelism.recompute": "elementwise",
+            "parallelism.recompute_stops": True,
+            "parallelism.context_method": "all-gather",
+            "parallelism.expert_tensor": _default_unsharded_experts,
+            "training.cuda_graph": _has_no_expert_parallelism,
+            "training.fused_accumulation": lambda values: not values["parallelism"]["async_tensor"],
+        },
+        # Its variable-length attention calls FlashAttention 3, where the GPU has it.
+        traits=Traits(moe_router="torchtitan", attention_kernel="flash-3"),
+        support=_SUPPORT_0_4,
+        memory_options=_MEMORY_OPTIONS_0_4,
+        export_formats=("torchtitan-0.4",),
+    ),
+    Library(
+        name="torchtitan-2026-08",
+        defaults={
+            **_TORCHTITAN,
+            "training.cuda_graph": _has_no_pipeline,
+            "model.loss_chunks": 8,
+        },
+        traits=Traits(moe_router="torchtitan", prefers_cudnn_attention=True),
+        support=_SUPPORT_2026_08,
+    ),
+    replace(
+        _VERSION_0_2,
+        name="torchtitan-compiled",
+        defaults={
+            **_TORCHTITAN,
+            "model.kernels": "compiled",
+            "model.fused_loss": True,
+            "parallelism.recompute": "compiled-operators",
+        },
+        traits=replace(_VERSION_0_2.traits, compiles_blocks=True),
+        support=replace(
+            _SUPPORT_0_2,
+            features=(*_SUPPORT_0_2.features, "async_tensor"),
+            recompute_modes=("none", "operators", "compiled-operators", "full"),
+        ),
+    ),
+)

@@ -1,0 +1,58 @@
+"""Everything that Rehearsal knows about one training library."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LibrarySupport,
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import (
+    LAYOUT_ONLY,
+    MemoryOptions,
+)
+from rehearsal.simulator.planning.libraries.traits import Traits
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Library:
+    """A training library, or one version or recipe of it.
+
+    Fields:
+        name: The value of `training.library`. No behaviour depends on it.
+        defaults: The values of unset plan keys, or a function that selects them by the plan's
+            sections.
+        overrides: Values that replace even those that the plan sets.
+        support: The parallel layouts that it can launch.
+        memory_options: Its options that save GPU memory, or a function that selects them.
+        export_formats: The formats of `simulate export` that launch it; the first is the default.
+        trainer_library: The library that an export runs instead, if that has other kernels.
+        sharded_recipe: The library that adds the distributed optimizer, which large runs use.
+        has_tuning_flags: Whether large runs commonly add Megatron-LM's flags for a fused loss and
+            the interleaved schedule.
+    """
+
+    name: str
+    defaults: LibraryDefaults | Callable[[Mapping[str, Any]], LibraryDefaults]
+    overrides: LibraryDefaults = field(default_factory=dict)
+    traits: Traits = field(default_factory=Traits)
+    support: LibrarySupport
+    memory_options: MemoryOptions | Callable[[PlanSections], MemoryOptions] = LAYOUT_ONLY
+    export_formats: tuple[str, ...] = ()
+    trainer_library: str | None = None
+    sharded_recipe: str | None = None
+    has_tuning_flags: bool = False
+
+    def get_defaults(self, sections: Mapping[str, Any]) -> LibraryDefaults:
+        """Return the defaults for a plan's sections, some of which may be invalid."""
+        return self.defaults(sections) if callable(self.defaults) else self.defaults
+
+    def get_memory_options(self, plan: PlanSections) -> MemoryOptions:
+        """Return the memory options of the library, as it would run a plan's layout."""
+        return self.memory_options(plan) if callable(self.memory_options) else self.memory_options

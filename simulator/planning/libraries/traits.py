@@ -1,0 +1,108 @@
+"""How a training library behaves where no plan key describes it.
+
+Code that models a library reads a trait, never the name of the library or framework.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traits:
+    """The behaviour that follows from a plan's library, framework and `gradient_copies`."""
+
+    # Set by a library's record.
+    has_dtensors: bool = True
+    """Whether native sharding would be FSDP2's, and not FSDP1 or the library's own code."""
+    shards_evenly: bool = False
+    """Whether a compiler shards a dimension that divides evenly, so that no shard is padded."""
+    casts_parameters: bool = False
+    """Whether mixed precision hands 16-bit parameters to every module, LoRA adapters included."""
+    upcasts_head_outputs: bool = True
+    """Whether an objective's head gets fp32 logits, as accelerate casts them."""
+    has_zero_3_hooks: bool = False
+    """Whether ZeRO-3 runs DeepSpeed's Python hooks around each module."""
+    has_projection_modules: bool = False
+    """Whether its own models have separate Q, K, V, gate and up projections."""
+    compiles_blocks: bool = False
+    """Whether it applies `torch.compile` to each transformer block."""
+    has_small_first_bucket: bool = False
+    """Whether it leaves a default bucket size unset, so that DDP starts with 1 MiB."""
+    gathers_moe_tokens: bool = False
+    """Whether every TP rank of an MoE layer routes and combines all tokens."""
+    moe_router: MoeRouter | None = "transformers"
+    """Whose code routes and permutes the tokens of an MoE layer; None if the kernels decide."""
+    grouped_gemm: GroupedGemm | None = None
+    """How experts run, if neither the router nor `model.kernels` decides."""
+    stacks_experts: bool = False
+    """Whether it is known to store all experts in one tensor, as transformers 5 does."""
+    attention_kernel: str | None = None
+    """The fused attention kernel that it calls, if `model.kernels` does not decide."""
+    prefers_cudnn_attention: bool = False
+    """Whether its PyTorch is recent enough for SDPA to prefer cuDNN on Hopper."""
+    offloads_to_fit: bool = False
+    """Whether it offloads activations if the job fits only that way."""
+    runs_hf_trainer: bool = False
+    """Whether its jobs run the Trainer of transformers, on samples of varying length."""
+    gathers_whole_reference: bool = False
+    """Whether DPO under FSDP2 gathers the whole reference model at once."""
+
+    # Set by the framework.
+    defaults_to_fp32_gradients: bool = False
+    """Whether bf16 training accumulates in fp32. A library states this in its defaults instead."""
+    uses_torch_ddp: bool = False
+    """Whether gradients are reduced in DDP's buckets, and not in place in one flat buffer."""
+    uses_torch_sharding: bool = False
+    """Whether ZeRO runs as FSDP or `ZeroRedundancyOptimizer`, and not as in Megatron-LM."""
+    uses_torch_tp: bool = False
+    """Whether TP, sequence parallelism and the sharded loss issue DTensor's collectives."""
+    uses_torch_cp: bool = False
+    """Whether context parallelism runs in eager PyTorch, and not in Transformer Engine."""
+    uses_torch_servers: bool = False
+    """Whether parameter servers use `torch.distributed`, without gRPC or sums on the host."""
+    defaults_to_eager_kernels: bool = False
+    """Whether a model without `model.kernels` runs PyTorch's own operators and precision rules."""
+    stops_recompute_early: bool = False
+    """Whether checkpointing stops once all saved tensors are restored."""
+    scatters_sends: bool = True
+    """Whether each TP rank can send just its slice of an activation to the next stage."""
+    allocates_gradients_lazily: bool = False
+    """Whether autograd allocates each gradient, so that `zero_grad` can free it."""
+
+    # Set by `training.gradient_copies`, which stands for DeepSpeed's engine.
+    retains_stage_outputs: bool = False
+    """Whether a pipeline stage keeps its output until the backward pass."""
+    keeps_gradient_partitions: bool = False
+    """Whether sharded gradients live in flat buffers that are never freed."""
+    updates_in_sub_groups: bool = False
+    """Whether ZeRO-3 updates its shard one `sub_group_size` at a time."""
+
+
+def with_native_pytorch(traits: Traits) -> Traits:
+    """Return the traits under `framework = "torch"`."""
+    return replace(
+        traits,
+        defaults_to_fp32_gradients=False,
+        uses_torch_ddp=True,
+        uses_torch_sharding=True,
+        uses_torch_tp=True,
+        uses_torch_cp=True,
+        uses_torch_servers=True,
+        defaults_to_eager_kernels=True,
+        stops_recompute_early=True,
+        scatters_sends=False,
+        allocates_gradients_lazily=True,
+    )
+
+
+def with_gradient_copies(traits: Traits) -> Traits:
+    """Return the traits under `gradient_copies = true`."""
+    return replace(
+        traits,
+        retains_stage_outputs=True,
+        keeps_gradient_partitions=True,
+        updates_in_sub_groups=True,
+    )
