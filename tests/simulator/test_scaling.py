@@ -433,6 +433,12 @@ def test_scaling_report_fits_80_columns_and_lists_each_failure_reason_once(resne
     assert text.count("has no layer that") == 1
 
 
+def test_a_wide_scaling_report_keeps_the_column_of_a_swept_dp_size(resnet):
+    over = {(NODES_KEY, "parallelism.data"): [(2, 8), (4, 16)], "cluster.network.link": LINKS}
+    headings = scale(resnet, over).text().split("\n\n")[1].split()
+    assert headings[:3] == ["nodes", "data", "link"]
+
+
 def test_rows_are_sorted_by_device_count_then_throughput(resnet):
     scaling = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 2]})
     table = scaling.text().split("\n\n")[1].splitlines()

@@ -158,7 +158,8 @@ def _format_table(scaling: Scaling) -> list[str]:
         table_rows.append([*row[:status_index], status, *row[status_index + 1 :]])
     if all(row["status"] == "completed" for row in point_rows):
         _drop_column(table_rows, "status")
-    drop_order = list(_COLUMN_DROP_ORDER)
+    swept_headings = short_names(scaling.keys).values()
+    drop_order = [heading for heading in _COLUMN_DROP_ORDER if heading not in swept_headings]
     if len({row["devices"] for row in point_rows} - {None}) == 1:
         # On one cluster size, the efficiency only repeats the speedup.
         _drop_column(table_rows, "efficiency")
