@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.comparing.comparison import (
     Comparison,
+)
+from rehearsal.simulator.analyses.comparing.comparison_data import (
     Difference,
     RunTotals,
     StepMetrics,
@@ -29,7 +31,7 @@ from rehearsal.simulator.prediction.resolve import automatic_values, resolve_pla
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]
@@ -182,7 +184,7 @@ def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
             for group, contribution in zip(groups, contributions, strict=True)
         ),
         num_orders=count_orders(len(groups)),
-        _totals=evaluator.get_totals(),
+        _points=evaluator.build_points(),
     )
 
 
@@ -241,17 +243,23 @@ class _SubsetEvaluator:
             self._cache[keys] = self._evaluate_uncached(keys)
         return self._cache[keys]
 
-    def get_totals(self) -> tuple[PointMetrics, PointMetrics]:
+    def build_points(self) -> tuple[SweepPoint, SweepPoint]:
         """Return the verdicts, intervals and runs of both plans, once they are evaluated."""
-        before, after = (self._point_metrics[_step_keys(keys)] for keys in ((), self._changes))
-        return self._complete(before, self._first), self._complete(after, self._second)
+        return self._build_point(self._first, ()), self._build_point(self._second, self._changes)
 
-    def _complete(self, metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
+    def _build_point(self, plan: ResolvedPlan, keys: Iterable[str]) -> SweepPoint:
+        metrics = self._point_metrics[_step_keys(keys)]
         if plan.is_run:
             from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
 
             metrics = replace(metrics, standard_error_s=estimate_standard_error(plan, self._engine))
-        return with_run_figures(metrics, plan)
+        return SweepPoint(
+            settings={},
+            devices=metrics.devices,
+            plan=plan.source,
+            status="completed" if metrics.fits else "out_of_memory",
+            measures=with_run_figures(metrics, plan),
+        )
 
     def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
         if keys == self._changes.keys():

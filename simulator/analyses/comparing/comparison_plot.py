@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from itertools import starmap
-from typing import TYPE_CHECKING
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
@@ -23,14 +23,11 @@ from rehearsal.topologies.units import (
     format_quantity,
 )
 
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.comparing import Comparison
-
 _BAR_HEIGHT = 0.4  # inches
 _LABEL_LINE_HEIGHT = 0.18  # inches
 
 
-def draw_comparison(comparison: Comparison) -> Figure:
+def draw_comparison(comparison: ComparisonData) -> Figure:
     """Plot each key's change in step time and, with `[run]`, in the run; the largest on top."""
     costs = comparison.costs
     differences = [diff for diff in comparison.differences if diff.affects_step or costs]

@@ -165,7 +165,11 @@ class Learning(Tabular):
         from rehearsal.simulator.analyses.learning.loss_plot import draw_loss_curves  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_loss_curves(self), path)
+        curves = {
+            title: {name: result.curve for name, result in panel.items()}
+            for title, panel in self.panels.items()
+        }
+        return render_figure(lambda: draw_loss_curves(self.problem, curves, self.target), path)
 
     @override
     def __repr__(self) -> str:

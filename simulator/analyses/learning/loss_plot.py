@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.topologies.units import format_quantity
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.learning import Learning
-    from rehearsal.simulator.analyses.learning.learning_result import TrainingResult
 
 _LINE_STYLES = ("-", "--", ":")
 
@@ -33,36 +29,37 @@ class _LogTickFormatter(LogFormatter):
         return self._format_value(x) if super().__call__(x, pos) else ""
 
 
-def draw_loss_curves(comparison: Learning) -> Figure:
+def draw_loss_curves(
+    problem: str, panels: Mapping[str, Mapping[str, LossCurve]], target: float
+) -> Figure:
     """Plot loss against simulated time: a panel per swept value, a line per plan."""
-    panels = comparison.panels
     figure = Figure(figsize=(2.5 + 5 * len(panels), 4.8), layout="constrained")
     axes_row = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
     for axes, (panel_title, panel) in zip(axes_row, panels.items(), strict=True):
-        _draw_panel(axes, panel, comparison.target)
+        _draw_panel(axes, panel, target)
         axes.set_title(panel_title)
     axes_row[0].set_ylabel("loss")
     handles, labels = axes_row[0].get_legend_handles_labels()
     num_legend_columns = 2 if len(panels) == 1 else 3
     figure.legend(handles, labels, loc="outside lower center", ncols=num_legend_columns)
-    set_figure_title(figure, f"{comparison.problem}: loss against simulated time", x=0.008)
+    set_figure_title(figure, f"{problem}: loss against simulated time", x=0.008)
     return figure
 
 
-def _draw_panel(axes: Axes, panel: Mapping[str, TrainingResult], target: float) -> None:
+def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> None:
     """Draw loss curves on log-log axes.
 
     A dot marks where a run reaches the target, and a cross marks where it diverges.
     """
     num_diverged = 0
-    for index, (name, result) in enumerate(panel.items()):
-        points, colour = result.curve.points, LINE_COLOURS[index % len(LINE_COLOURS)]
+    for index, (name, curve) in enumerate(panel.items()):
+        points, colour = curve.points, LINE_COLOURS[index % len(LINE_COLOURS)]
         line_style = _LINE_STYLES[index // len(LINE_COLOURS) % len(_LINE_STYLES)]
         # The first point is at time 0, which a log axis cannot show.
         times, losses = [point.time for point in points[1:]], [point.loss for point in points[1:]]
-        diverged_at = result.curve.diverged_at
+        diverged_at = curve.diverged_at
         axes.plot(times, losses, color=colour, linestyle=line_style, linewidth=1.6, label=name)
-        if target_point := result.curve.reaches(target):
+        if target_point := curve.reaches(target):
             axes.plot(target_point.time, target_point.loss, "o", color=colour, markersize=5)
         if diverged_at is not None:
             axes.plot(diverged_at, points[-1].loss, "x", color=colour)

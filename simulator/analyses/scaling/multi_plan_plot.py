@@ -7,24 +7,21 @@ further columns show the duration and the cost of each plan's run.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import cycle, product
 from textwrap import fill
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
-from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.prediction.sweeping.points import short_names
+from rehearsal.simulator.prediction.sweeping.points import get_run, short_names
 from rehearsal.topologies.units import convert_to_unit, format_dollars
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy
 
 _SIZE_KEYS = frozenset(
     {"cluster.nodes", "cluster.devices_per_node", "parallelism.data", "batch.global"}
@@ -40,9 +37,9 @@ _LINE_STYLES = ("solid", "dashed", "dotted", "dashdot")
 _Selection = tuple[tuple[str, Any], ...]
 
 
-def draw_scaling_study(study: ScalingStudy) -> Figure:
+def draw_scaling_study(study: Iterable[Scaling]) -> Figure:
     """Plot scaling efficiency against the device count, with one row of panels per plan."""
-    scalings = [scaling for scaling in study.scalings if scaling.points]
+    scalings = [scaling for scaling in study if scaling.points]
     swept_keys = scalings[0].keys if scalings else ()
     non_size_keys = [key for key in swept_keys if key not in _SIZE_KEYS]
     device_noun = common_device_noun([point for scaling in scalings for point in scaling.points])

@@ -70,7 +70,7 @@ class ScalingStudy(Tabular):
         from rehearsal.simulator.analyses.scaling.multi_plan_plot import draw_scaling_study  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_scaling_study(self), path)
+        return render_figure(lambda: draw_scaling_study(self.scalings), path)
 
     @override
     def __repr__(self) -> str:

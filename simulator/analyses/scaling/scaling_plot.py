@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from textwrap import fill
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from matplotlib import colormaps
@@ -20,7 +20,9 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
-from rehearsal.simulator.analyses.run_table import describe_run, get_run
+from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.run_summary import describe_run
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
     fastest_per_size,
@@ -28,7 +30,6 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_summary import (
     common_device_noun,
-    group_by_curve_label,
 )
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
@@ -39,11 +40,14 @@ from rehearsal.simulator.output.plot.style import (
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
+from rehearsal.simulator.prediction.sweeping.points import (
+    PointMetrics,
+    SweepPoint,
+    format_settings,
+    get_run,
+    group_by_curve_label,
+)
 from rehearsal.topologies.units import Seconds, convert_to_unit, format_dollars, format_quantity
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 
 _MARKERS = "osD^vPX"
 _MAX_DETAILED_CURVES = 4  # curves with an interval band and a conclusion each
@@ -65,20 +69,20 @@ _LIMIT_STYLE: dict[str, Any] = {
 _Series = list[tuple[SweepPoint, PointMetrics]]
 
 
-def draw_scaling(scaling: Scaling) -> Figure:
+def draw_scaling(scaling: ScalingData) -> Figure:
     """Plot a sweep as curves over the device count, or as bars if that count is fixed."""
     device_counts = {metrics.devices for _, metrics in _predicted_points(scaling)}
     return _draw_curves(scaling) if len(device_counts) > 1 else _draw_bars(scaling)
 
 
-def _predicted_points(scaling: Scaling) -> _Series:
+def _predicted_points(scaling: ScalingData) -> _Series:
     return [(point, point.measures) for point in scaling.points if point.measures]
 
 
 # -- line charts -----------------------------------------------------------------------
 
 
-def _draw_curves(scaling: Scaling) -> Figure:
+def _draw_curves(scaling: ScalingData) -> Figure:
     curves = group_by_curve_label(scaling.points)
     is_detailed = len(curves) <= _MAX_DETAILED_CURVES
     conclusion_lines = scaling.answer.splitlines()
@@ -97,12 +101,13 @@ def _draw_curves(scaling: Scaling) -> Figure:
     predicted = sorted(_predicted_points(scaling), key=lambda pair: pair[1].devices)
     fastest = fastest_per_size(scaling.points) or predicted
     unit = extract_unit(format_quantity(fastest[0][1].step_time_s, "s"))
+    baselines = Baselines(scaling.points)
 
     def step_time(point: SweepPoint) -> float:
         return convert_to_unit(point.measures.step_time_s if point.measures else 0.0, unit)
 
     def efficiency(point: SweepPoint) -> float:
-        return convert_to_unit(scaling.relative(point)[1] or 0.0, "%")
+        return convert_to_unit(baselines.compare(point)[1] or 0.0, "%")
 
     handles: list[Line2D | Patch] = []
     for index, (curve_label, points) in enumerate(curves.items()):
@@ -246,7 +251,7 @@ def _format_device_axis(axes: Axes, devices: list[int], device_noun: str) -> Non
 # -- bar chart -------------------------------------------------------------------------
 
 
-def _draw_bars(scaling: Scaling) -> Figure:
+def _draw_bars(scaling: ScalingData) -> Figure:
     """Draw each sweep point's step time breakdown as a stacked bar, fastest on top."""
     plotted = sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
     truncation_note = f", fastest {_MAX_BARS} of {len(plotted)}" if len(plotted) > _MAX_BARS else ""
@@ -296,7 +301,7 @@ def _draw_bar(
         left += width
     status_text = "" if point.is_feasible else f"  {point.status.replace('_', ' ')}"
     if metrics.run and point.is_feasible:
-        status_text = f"; {describe_run(metrics)}"
+        status_text = f"; {describe_run(point)}"
     axes.text(
         left, bar_index, f"  {format_quantity(metrics.step_time_s, 's')}{status_text}",
         va="center", color=TEXT_COLOUR if point.is_feasible else ALERT_COLOUR, fontsize=8.5,

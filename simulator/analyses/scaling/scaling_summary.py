@@ -23,7 +23,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     are_comparable,
     format_settings,
-    group_into_curves,
+    group_by_curve_label,
 )
 from rehearsal.topologies.units import Ratio, format_quantity
 
@@ -51,21 +51,6 @@ COMPONENT_NAMES = {
     "host_copies_s": "copies to and from the host",
     "other_s": "other",
 }
-
-
-def group_by_curve_label(points: Sequence[SweepPoint]) -> dict[str, list[SweepPoint]]:
-    """Group sweep points into curves over the device count, labelled by the other swept keys.
-
-    Keys that change in step with the device count would leave one point per curve;
-    those points form a single curve.
-    """
-    points_by_settings = group_into_curves(points)
-    if len(points_by_settings) in {1, len(points)} or len({point.devices for point in points}) == 1:
-        return {"": list(points)}
-    return {
-        format_settings(dict(other_settings)): curve
-        for other_settings, curve in points_by_settings.items()
-    }
 
 
 def common_device_noun(points: Sequence[SweepPoint]) -> str:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from textwrap import fill
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
-from rehearsal.simulator.analyses.run_table import get_run
-from rehearsal.simulator.analyses.search.hardware_report import list_shown_results
+from rehearsal.simulator.analyses.search.hardware_data import (
+    HardwareResult,
+    HardwareSearchData,
+    list_shown_results,
+)
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
@@ -19,11 +22,8 @@ from rehearsal.simulator.output.plot.style import (
     TEXT_COLOUR,
     set_figure_title,
 )
-from rehearsal.simulator.prediction.sweeping.points import RunFigures, format_settings
+from rehearsal.simulator.prediction.sweeping.points import RunFigures, format_settings, get_run
 from rehearsal.topologies.units import convert_to_unit, format_dollars, format_duration
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search.hardware_result import HardwareResult, HardwareSearch
 
 _CAPTION_WIDTH = 140  # characters
 _MARKERS = "osD^vPX"
@@ -31,9 +31,9 @@ _NODES_KEY = "cluster.nodes"
 _RING_STYLE: dict[str, Any] = {"linestyle": "none", "marker": "o", "markerfacecolor": "none"}
 
 
-def draw_hardware_search(search: HardwareSearch) -> Figure:
+def draw_hardware_search(search: HardwareSearchData, answer: str) -> Figure:
     """Plot each configuration's cost against its duration, or its step time if none has a cost."""
-    caption = "\n".join(fill(line, _CAPTION_WIDTH) for line in search.answer.splitlines())
+    caption = "\n".join(fill(line, _CAPTION_WIDTH) for line in answer.splitlines())
     figure = Figure(figsize=(10.0, 5.0 + 0.16 * caption.count("\n")), layout="constrained")
     axes = figure.subplots()
     if search.front:
@@ -57,7 +57,7 @@ def _get_position(result: HardwareResult) -> tuple[float, float]:
     return convert_to_unit(run.duration_s or 0.0, "d"), run.cost_usd or 0.0
 
 
-def _draw_runs(axes: Axes, search: HardwareSearch) -> None:
+def _draw_runs(axes: Axes, search: HardwareSearchData) -> None:
     front = zip(*map(_get_position, search.front), strict=True)
     axes.plot(*front, color=MUTED_COLOUR, linewidth=5, alpha=0.3, label="Pareto front")
     series: dict[str, list[HardwareResult]] = {}
@@ -116,7 +116,7 @@ def _draw_series(axes: Axes, results: list[HardwareResult], label: str, index: i
         )
 
 
-def _draw_step_times(axes: Axes, search: HardwareSearch) -> None:
+def _draw_step_times(axes: Axes, search: HardwareSearchData) -> None:
     shown = list_shown_results(search)
     for row, result in enumerate(shown):
         assert result.point and result.point.measures  # noqa: PT018 - narrows types

@@ -1,40 +1,62 @@
-"""Format a search over hardware as text or HTML."""
+"""Format a search over hardware as rows of data, text or HTML."""
 
 from __future__ import annotations
 
+from itertools import starmap
 from textwrap import wrap
-from typing import TYPE_CHECKING
+from typing import Any
 
 from rehearsal.simulator.analyses.difference_error import difference_error
 from rehearsal.simulator.analyses.memory_limit import format_memory_limits
-from rehearsal.simulator.analyses.run_table import (
-    describe_run,
-    format_run_cells,
-    format_run_notes,
-    format_run_table,
-    format_standard_error,
-    get_run,
+from rehearsal.simulator.analyses.point_columns import (
+    FITS,
+    INTERVAL_HEADING,
+    RELATIVE_ERROR,
+    SAMPLES_PER_S,
+    STANDARD_ERROR,
+    format_interval,
+    list_run_table_columns,
+    metric_column,
 )
-from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
+from rehearsal.simulator.analyses.run_summary import (
+    describe_run,
+    format_run_notes,
+)
+from rehearsal.simulator.analyses.search.hardware_data import (
+    HardwareResult,
+    HardwareSearchData,
+    cluster_sort_key,
+    list_shown_results,
+)
+from rehearsal.simulator.analyses.search.layout_columns import (
+    LAYOUT_COLUMNS,
+    NODES,
+    STEP_TIME,
+    build_layout_row,
+)
 from rehearsal.simulator.analyses.search.layout_formatting import (
     GENERATOR_LEGEND,
     describe_layout,
     format_gpu_count,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
-from rehearsal.simulator.analyses.search.report import (
-    REPORT_WIDTH,
-    format_layout_cells,
-    format_layout_table,
-)
+from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_speedup
-from rehearsal.simulator.output.reporting.table_formatting import format_html_table, format_rate
-from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
+from rehearsal.simulator.output.table import (
+    REPORT_WIDTH,
+    Column,
+    Table,
+    build_row,
+    membership_column,
+)
+from rehearsal.simulator.prediction.sweeping.points import (
+    SweepPoint,
+    format_settings,
+    get_run,
+    short_names,
+)
 from rehearsal.topologies.units import format_dollars, format_duration
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search.hardware_result import HardwareResult, HardwareSearch
 
 _INCOMPLETE_WARNING = "Incomplete search: better layouts may exist."
 _VERDICTS = {
@@ -45,16 +67,39 @@ _VERDICTS = {
     "money": "costs {saving:.1%} less than",
     "energy": "uses {saving:.1%} less energy than",
 }
-_Cells = dict[str, str]
+_STEP_COLUMNS = (  # for a plan without `[run]`
+    STEP_TIME,
+    FITS,
+    metric_column(
+        None, INTERVAL_HEADING, lambda metrics: format_interval(metrics.interval_s, format_duration)
+    ),
+)
 
 
-def format_hardware_search(search: HardwareSearch, *, energy: bool) -> str:
+def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
+    """Return the swept values, layout and verdicts of each configuration on which a layout fits."""
+    columns: list[Column[HardwareResult]] = [
+        membership_column("is_best", search.ranked[:1]),
+        membership_column("is_equal_to_best", search.equal),
+        membership_column("is_on_front", search.front),
+        Column("excluded", None, lambda result: result.excluded),
+        # A search's own points lack the error, which is estimated only for the one shown.
+        Column(STANDARD_ERROR.key, None, lambda result: STANDARD_ERROR.get(_get_point(result))),
+    ]
+    return [
+        {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
+        for result in search.results
+        if result.search and (point := get_shown_layout(result.search))
+    ]
+
+
+def format_hardware_search(search: HardwareSearchData, *, energy: bool) -> str:
     """Format the table of whole runs, the table of layouts, the legend and the conclusion."""
-    rows = _build_rows(search, energy=energy)
+    summaries, layouts = _build_tables(search, energy=energy)
     paragraphs = [
         [] if search.is_complete else [_INCOMPLETE_WARNING],
-        format_run_table([summary for summary, _ in rows], REPORT_WIDTH),
-        format_layout_table([layout for _, layout in rows]),
+        summaries.wrap(REPORT_WIDTH),
+        layouts.fit(REPORT_WIDTH),
         *(
             [line for sentence in sentences for line in wrap(sentence, REPORT_WIDTH)]
             for sentences in (_format_legend(search), format_hardware_conclusion(search))
@@ -63,68 +108,55 @@ def format_hardware_search(search: HardwareSearch, *, energy: bool) -> str:
     return "\n\n".join("\n".join(lines) for lines in paragraphs if lines)
 
 
-def format_hardware_html(search: HardwareSearch) -> str:
+def format_hardware_html(search: HardwareSearchData) -> str:
     """Format the search as one HTML table with all columns, and its conclusion."""
-    rows = [summary | layout for summary, layout in _build_rows(search, energy=False)]
-    cell_grid = [list(row) for row in (*rows[:1], *(row.values() for row in rows))]
+    summaries, layouts = _build_tables(search, energy=False)
     captions = [] if search.is_complete else [_INCOMPLETE_WARNING]
     captions += [*_format_legend(search), *format_hardware_conclusion(search)]
-    return format_html_table("The best layout on each cluster", cell_grid, captions)
+    return (summaries | layouts).to_html("The best layout on each cluster", captions)
 
 
-def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
-    """Return the key that ranks configurations by the objective; smaller is better."""
-    assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
-    request, metrics = result.search.request, result.point.measures
-    # Per token or sample, because a swept batch size or sequence length changes a step's work.
-    time = 1 / (metrics.tokens_per_s or metrics.samples_per_s)
-    match request.objective:
-        case "time":
-            return time, metrics.devices
-        case "throughput":
-            return metrics.devices * time, metrics.devices
-        case "devices":
-            return metrics.devices, time
-        case _:
-            return objective_sort_key(result.point, request)
+def _build_tables(search: HardwareSearchData, *, energy: bool) -> tuple[Table, Table]:
+    """Return the table of verdicts and totals, and the table of layouts."""
+    results = list_shown_results(search)
+    if not results:
+        return Table([]), Table([])
+    points, front_ids = [*map(_get_point, results)], {*map(id, search.front)}
+    verdicts = {id(result): "equal" for result in search.equal}
+    verdicts |= {id(result): "best" for result in search.ranked[:1]}
+
+    def format_label(result: HardwareResult) -> str:
+        number = next(number for number, other in enumerate(results, 1) if other is result)
+        metrics = _get_point(result).measures
+        assert metrics
+        return f"{number}{'*' * (id(result) in front_ids)}{'!' * (not metrics.has_measured_rates)}"
+
+    def format_verdict(result: HardwareResult) -> str:
+        return result.excluded or verdicts.get(id(result), "")
+
+    assert results[0].search
+    request, names = results[0].search.request, short_names(tuple(results[0].settings))
+    labels = Table.build([Column(None, "", format_label)], results)
+    summaries = labels | Table.build(starmap(_setting_column, names.items()), results)
+    if len(request.nodes) > 1:
+        summaries |= Table.build([NODES], points)
+    summaries |= Table.build([Column(None, "verdict", format_verdict)], results)
+    run_columns = list_run_table_columns(has_energy=energy or request.has_energy)
+    totals = run_columns if get_run(points[0]) else _STEP_COLUMNS
+    summaries |= Table.build([*totals, RELATIVE_ERROR], points)
+    return summaries, labels | Table.build([*LAYOUT_COLUMNS, SAMPLES_PER_S], points)
 
 
-def list_shown_results(search: HardwareSearch) -> list[HardwareResult]:
-    """Return the configurations in the order of the table: ranked ones, then excluded ones."""
-    return [*search.ranked, *(result for result in search.results if result.excluded)]
+def _setting_column(key: str, heading: str) -> Column[HardwareResult]:
+    return Column(key, heading, lambda result: str(result.settings[key]))
 
 
-def _build_rows(search: HardwareSearch, *, energy: bool) -> list[tuple[_Cells, _Cells]]:
-    """Return the summary cells and the layout cells of each configuration."""
-    shown, front_ids = list_shown_results(search), {*map(id, search.front)}
-    notes = {id(result): "equal" for result in search.equal}
-    notes |= {id(result): "best" for result in search.ranked[:1]}
-    has_noise = any(
-        result.point and format_standard_error(result.point.measures) for result in shown
-    )
-    rows = []
-    for number, result in enumerate(shown, 1):
-        assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
-        metrics, names = result.point.measures, short_names(tuple(result.settings))
-        label = f"{number}{'*' * (id(result) in front_ids)}{'!' * (not metrics.has_measured_rates)}"
-        layout = {"": label, **format_layout_cells(result.point)}
-        layout["samples/s"] = format_rate(metrics.samples_per_s)
-        summary = {"": label} | {names[key]: str(value) for key, value in result.settings.items()}
-        if len(result.search.request.nodes) > 1:
-            summary["nodes"] = layout["nodes"]
-        summary["verdict"] = result.excluded or notes.get(id(result), "")
-        if metrics.run:
-            summary |= format_run_cells(metrics, energy=energy or result.search.request.has_energy)
-        else:
-            summary |= {"step": layout["step"], "fits": metrics.memory_verdict}
-            summary["90 % interval"] = " … ".join(map(format_duration, metrics.interval_s))
-        if has_noise:
-            summary["std. error"] = format_standard_error(metrics) or "-"
-        rows.append((summary, layout))
-    return rows
+def _get_point(result: HardwareResult) -> SweepPoint:
+    assert result.point
+    return result.point
 
 
-def _format_legend(search: HardwareSearch) -> list[str]:
+def _format_legend(search: HardwareSearchData) -> list[str]:
     lines = ["* Pareto-optimal in duration and cost."] if search.front else []
     if any(r.point and r.point.plan and r.point.plan.rollout for r in search.results):
         lines.append(GENERATOR_LEGEND)
@@ -134,7 +166,7 @@ def _format_legend(search: HardwareSearch) -> list[str]:
     return lines
 
 
-def format_hardware_conclusion(search: HardwareSearch) -> list[str]:
+def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
     """Name the winner, its equals and the next best, then the configurations without a row."""
     points = [result.point for result in search.results if result.point]
     if search.ranked:
@@ -160,18 +192,18 @@ def format_hardware_conclusion(search: HardwareSearch) -> list[str]:
     ]
 
 
-def _format_winner(winner: HardwareResult, search: HardwareSearch) -> list[str]:
+def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[str]:
     assert winner.point and winner.best  # noqa: PT018 - narrows types
     run = get_run(winner.point)
-    totals = f": {describe_run(winner.best)}" if run else ""
+    totals = f": {describe_run(winner.point)}" if run else ""
     layout = describe_layout(Layout.from_point(winner.point))
     lines = [
         f"Best: {format_settings(winner.settings)}{totals}.",
         f"Layout on {format_gpu_count(winner.best.devices)}: {layout}.",
     ]
     if run and run.cost_low_usd and run.cost_high_usd:
-        low, high = format_dollars(run.cost_low_usd), format_dollars(run.cost_high_usd)
-        lines.append(f"90 % interval of its cost: {low} … {high}.")
+        interval = format_interval((run.cost_low_usd, run.cost_high_usd), format_dollars)
+        lines.append(f"90 % interval of its cost: {interval}.")
     upper_bounds = {
         "deadline": (run and run.duration_high_s, search.limits.get("days")),
         "budget": (run and run.cost_high_usd, search.limits.get("money")),
@@ -183,7 +215,7 @@ def _format_winner(winner: HardwareResult, search: HardwareSearch) -> list[str]:
     return lines
 
 
-def _compare_with_winner(search: HardwareSearch) -> list[str]:
+def _compare_with_winner(search: HardwareSearchData) -> list[str]:
     (winner, *others), equal = search.ranked, search.equal
     assert winner.search and winner.point  # noqa: PT018 - narrows types
     request, lines = winner.search.request, []

@@ -8,14 +8,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.simulator.analyses.run_table import get_run
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
-from rehearsal.simulator.analyses.search.hardware_result import HardwareResult, HardwareSearch
+from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
+from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import search_layouts, to_search_input
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import Objective
+from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
-from rehearsal.simulator.analyses.search.search_result import Search, get_shown_layout
+from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.training_budget import (
     canonical_metric,
     list_exceeded_limits,
@@ -25,7 +26,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.points import format_settings
+from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Seconds
 

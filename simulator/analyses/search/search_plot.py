@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from rehearsal.simulator.analyses.run_table import describe_run
+from rehearsal.simulator.analyses.run_summary import describe_run
 from rehearsal.simulator.analyses.search.layout_formatting import (
     describe_generators,
     format_gpu_count,
@@ -18,6 +16,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.report import format_title
+from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.analyses.search.search_summary import format_incomplete_warning
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
@@ -31,13 +30,10 @@ from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, convert_to_unit, format_quantity
 
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search.search_result import Search
-
 _MAX_BAR_RATIO: Ratio = 2.0  # bars are clipped at this multiple of the slowest ranked layout
 
 
-def draw_search(search: Search) -> Figure:
+def draw_search(search: SearchData) -> Figure:
     """Plot each parallel layout's step time breakdown and peak memory, best on top."""
     predicted_points = [(point, point.measures) for point in search.points if point.measures]
     row_height = 0.6 if search.request.plan.rollout else 0.46  # inches
@@ -50,7 +46,7 @@ def draw_search(search: Search) -> Figure:
         figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)
         return figure
     time_axes, memory_axes = figure.subplots(1, 2, sharey=True, width_ratios=(4, 1))
-    _draw_step_time_bars(time_axes, search, [metrics for _, metrics in predicted_points])
+    _draw_step_time_bars(time_axes, search, predicted_points)
     _draw_memory_bars(memory_axes, [metrics for _, metrics in predicted_points])
     time_axes.set_yticks(
         range(len(predicted_points)),
@@ -70,7 +66,7 @@ def draw_search(search: Search) -> Figure:
     return figure
 
 
-def _format_layout_label(search: Search, point: SweepPoint) -> str:
+def _format_layout_label(search: SearchData, point: SweepPoint) -> str:
     """Return a layout's axis label: its parallel sizes, then its other non-default options."""
     layout = Layout.from_point(point)
     first_line = "yours: " * (point is search.own) + format_parallel_sizes(layout)
@@ -90,8 +86,10 @@ def _format_layout_label(search: Search, point: SweepPoint) -> str:
     return f"{first_line}\n{', '.join(str(detail) for detail in details if detail)}"
 
 
-def _draw_step_time_bars(axes: Axes, search: Search, rows: list[PointMetrics]) -> None:
-    max_step_time = max(metrics.step_time_s for metrics in rows)
+def _draw_step_time_bars(
+    axes: Axes, search: SearchData, rows: list[tuple[SweepPoint, PointMetrics]]
+) -> None:
+    max_step_time = max(metrics.step_time_s for _, metrics in rows)
     # The user's layout may be far slower, so it does not set the scale.
     ranked_metrics = [point.measures for point in search.ranked if point is not search.own]
     slowest = max(
@@ -99,7 +97,7 @@ def _draw_step_time_bars(axes: Axes, search: Search, rows: list[PointMetrics]) -
     )
     axis_limit = min(max_step_time, _MAX_BAR_RATIO * slowest)
     unit = extract_unit(format_quantity(axis_limit, "s"))
-    for bar_index, metrics in enumerate(rows):
+    for bar_index, (point, metrics) in enumerate(rows):
         left = 0.0
         clip_factor = min(axis_limit / metrics.step_time_s, 1.0)
         for component, (_, colour) in COMPONENT_STYLES.items():
@@ -108,9 +106,9 @@ def _draw_step_time_bars(axes: Axes, search: Search, rows: list[PointMetrics]) -
                 axes.barh(bar_index, width, left=left, height=0.66, color=colour)
                 left += width
         text = format_quantity(metrics.step_time_s, "s") + "\n (not to scale)" * (clip_factor < 1)
-        text += f"\n {describe_run(metrics)}" if metrics.run else ""
+        text += f"\n {describe_run(point)}" if metrics.run else ""
         axes.text(left, bar_index, f" {text}", va="center", color=TEXT_COLOUR, fontsize=8.5)
-    label_room = 1.7 if rows[0].run else 1.2
+    label_room = 1.7 if rows[0][1].run else 1.2
     axes.set_xlim(0, label_room * convert_to_unit(axis_limit, unit))
     axes.set_xlabel(f"step time [{unit}]")
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from math import isclose
-from typing import TYPE_CHECKING
 
-from rehearsal.simulator.analyses.run_table import format_run_notes
+from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.analyses.search.layout_evaluation import (
@@ -22,6 +21,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     get_layers_per_stage,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.training_budget import compute_run_metrics
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -30,9 +30,6 @@ from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search.search_result import Search
 
 _TIE_TOLERANCE: Ratio = 5e-4  # below the precision of the table
 _SHORT_NAMES = {
@@ -47,7 +44,7 @@ _SHORT_NAMES = {
 }
 
 
-def format_incomplete_warning(search: Search) -> list[str]:
+def format_incomplete_warning(search: SearchData) -> list[str]:
     """Return a warning line if the search stopped early."""
     if search.is_interrupted:
         reason = "interrupted"
@@ -60,7 +57,7 @@ def format_incomplete_warning(search: Search) -> list[str]:
     return [f"Incomplete search: {reason}. Better layouts may exist."]
 
 
-def format_advice(search: Search) -> list[str]:
+def format_advice(search: SearchData) -> list[str]:
     """Return the text below the search table: layouts to try, comparison, legend and counts."""
     paragraphs = [
         _format_layouts_to_try(search) if search.ranked else _format_no_result(search),
@@ -73,7 +70,7 @@ def format_advice(search: Search) -> list[str]:
     return lines[1:]
 
 
-def _format_list_item(search: Search, point: SweepPoint, bullet: str) -> list[str]:
+def _format_list_item(search: SearchData, point: SweepPoint, bullet: str) -> list[str]:
     layout, metrics = Layout.from_point(point), point.measures
     assert metrics
     gpu_count_text = (
@@ -92,7 +89,7 @@ def _format_list_item(search: Search, point: SweepPoint, bullet: str) -> list[st
     return lines
 
 
-def _format_layouts_to_try(search: Search) -> list[str]:
+def _format_layouts_to_try(search: SearchData) -> list[str]:
     points = search.to_try
     heading = "Layouts to try (prediction error can change their order):"
     lines = [heading if len(points) > 1 else "Best layout:"]
@@ -101,7 +98,7 @@ def _format_layouts_to_try(search: Search) -> list[str]:
     return lines
 
 
-def _format_near_oom(search: Search) -> list[str]:
+def _format_near_oom(search: SearchData) -> list[str]:
     if not search.risky:
         return []
     heading = "Faster, but close to OOM:" if search.ranked else "Close to OOM:"
@@ -109,7 +106,7 @@ def _format_near_oom(search: Search) -> list[str]:
     return [heading, *(line for item in items for line in item)]
 
 
-def _format_best_layout(search: Search) -> list[str]:
+def _format_best_layout(search: SearchData) -> list[str]:
     if not search.ranked:
         return []
     best = search.ranked[0].measures
@@ -132,7 +129,7 @@ def _format_best_layout(search: Search) -> list[str]:
     return [*lines, *format_run_notes(search.ranked[:1])]
 
 
-def _format_user_layout(search: Search) -> list[str]:
+def _format_user_layout(search: SearchData) -> list[str]:
     """Compare the user's layout with the best one, and suggest a first change."""
     user_point, request = search.own, search.request
     if user_point.measures is None:
@@ -161,7 +158,7 @@ def _format_user_layout(search: Search) -> list[str]:
     return lines
 
 
-def _format_no_result(search: Search) -> list[str]:
+def _format_no_result(search: SearchData) -> list[str]:
     if format_incomplete_warning(search):
         return ["No layout has been found so far."]
     if search.nearest:
@@ -172,7 +169,7 @@ def _format_no_result(search: Search) -> list[str]:
     return [f"{verdict} Dropping a kept key or using 32 times the nodes does not help."]
 
 
-def _format_legend(search: Search) -> list[str]:
+def _format_legend(search: SearchData) -> list[str]:
     lines = [GENERATOR_LEGEND] if search.request.plan.rollout and search.ranked else []
     if len(search.front) > 1:
         lines.append("* Pareto-optimal in step time, memory and GPU count.")
@@ -183,19 +180,19 @@ def _format_legend(search: Search) -> list[str]:
     return lines
 
 
-def _format_pruning_counts(search: Search) -> list[str]:
+def _format_pruning_counts(search: SearchData) -> list[str]:
     text = f"Predicted {pluralize(search.num_priced, 'layout')}."
     reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])
     pruned = "; ".join(f"{num_pruned:,} {reason}" for reason, num_pruned in reasons)
     return [f"{text} Pruned: {pruned}." if pruned else text]
 
 
-def bottleneck_label(search: Search, point: SweepPoint) -> str:
+def bottleneck_label(search: SearchData, point: SweepPoint) -> str:
     """Name the time component where a layout loses most to the best, or why it is unranked."""
     metrics, request = point.measures, search.request
     if metrics is None:
         return point.status
-    if not any(point is ranked_point for ranked_point in search.ranked):
+    if not get_rank(search, point):
         if not fits_with_error_margin(point, request):
             return "near OOM" if point.is_feasible else "OOM"
         if not is_launchable(point, request):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from math import isclose
 from typing import Any, Literal, NamedTuple
@@ -150,17 +150,28 @@ def are_comparable(points: Iterable[SweepPoint]) -> bool:
     return all(have_same_sample_flop(feasible[0], metrics) for metrics in feasible[1:])
 
 
-def group_into_curves(
-    points: Iterable[SweepPoint],
-) -> dict[tuple[tuple[str, Any], ...], list[SweepPoint]]:
-    """Group the points that differ only in cluster size, by their other settings."""
-    points_by_settings: dict[tuple[tuple[str, Any], ...], list[SweepPoint]] = {}
+def get_run(point: SweepPoint) -> RunFigures | None:
+    """Return the figures of a point's whole run; None without `[run]` or a prediction."""
+    return point.measures.run if point.measures else None
+
+
+def get_non_size_settings(point: SweepPoint) -> dict[str, Any]:
+    """Return the swept values of a point that do not set the device count."""
+    return {key: value for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS}
+
+
+def group_by_curve_label(points: Sequence[SweepPoint]) -> dict[str, list[SweepPoint]]:
+    """Group sweep points into curves over the device count, labelled by the other swept keys.
+
+    Keys that change in step with the device count would leave one point per curve;
+    those points form a single curve.
+    """
+    curves: dict[tuple[tuple[str, Any], ...], list[SweepPoint]] = {}
     for point in points:
-        other_settings = (
-            (key, value) for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS
-        )
-        points_by_settings.setdefault(tuple(other_settings), []).append(point)
-    return points_by_settings
+        curves.setdefault(tuple(get_non_size_settings(point).items()), []).append(point)
+    if len(curves) in {1, len(points)} or len({point.devices for point in points}) == 1:
+        return {"": list(points)}
+    return {format_settings(dict(settings)): curve for settings, curve in curves.items()}
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:

@@ -1,0 +1,112 @@
+"""The contribution of each differing key, which the report and the plot of `compare` present."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.topologies.units import (
+    Bytes,
+    Count,
+    Joules,
+    Ratio,
+    Seconds,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StepMetrics:
+    """Step time and peak memory with their breakdowns, or changes in them.
+
+    Fields that end in `_s` are components of `step_time_s`. The other fields are components of
+    `memory_peak_bytes`.
+    """
+
+    step_time_s: Seconds
+    compute_s: Seconds
+    exposed_communication_s: Seconds
+    bubble_s: Seconds
+    synchronization_s: Seconds
+    host_s: Seconds
+    other_s: Seconds
+    memory_peak_bytes: Bytes
+    weights: Bytes
+    gradients: Bytes
+    optimizer: Bytes
+    activations: Bytes
+    working: Bytes
+    workspace: Bytes
+    buffers: Bytes
+    allocator: Bytes
+    overhead: Bytes
+    cpu_optimizer_s: Seconds = 0.0
+    host_copies_s: Seconds = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class RunTotals:
+    """Totals of a training run, or changes in them; zero if unknown.
+
+    Fields:
+        money: Cost of all devices [US dollars].
+        energy_j: Energy of all nodes, including cooling.
+    """
+
+    time_s: Seconds
+    money: Count
+    energy_j: Joules
+    goodput: Ratio = 0.0
+
+
+@keep_old_names
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """Plan keys that change together, and their share of the time and memory change.
+
+    Fields:
+        values: `(before, after)` by dotted key. None stands for an unset key.
+        contribution: These keys' Shapley value for step time, memory and their components.
+        run: Their Shapley value for training time, cost and energy. None if a plan has no `run`
+            section.
+    """
+
+    values: Mapping[str, tuple[Any, Any]]
+    contribution: StepMetrics
+    run: RunTotals | None = None
+
+    @property
+    def affects_step(self) -> bool:
+        """Whether any key affects the training step rather than only the run length."""
+        return any(not key.startswith("run.") for key in self.values)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class ComparisonData:
+    """The content of a `Comparison`, which documents the fields and adds the output formats."""
+
+    first: Plan
+    second: Plan
+    engine: Engine
+    before: StepMetrics
+    after: StepMetrics
+    differences: tuple[Difference, ...]
+    num_orders: int
+
+    @cached_property
+    def costs(self) -> tuple[RunCost, RunCost] | None:
+        """Time, cost and energy of both training runs; None without a run length.
+
+        Raises:
+            Infeasible: failures are too frequent for a run to finish.
+        """
+        if self.first.run is None or self.second.run is None:
+            return None
+        before = estimate_run_cost(resolve_plan(self.first), self.before.step_time_s)
+        return before, estimate_run_cost(resolve_plan(self.second), self.after.step_time_s)

@@ -1,0 +1,197 @@
+"""The columns that describe a predicted sweep point, in the tables of all analyses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict
+from operator import attrgetter
+from typing import Any
+
+from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.prediction.sweeping.points import (
+    PointMetrics,
+    RunFigures,
+    SweepPoint,
+    get_run,
+)
+from rehearsal.topologies.units import (
+    format_dollars,
+    format_duration,
+    format_memory,
+    format_quantity,
+)
+
+PointColumn = Column[SweepPoint]
+INTERVAL_HEADING = "90 % interval"
+
+_format_percent = "{:.1%}".format
+
+
+def metric_column(
+    key: str | None,
+    heading: str | None = None,
+    get: Callable[[PointMetrics], Any] | None = None,
+    **options: Any,
+) -> PointColumn:
+    """Declare a column of a point's `PointMetrics`; by default, the field named `key`."""
+    get_value = get or attrgetter(str(key))
+    return Column(
+        key, heading, lambda point: point.measures and get_value(point.measures), **options
+    )
+
+
+def _share_column(key: str, heading: str, component: str, priority: int) -> PointColumn:
+    """Declare the fraction of the step that a component such as `bubble_s` takes."""
+    return metric_column(
+        key, heading, lambda row: row.share(component), format=_format_percent, priority=priority
+    )
+
+
+def _run_column(key: str, heading: str | None = None, **options: Any) -> PointColumn:
+    """Declare a column of a point's `RunFigures`."""
+    return Column(
+        key, heading, lambda point: getattr(get_run(point) or RunFigures(), key), **options
+    )
+
+
+def format_interval(bounds: Iterable[float], format_bound: Callable[[float], str]) -> str:
+    """Format an interval, such as `1.2 s … 1.5 s`."""
+    return " … ".join(map(format_bound, bounds))
+
+
+def _get_relative_error(metrics: PointMetrics) -> float | None:
+    error = metrics.standard_error_s
+    return None if error is None else error / metrics.step_time_s
+
+
+def _get_duration_interval(metrics: PointMetrics) -> tuple[float, float] | None:
+    run = metrics.run
+    if run and run.duration_low_s and run.duration_high_s:
+        return run.duration_low_s, run.duration_high_s
+    return None
+
+
+def _if_run_ends(cell: str) -> Callable[[SweepPoint], str]:
+    return lambda point: "-" if DURATION.get(point) is None else cell
+
+
+DEVICES: PointColumn = Column("devices", None, attrgetter("devices"), "{:,}".format)
+DP_SIZE: PointColumn = Column(
+    "data", "data", lambda point: point.plan and point.plan.parallelism.data, priority=6
+)
+GLOBAL_BATCH: PointColumn = Column(
+    "batch_global", "batch", lambda point: point.plan and point.plan.batch.global_, priority=7
+)
+SAMPLES_PER_S = metric_column("samples_per_s", "samples/s", format=format_rate, priority=5)
+FITS = metric_column("fits", "fits", attrgetter("memory_verdict"))
+STANDARD_ERROR = metric_column("standard_error_s")
+RELATIVE_ERROR = metric_column(
+    None, "std. error", _get_relative_error, format=_format_percent, is_optional=True
+)
+BREAKDOWN = metric_column("breakdown", get=lambda metrics: asdict(metrics.breakdown))
+
+DURATION = _run_column(
+    "duration_s",
+    "duration",
+    format=format_duration,
+    explain_missing=lambda point: "endless" if get_run(point) else "-",
+)
+COST = _run_column(
+    "cost_usd", "cost", format=format_dollars, explain_missing=_if_run_ends("no price")
+)
+GOODPUT = _run_column("goodput", "goodput", format=_format_percent)
+DURATION_INTERVAL = metric_column(
+    None,
+    INTERVAL_HEADING,
+    _get_duration_interval,
+    format=lambda bounds: format_interval(bounds, format_duration),
+)
+_ENERGY = _run_column(
+    "energy_j",
+    "energy",
+    format=lambda energy: format_quantity(energy, "J"),
+    explain_missing=_if_run_ends("unknown"),
+)
+_RUN_COLUMNS = (
+    DURATION,
+    COST,
+    GOODPUT,
+    _ENERGY,
+    _run_column("duration_low_s"),
+    _run_column("duration_high_s"),
+    _run_column("cost_low_usd"),
+    _run_column("cost_high_usd"),
+    _run_column("run_note"),
+)
+
+
+def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the columns of a step's time, throughput and memory.
+
+    Args:
+        peers: The points among which the baselines of the speedup are chosen.
+    """
+    compare = Baselines(peers).compare
+    # On one cluster size, the efficiency only repeats the speedup.
+    has_one_size = len({point.devices for point in peers} - {None}) == 1
+    return [
+        metric_column("step_time_s", "step time", format=format_seconds),
+        RELATIVE_ERROR,
+        metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),
+        metric_column("interval_high_s", get=lambda metrics: metrics.interval_s[1]),
+        SAMPLES_PER_S,
+        metric_column(
+            "tokens_per_s", "tokens/s", format=format_rate, is_optional=True, priority=10
+        ),
+        Column(
+            "speedup",
+            "speedup",
+            lambda point: compare(point)[0],
+            "{:.2f}".format,
+            priority=13 if has_one_size else 3,
+        ),
+        Column(
+            "efficiency",
+            "efficiency",
+            lambda point: compare(point)[1],
+            _format_percent,
+            is_redundant=lambda _: has_one_size,
+            priority=12,
+        ),
+        metric_column("mfu", "MFU", format=_format_percent, priority=11),
+        _share_column("exposed_communication_share", "comm", "exposed_communication_s", priority=8),
+        _share_column("bubble_share", "bubble", "bubble_s", priority=4),
+        _share_column("host_share", "host", "host_s", priority=2),
+        metric_column("memory_peak_bytes", "memory", format=format_memory, priority=9),
+    ]
+
+
+def list_outcome_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the columns that follow a point's settings: its size, status and step."""
+    return [
+        DEVICES,
+        DP_SIZE,
+        GLOBAL_BATCH,
+        Column("status", None, attrgetter("status")),
+        *list_step_columns(peers),
+        Column("reason", None, attrgetter("reason")),
+    ]
+
+
+def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
+    """Return the columns that end every row: verdicts, the figures of `[run]`, and the noise."""
+    return [
+        FITS,
+        metric_column("has_measured_rates"),
+        *(_RUN_COLUMNS if has_run else ()),
+        metric_column("cross_site_bytes"),
+        STANDARD_ERROR,
+    ]
+
+
+def list_run_table_columns(*, has_energy: bool) -> list[PointColumn]:
+    """Return the columns that a table of whole runs displays."""
+    figures = (column for column in _RUN_COLUMNS if has_energy or column is not _ENERGY)
+    return [*figures, FITS, DURATION_INTERVAL]

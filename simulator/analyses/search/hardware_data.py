@@ -1,0 +1,112 @@
+"""The best layout on each hardware configuration, and the ranking of the configurations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from rehearsal.simulator.analyses.difference_error import difference_error, is_within_error
+from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
+from rehearsal.simulator.analyses.search.search_data import is_pareto_optimal
+from rehearsal.simulator.analyses.search.search_result import (
+    Search,
+)
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HardwareResult:
+    """The layout search result for one hardware configuration.
+
+    Fields:
+        settings: The swept values, by dotted plan key.
+        search: None if `settings` make the plan invalid; `error` says why.
+        point: The best layout or, if all exceed the limits, the closest. None if none fits.
+        excluded: Why `point` cannot win, such as `over days` or `no price`. Empty if it can.
+    """
+
+    settings: Mapping[str, Any]
+    search: Search | None
+    error: str = ""
+    point: SweepPoint | None = None
+    excluded: str = ""
+
+    @property
+    def best(self) -> PointMetrics | None:
+        """The prediction for the best layout; None if none qualifies."""
+        return self.point.measures if self.point and not self.excluded else None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class HardwareSearchData:
+    """The content of a `HardwareSearch`, which documents the fields and adds the output formats."""
+
+    results: tuple[HardwareResult, ...]
+    limits: Mapping[str, float]
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the user interrupted the search."""
+        return any(result.search and result.search.is_interrupted for result in self.results)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the layout search of every hardware configuration ran to completion."""
+        return all(result.search.is_complete for result in self.results if result.search)
+
+    @property
+    def ranked(self) -> tuple[HardwareResult, ...]:
+        """The configurations within the limits, the best first."""
+        return tuple(
+            sorted((result for result in self.results if result.best), key=cluster_sort_key)
+        )
+
+    @property
+    def equal(self) -> tuple[HardwareResult, ...]:
+        """The other ranked configurations that the model cannot tell from the best."""
+        ranked = self.ranked
+        return tuple(result for result in ranked[1:] if _are_equal(ranked[0], result))
+
+    @property
+    def front(self) -> tuple[HardwareResult, ...]:
+        """The configurations that are Pareto-optimal in duration and cost, shortest first."""
+        totals = [
+            ((run.duration_s or 0.0, run.cost_usd), result)
+            for result in self.results
+            if result.point and (run := get_run(result.point)) and run.cost_usd is not None
+        ]
+        return tuple(
+            result
+            for costs, result in sorted(totals, key=lambda pair: pair[0])
+            if is_pareto_optimal(costs, (other for other, _ in totals))
+        )
+
+
+def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
+    """Return the key that ranks configurations by the objective; smaller is better."""
+    assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
+    request, metrics = result.search.request, result.point.measures
+    # Per token or sample, because a swept batch size or sequence length changes a step's work.
+    time = 1 / (metrics.tokens_per_s or metrics.samples_per_s)
+    match request.objective:
+        case "time":
+            return time, metrics.devices
+        case "throughput":
+            return metrics.devices * time, metrics.devices
+        case "devices":
+            return metrics.devices, time
+        case _:
+            return objective_sort_key(result.point, request)
+
+
+def list_shown_results(search: HardwareSearchData) -> list[HardwareResult]:
+    """Return the configurations in the order of the table: ranked ones, then excluded ones."""
+    return [*search.ranked, *(result for result in search.results if result.excluded)]
+
+
+def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
+    assert best.search and best.point and other.point  # noqa: PT018 - narrows types
+    is_exact = best.search.request.objective == "devices"
+    error = 0.0 if is_exact else difference_error(best.point, other.point)
+    return is_within_error(cluster_sort_key(best)[0], cluster_sort_key(other)[0], error)

@@ -1,0 +1,75 @@
+"""The layouts that a search found, which its report and plot present."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from operator import le
+
+from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
+from rehearsal.simulator.analyses.search.parallel_layout import (
+    Layout,
+)
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
+class SearchData:
+    """The content of a `Search`, which documents the fields and adds the output formats."""
+
+    request: SearchRequest
+    ranked: tuple[SweepPoint, ...]
+    own: SweepPoint
+    num_priced: int
+    left_out: Mapping[str, int]
+    relaxations: tuple[str, ...]
+    risky: tuple[SweepPoint, ...] = ()
+    first_change: SweepPoint | None = None
+    is_interrupted: bool = False
+    is_complete: bool = True
+    nearest: str = ""
+    closest: SweepPoint | None = None
+
+    @property
+    def to_try(self) -> tuple[SweepPoint, ...]:
+        """The best layout and up to two alternatives with other parallel sizes or FSDP use.
+
+        Prediction errors can swap the order, so it pays to time all three.
+        """
+        best_by_family: dict[tuple[int, ...], SweepPoint] = {}
+        for point in self.ranked:
+            best_by_family.setdefault(Layout.from_point(point).family, point)
+        return tuple(best_by_family.values())[:NUM_ALTERNATIVES]
+
+    @property
+    def front(self) -> tuple[SweepPoint, ...]:
+        """Ranked layouts that are Pareto-optimal in step time, memory and GPUs."""
+        metrics = (point.measures for point in self.ranked if point.measures)
+        costs = [(row.step_time_s, row.memory_peak_bytes, row.devices) for row in metrics]
+        return tuple(
+            point
+            for point, point_costs in zip(self.ranked, costs, strict=True)
+            if is_pareto_optimal(point_costs, costs)
+        )
+
+    @property
+    def points(self) -> tuple[SweepPoint, ...]:
+        """The ranked layouts, followed by the user's own layout if it is not among them."""
+        is_ranked = any(point is self.own for point in self.ranked)
+        return self.ranked if is_ranked else (*self.ranked, self.own)
+
+
+def get_rank(search: SearchData, point: SweepPoint) -> int | None:
+    """Return a layout's place in the ranking, from 1; None if it is not ranked."""
+    return next((rank for rank, other in enumerate(search.ranked, 1) if other is point), None)
+
+
+def get_shown_layout(search: SearchData) -> SweepPoint | None:
+    """Return the best layout or, if all exceed the limits, the closest; None if none fits."""
+    return search.ranked[0] if search.ranked else search.closest
+
+
+def is_pareto_optimal(costs: tuple[float, ...], rivals: Iterable[tuple[float, ...]]) -> bool:
+    """Return whether no rival is lower in one cost and at least as low in all others."""
+    return not any(other != costs and all(map(le, other, costs)) for other in rivals)
