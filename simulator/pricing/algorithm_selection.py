@@ -11,7 +11,7 @@ arrays with one entry per candidate profile.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache, reduce
 
@@ -137,22 +137,14 @@ def select_algorithm(
         raise ValueError(
             f"{allowed.algorithm} {pattern} does not support {ranks_text}{protocol_text}"
         )
-    if allowed.algorithm == AUTO_ALGORITHM and not allowed.protocol:
-        communicator = _nominal_communicator(pattern, group)
-        return _with_nccl_protocol(fastest, size, _tuner_estimates(pattern, size, communicator))
+    if allowed.algorithm != AUTO_ALGORITHM or allowed.protocol or fastest.protocol not in PROTOCOLS:
+        return fastest
+    # Name the protocol that NCCL's tuner would use at this size.
+    tuner_estimates = _tuner_estimates(pattern, size, _nominal_communicator(pattern, group))
+    if options := tuner_estimates.get(fastest.algorithm):
+        preferred = min(options, key=lambda option: option.time(size))
+        return fastest._replace(protocol=preferred.protocol)
     return fastest
-
-
-def _with_nccl_protocol(
-    estimate: CollectiveEstimate,
-    size: Bytes,
-    tuner_estimates: Mapping[str, Sequence[TunerEstimate]],
-) -> CollectiveEstimate:
-    """Return the estimate with the protocol that NCCL's tuner would use at this size."""
-    if estimate.protocol not in PROTOCOLS or estimate.algorithm not in tuner_estimates:
-        return estimate
-    fastest = min(tuner_estimates[estimate.algorithm], key=lambda option: option.time(size))
-    return estimate._replace(protocol=fastest.protocol)
 
 
 def select_algorithm_on_topology(
@@ -205,12 +197,8 @@ def _candidate_estimates(
     If none of NCCL's algorithms applies, return closed-form estimates of all allowed ones.
     """
     if allowed.algorithm == AUTO_ALGORITHM and group.backend:
-        num_ranks, num_nodes = group.num_ranks, group.num_nodes
-        algorithm = (
-            select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes)
-            or AUTO_ALGORITHM
-        )
-        selected = allowed._replace(algorithm=algorithm)
+        name = select_mpi_algorithm(group.backend, pattern, size, group.num_ranks, group.num_nodes)
+        selected = allowed._replace(algorithm=name or AUTO_ALGORITHM)
         return list(iter_closed_form_estimates(pattern, size, group, selected))
     communicator = _nominal_communicator(pattern, group)
     tuner_estimates = _tuner_estimates(pattern, size, communicator)
@@ -386,9 +374,10 @@ def _is_calibrated(algorithm: str, protocol: str, group: CommGroup) -> bool:
     """
     if not group.protocol_params:
         return algorithm == "ring" and protocol == "simple"
-    if any(algorithm in params.algorithms for params in group.protocol_params):
+    fits = [params.fit for params in group.protocol_params]
+    if any(algorithm in fit.algorithms for fit in fits):
         return True
-    ring_protocols = [params.protocol for params in group.protocol_params if not params.algorithms]
+    ring_protocols = [fit.protocol for fit in fits if not fit.algorithms]
     return algorithm == "ring" and (len(ring_protocols) > 1 or protocol in ring_protocols)
 
 

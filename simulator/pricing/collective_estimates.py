@@ -40,7 +40,7 @@ from rehearsal.simulator.pricing.nccl.channel_search import build_communicator
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.nccl.tuning_constants import CHUNK_BYTES
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 AUTO_ALGORITHM = "auto"
@@ -101,9 +101,9 @@ def nic_bound_time(
     is_hierarchical = (algorithm.pattern, algorithm.name) == ("all-reduce", "hierarchical")
     if group.nics is None or algorithm.name in _NODE_AWARE_ALGORITHMS or is_hierarchical:
         return 0.0
-    node_bandwidth, rank_bandwidth, num_nics, fabric_bandwidth, _, lockstep_bandwidth = group.nics
-    root_bandwidth = rank_bandwidth if algorithm.pattern == "all-to-all" else lockstep_bandwidth
-    link_params = (node_bandwidth, rank_bandwidth, num_nics, fabric_bandwidth, root_bandwidth)
+    nics = group.nics
+    root_bandwidth = nics.per_rank if algorithm.pattern == "all-to-all" else nics.lockstep
+    link_params = (nics.per_node, nics.per_rank, nics.num_nics, nics.fabric, root_bandwidth)
     arguments = (group.num_ranks, group.num_nodes, *link_params)
     if all(map(is_scalar, arguments)):
         return size * _time_per_byte(algorithm, options, *arguments)
@@ -262,10 +262,8 @@ def get_cost_formula(
     algorithm: CollectiveAlgorithm, group: CommGroup, options: CollectiveOptions
 ) -> Callable[..., object]:
     """Return the function that computes an algorithm's cost for a process group."""
-    two_level_model = _two_level_model(algorithm)
-    if two_level_model and _runs_on_two_levels(algorithm, group, options):
-        return two_level_model.cost
-    return algorithm.formula
+    two_level_model = _find_two_level_model(algorithm, group, options)
+    return two_level_model.cost if two_level_model else algorithm.formula
 
 
 def uses_gloo(cluster: Cluster) -> bool:
@@ -330,13 +328,8 @@ def iter_closed_form_estimates(
         if algorithm.unsupported_reason(int(group.num_ranks), options):
             continue
         for params in _matching_protocols(algorithm, group, is_explicit=is_explicit):
-            if params.protocol == (allowed.protocol or params.protocol):
-                time, steps, latency = _estimate_with_protocol(
-                    algorithm, size, group, params, options
-                )
-                yield CollectiveEstimate(
-                    algorithm.name, params.protocol, time, steps, latency=latency
-                )
+            if allowed.protocol in {"", params.fit.protocol}:
+                yield _estimate_with_protocol(algorithm, size, group, params, options)
 
 
 def _matching_protocols(
@@ -348,11 +341,15 @@ def _matching_protocols(
     all.
     """
     protocols = group.protocol_params or (_default_protocol(group),)
-    if for_pattern := [params for params in protocols if algorithm.pattern in params.algorithms]:
+    if for_pattern := [
+        params for params in protocols if algorithm.pattern in params.fit.algorithms
+    ]:
         return for_pattern  # all-to-alls have a fit of their own
-    matching = [params for params in protocols if protocol_supports(params.algorithms, algorithm)]
+    matching = [
+        params for params in protocols if protocol_supports(params.fit.algorithms, algorithm)
+    ]
     if is_explicit and not matching:
-        return [params for params in protocols if not params.algorithms] or protocols
+        return [params for params in protocols if not params.fit.algorithms] or protocols
     return matching
 
 
@@ -368,19 +365,13 @@ def protocol_supports(algorithms: Sequence[str], algorithm: CollectiveAlgorithm)
 
 
 def _default_protocol(group: CommGroup) -> ProtocolParams:
-    return ProtocolParams(
-        link="",
-        protocol="simple",
-        algorithms=(),
-        base_latency=group.base_latency,
-        hop_latency=group.hop_latency,
-        inter_node_latency=group.inter_node_latency,
-        bandwidth=group.bandwidth,
-        max_message_bytes=INFINITY,
-        endpoints_per_switch=INFINITY,
-        cross_switch_efficiency=1.0,
-        num_endpoints=group.num_ranks,
+    fit = LinkFit(
+        efficiency=1.0,
+        start=group.base_latency,
+        hop=group.inter_node_latency,
+        transfer=group.p2p_latency,
     )
+    return ProtocolParams(fit, group.hop_latency, group.bandwidth, group.num_ranks)
 
 
 def _estimate_with_protocol(
@@ -389,52 +380,48 @@ def _estimate_with_protocol(
     group: CommGroup,
     params: ProtocolParams,
     options: CollectiveOptions,
-) -> tuple[Seconds, Count, Seconds]:
+) -> CollectiveEstimate:
     """Return a collective's time, rounds and latency; infinite above the size limit."""
-    if size > params.max_message_bytes:
-        return INFINITY, 0, 0.0
-    bandwidth = params.bandwidth
-    if params.cross_switch_efficiency != 1:
+    fit, hop_latency, bandwidth, _ = params
+    if size > fit.largest:
+        return CollectiveEstimate(algorithm.name, fit.protocol, INFINITY, 0)
+    if fit.across != 1:
         bandwidth = bandwidth / _oversubscription_slowdown(algorithm, params)
-    two_level_model = _two_level_model(algorithm)
-    if two_level_model and _runs_on_two_levels(algorithm, group, options):
-        time, steps, latency = _two_level_time(
-            two_level_model, size, group, params.inter_node_latency, bandwidth
-        )
-        return params.base_latency + time, steps, params.base_latency + latency
-    if algorithm.name == "chain" and group.nccl_topology is not None:
-        chunk_bytes = CHUNK_BYTES * build_communicator(group.nccl_topology).num_active_channels
-        cost = chain_over_nodes(size, group.num_ranks, group.num_nodes, chunk_bytes)
+    if two_level_model := _find_two_level_model(algorithm, group, options):
+        time, steps, latency = _two_level_time(two_level_model, size, group, fit.hop, bandwidth)
     else:
-        grain = bandwidth_delay_product(params.hop_latency, bandwidth)
-        cost = algorithm.cost(size, group.num_ranks, replace(options, grain=grain))
-    steps, latency = cost.steps, cost.steps * params.hop_latency
-    time = collective_time(cost, params.hop_latency, bandwidth)
-    # Each rank also copies its own shard, which crosses no link.
-    time = time + params.local_copy_ratio * size / group.num_ranks / bandwidth
-    if group.nics is not None:
-        is_tiny = size <= _LATENCY_BOUND_BYTES  # counting its NIC traffic would be wasted
-        transfer_time = 0.0 if is_tiny else nic_bound_time(algorithm, size, group, options)
-        time = maximum(time, latency + transfer_time)
-    return params.base_latency + time, steps, params.base_latency + latency
+        if algorithm.name == "chain" and group.nccl_topology is not None:
+            chunk_bytes = CHUNK_BYTES * build_communicator(group.nccl_topology).num_active_channels
+            cost = chain_over_nodes(size, group.num_ranks, group.num_nodes, chunk_bytes)
+        else:
+            grain = bandwidth_delay_product(hop_latency, bandwidth)
+            cost = algorithm.cost(size, group.num_ranks, replace(options, grain=grain))
+        steps, latency = cost.steps, cost.steps * hop_latency
+        time = collective_time(cost, hop_latency, bandwidth)
+        # Each rank also copies its own shard, which crosses no link.
+        time = time + fit.own_part * size / group.num_ranks / bandwidth
+        if group.nics is not None:
+            is_tiny = size <= _LATENCY_BOUND_BYTES  # counting its NIC traffic would be wasted
+            transfer_time = 0.0 if is_tiny else nic_bound_time(algorithm, size, group, options)
+            time = maximum(time, latency + transfer_time)
+    return CollectiveEstimate(
+        algorithm.name, fit.protocol, fit.start + time, steps, latency=fit.start + latency
+    )
 
 
-def _two_level_model(algorithm: CollectiveAlgorithm) -> _TwoLevelModel | None:
-    return _TWO_LEVEL_MODELS.get(algorithm.name) if algorithm.pattern == "all-reduce" else None
-
-
-def _runs_on_two_levels(
+def _find_two_level_model(
     algorithm: CollectiveAlgorithm, group: CommGroup, options: CollectiveOptions
-) -> bool:
-    """Return whether an algorithm runs with an intra-node and an inter-node level.
+) -> _TwoLevelModel | None:
+    """Return the cost model of an algorithm that runs on an intra-node and an inter-node level.
 
     A hierarchical all-reduce pairs each rank with one on every other node, so it needs
     the same number of ranks on all of them. Otherwise it runs as a flat ring.
     """
-    is_multi_node = group.num_nodes > 1
-    if algorithm.name != "hierarchical":
-        return is_multi_node
-    return is_multi_node and options.per_node * group.num_nodes == group.num_ranks
+    if algorithm.pattern != "all-reduce" or group.num_nodes <= 1:
+        return None
+    if algorithm.name == "hierarchical" and options.per_node * group.num_nodes != group.num_ranks:
+        return None
+    return _TWO_LEVEL_MODELS.get(algorithm.name)
 
 
 def _two_level_time(
@@ -468,10 +455,10 @@ def _oversubscription_slowdown(algorithm: CollectiveAlgorithm, params: ProtocolP
     endpoints per switch, f = (1 - r / n) n / (n - 1).
     """
     num_endpoints = params.num_endpoints
-    endpoints_per_switch = min(params.endpoints_per_switch, num_endpoints)
+    endpoints_per_switch = min(params.fit.reach, num_endpoints)
     cross_switch_fraction = float(num_endpoints > endpoints_per_switch)
     if algorithm.name in _RECURSIVE_ALGORITHMS:
         cross_switch_fraction = (
             (1 - endpoints_per_switch / num_endpoints) * num_endpoints / max(num_endpoints - 1, 1)
         )
-    return 1 + cross_switch_fraction * (1 / params.cross_switch_efficiency - 1)
+    return 1 + cross_switch_fraction * (1 / params.fit.across - 1)

@@ -16,6 +16,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import fixed_a
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm,
@@ -37,7 +38,6 @@ from rehearsal.simulator.pricing.collective_estimates import (
 )
 from rehearsal.simulator.pricing.group_placement import (
     CommGroup,
-    GroupPlacement,
     build_all_to_all_group,
     build_comm_group,
     compute_node_spread,
@@ -53,7 +53,11 @@ from rehearsal.simulator.pricing.kernel_interpolation import (
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth, node_bandwidth
-from rehearsal.simulator.pricing.moe_host import expert_gemm_timing, routing_timing
+from rehearsal.simulator.pricing.moe_host import (
+    expert_gemm_timing,
+    host_launch_time,
+    routing_timing,
+)
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.pricing.price import (
@@ -189,6 +193,11 @@ class CostModel:
             timings.append(cached[1])
         return timings[0] if len(timings) == 1 else concat_timings(timings)
 
+    def layer_time(self, passes: LayerPasses) -> Seconds:
+        """Return the device time of a layer's forward and backward pass."""
+        forward_time = self.items_timing(passes.forward, "forward").device_time
+        return forward_time + self.items_timing(passes.backward, "backward").device_time
+
     def item_timing(self, item: SequenceItem, phase: Phase) -> OpTiming:
         """Return the timing of one kernel, message, host task or repeated group of them."""
         host_slowdown = self.profile.components.host
@@ -278,9 +287,8 @@ class CostModel:
 
     def kernel_host_time(self, kernel: KernelWork, phase: Phase) -> Seconds:
         """Return the host time to dispatch a kernel in eager mode."""
-        is_backward = phase == "backward"
         profile = self.profile
-        per_launch = profile.host_backward if is_backward else profile.host_forward
+        per_launch = host_launch_time(phase, profile)
         if kernel.conv_shape or kernel.kind == "maps":
             per_launch *= profile.maps_host
         elif kernel.kind == "matrix" and kernel.batch == 1:
@@ -336,16 +344,13 @@ class CostModel:
             return self._neighbour_exchange_time(message, group)
         if message.pattern in {"send", "neighbour-exchange"}:
             return transfer_time(message.num_bytes, group.p2p_latency, _p2p_bandwidth(group))
-        return self._collective_time(message, group)
-
-    def _collective_time(self, message: Message, group: CommGroup) -> Seconds:
-        """Return the time of a collective, cached because every block repeats it."""
+        # Every block repeats its collectives.
         cache_key = (message.pattern, message.axis, message.num_bytes, message.pair)
         if cache_key not in self._collective_times:
-            self._collective_times[cache_key] = self._estimate_collective_time(message, group)
+            self._collective_times[cache_key] = self._collective_time(message, group)
         return self._collective_times[cache_key]
 
-    def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
+    def _collective_time(self, message: Message, group: CommGroup) -> Seconds:
         message = self._as_executed(message)
         allowed = self.allowed_algorithms(message)
         time = selected_algorithm_time(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
@@ -361,8 +366,8 @@ class CostModel:
         """
         if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster):
             return message
-        fits = self.comm_group(message).protocol_params
-        is_measured = any(message.pattern in fit.algorithms for fit in fits)
+        protocols = self.comm_group(message).protocol_params
+        is_measured = any(message.pattern in params.fit.algorithms for params in protocols)
         return message if is_measured else replace(message, pattern="all-reduce")
 
     def _parameter_server_time(self, message: Message) -> Seconds:
@@ -382,10 +387,8 @@ class CostModel:
 
     def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
         """Return the algorithms and protocols that a collective may use."""
-        algorithm, offered_algorithms = (
-            fixed_algorithm(message, self.dp_algorithm),
-            self.profile.algorithms,
-        )
+        algorithm = fixed_algorithm(message, self.dp_algorithm)
+        offered_algorithms = self.profile.algorithms
         is_native_all_reduce = message.pattern == "all-reduce" and not self.cluster.backend
         if algorithm is None and is_native_all_reduce and not offered_algorithms:
             # TP all-reduces on V100 are slower than NCCL expects (dlperf-gpt-v100).
@@ -460,17 +463,13 @@ class CostModel:
             axis = "embedding"  # also a collective of two stages, with the same limits
         placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, node_spread)
         group_cache = get_group_cache(IdentityKey(self.cluster), IdentityKey(self.profile))
-        group = group_cache.get(placement)
-        if group is None:
-            group = group_cache[placement] = self._build_ring_group(placement)
-        return group
-
-    def _build_ring_group(self, placement: GroupPlacement) -> CommGroup:
-        group = build_comm_group(placement, self.cluster, self.profile)
-        # Without a model of the library's selection, tiny messages use the default protocol.
-        if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
-            return replace(group, protocol_params=())
-        return group
+        if placement not in group_cache:
+            group = build_comm_group(placement, self.cluster, self.profile)
+            # Without a model of the library's selection, tiny messages use the default protocol.
+            if axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
+                group = replace(group, protocol_params=())
+            group_cache[placement] = group
+        return group_cache[placement]
 
 
 def _kernel_slowdown(kernel: KernelWork, profile: Profile) -> Ratio:

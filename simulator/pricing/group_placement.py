@@ -38,35 +38,25 @@ from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 _P2P_AXES: frozenset[Axis] = frozenset({"pipeline", "embedding"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProtocolParams:
-    """The latencies and bandwidth of a process group under one protocol, such as LL128.
+class ProtocolParams(NamedTuple):
+    """A process group under one protocol, such as LL128.
 
     Fields:
-        algorithms: Supported algorithms; empty for all that do not reduce in the switch.
-        base_latency: Fixed startup time of a collective.
-        bandwidth: The group's bandwidth on the slowest link of its ring.
-        cross_switch_efficiency: Fraction of `bandwidth` available between switches.
-        local_copy_ratio: Time to copy a rank's own shard, relative to sending it.
+        fit: The protocol's calibrated constants on the slowest link of the group's ring.
+        hop_latency: Latency between neighbouring ranks, averaged over the ring.
+        bandwidth: The group's bandwidth on that link.
+        num_endpoints: The GPUs or hosts of the group that such links connect.
     """
 
-    link: str
-    protocol: str
-    algorithms: tuple[str, ...]
-    base_latency: Seconds
+    fit: LinkFit
     hop_latency: Seconds
-    inter_node_latency: Seconds
     bandwidth: BytesPerSecond
-    max_message_bytes: Bytes
-    endpoints_per_switch: Count
-    cross_switch_efficiency: Ratio
     num_endpoints: Count
-    local_copy_ratio: Ratio = 0.0
 
 
 class NodeSpread(NamedTuple):
@@ -203,7 +193,11 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     if placement.num_adjacent_senders and not crosses_nodes and axis != "context":
         span = group_size * placement.num_adjacent_senders
     cluster = replace(cluster, fabric=on_own_part_of_host(cluster, profile, span))
-    num_nics = _nics_per_group(cluster, axis, groups_per_node)
+    num_nics = cluster.adapters_per_node / groups_per_node
+    if axis in _P2P_AXES:
+        # A point-to-point transfer uses one NIC unless each GPU owns several. Adjacent senders
+        # share their nearest NIC even while the node's other NICs are idle.
+        num_nics = min(num_nics, _nics_per_adjacent_sender(cluster, groups_per_node))
     fabric_fits = [
         _scale_torus_latency(fit, cluster.fabric, group_size)
         for fit in get_protocol_fits(cluster.fabric, profile)
@@ -230,16 +224,12 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         if cluster.fabric.bandwidth < float("inf") and not crosses_nodes:
             for fit in fabric_fits:
                 rate = usable_fraction * large_message_bandwidth(fit, cluster.fabric)
-                protocol_params.append(
-                    _make_protocol_params(fit, fit.hop, rate, cluster.fabric.name, group_size)
-                )
+                protocol_params.append(ProtocolParams(fit, fit.hop, rate, group_size))
         if cluster.network.bandwidth < float("inf") and crosses_nodes:
-            link_name, num_hosts = cluster.network.name, min(group_size, cluster.num_nodes)
+            num_hosts = min(group_size, cluster.num_nodes)
             for fit, rate in zip(network_fits, inter_node_bandwidths, strict=True):
                 hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
-                protocol_params.append(
-                    _make_protocol_params(fit, hop_latency, rate, link_name, num_hosts)
-                )
+                protocol_params.append(ProtocolParams(fit, hop_latency, rate, num_hosts))
     nic_rate = large_message_bandwidth(network_fit, cluster.network)
     nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
     lockstep_bandwidth = rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
@@ -292,18 +282,6 @@ def _build_achieved_topology(
     if topology is None or crosses_nodes:
         return topology
     return topology._replace(fabric_slowdown=slowdown)
-
-
-def _nics_per_group(cluster: Cluster, axis: Axis, groups_per_node: Count) -> Count:
-    """Return the number of NICs for each of the process groups that share a node.
-
-    A point-to-point transfer uses one NIC unless each GPU owns several. Adjacent senders share
-    their nearest NIC even while the node's other NICs are idle.
-    """
-    num_nics = cluster.adapters_per_node / groups_per_node
-    if axis not in _P2P_AXES:
-        return num_nics
-    return min(num_nics, _nics_per_adjacent_sender(cluster, groups_per_node))
 
 
 def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> Count:
@@ -366,25 +344,6 @@ def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:
     """Return whether one protocol serves all message sizes and distances."""
     default_fit, *extra_fits = fits
     return not extra_fits and default_fit.across == 1 and default_fit.largest == float("inf")
-
-
-def _make_protocol_params(
-    fit: LinkFit, hop_latency: Seconds, bandwidth: BytesPerSecond, link: str, num_endpoints: Count
-) -> ProtocolParams:
-    return ProtocolParams(
-        link=link,
-        protocol=fit.protocol,
-        algorithms=fit.algorithms,
-        base_latency=fit.start,
-        hop_latency=hop_latency,
-        inter_node_latency=fit.hop,
-        bandwidth=bandwidth,
-        max_message_bytes=fit.largest,
-        endpoints_per_switch=fit.reach,
-        cross_switch_efficiency=fit.across,
-        num_endpoints=num_endpoints,
-        local_copy_ratio=fit.own_part,
-    )
 
 
 def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:

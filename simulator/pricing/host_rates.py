@@ -58,21 +58,18 @@ class HostRates(NamedTuple):
 
 def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
     """Return the per-GPU bandwidths of host copies and of the CPU optimizer."""
-    rates, slowdowns = _typical_host_rates(cluster, profile), profile.components
-    return HostRates(
-        rates.copy_bandwidth / slowdowns.host_copy,
-        rates.optimizer_bandwidth / slowdowns.cpu_optimizer,
-    )
-
-
-def _typical_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
     num_gpus, host = cluster.devices_per_node, profile.host
     socket = _SOCKETS.get(cluster.device.host)
     if socket is None or host != default_host_fit():
         copy_bandwidth = min(host.device, host.root / min(num_gpus, host.per_root))
-        return HostRates(copy_bandwidth, host.sum / num_gpus)
-    link = catalogue.get_link(cluster.device.host)
-    gpus_per_uplink = socket.gpus_per_uplink if num_gpus > socket.gpus else 1
-    memory_bandwidth = parse_quantity(socket.bandwidth, "B/s") / min(num_gpus, socket.gpus)
-    copy_bandwidth = min(link.bandwidth * link.efficiency / gpus_per_uplink, memory_bandwidth)
-    return HostRates(copy_bandwidth, _OPTIMIZER_EFFICIENCY * memory_bandwidth)
+        optimizer_bandwidth = host.sum / num_gpus
+    else:
+        link = catalogue.get_link(cluster.device.host)
+        gpus_per_uplink = socket.gpus_per_uplink if num_gpus > socket.gpus else 1
+        memory_bandwidth = parse_quantity(socket.bandwidth, "B/s") / min(num_gpus, socket.gpus)
+        copy_bandwidth = min(link.bandwidth * link.efficiency / gpus_per_uplink, memory_bandwidth)
+        optimizer_bandwidth = _OPTIMIZER_EFFICIENCY * memory_bandwidth
+    slowdowns = profile.components
+    return HostRates(
+        copy_bandwidth / slowdowns.host_copy, optimizer_bandwidth / slowdowns.cpu_optimizer
+    )

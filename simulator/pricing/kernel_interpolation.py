@@ -11,7 +11,9 @@ measurement.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.topologies.measured_kernels import (
@@ -102,8 +104,8 @@ def _inverse_distance_mean(neighbours: Iterable[tuple[float, float]]) -> float:
     """Average the log ratios of the nearest neighbours, weighted by 1 / distance²."""
     nearest = sorted(neighbours)[:NUM_NEIGHBOURS]
     weights = [1 / (distance + _DISTANCE_OFFSET) ** 2 for distance, _ in nearest]
-    log_ratios = [log_ratio for _, log_ratio in nearest]
-    return math.fsum(map(math.prod, zip(weights, log_ratios, strict=True))) / sum(weights)
+    terms = (weight * log_ratio for weight, (_, log_ratio) in zip(weights, nearest, strict=True))
+    return math.fsum(terms) / sum(weights)
 
 
 def _interpolate_1d(
@@ -113,14 +115,11 @@ def _interpolate_1d(
     ratios_by_size = sorted(
         zip((measurement.dims[0] for measurement in measurements), log_ratios, strict=True)
     )
-    smaller_points = [pair for pair in ratios_by_size if pair[0] <= size]
-    larger_points = [pair for pair in ratios_by_size if pair[0] > size]
-    if not smaller_points or not larger_points:
-        return (smaller_points[-1] if smaller_points else larger_points[0])[1]
-    (lower_size, lower_log_ratio), (upper_size, upper_log_ratio) = (
-        smaller_points[-1],
-        larger_points[0],
-    )
+    index = bisect_right(ratios_by_size, size, key=itemgetter(0))
+    if index in {0, len(ratios_by_size)}:
+        return ratios_by_size[max(index - 1, 0)][1]
+    lower_size, lower_log_ratio = ratios_by_size[index - 1]
+    upper_size, upper_log_ratio = ratios_by_size[index]
     upper_weight = math.log(size / lower_size) / math.log(upper_size / lower_size)
     return lower_log_ratio + upper_weight * (upper_log_ratio - lower_log_ratio)
 

@@ -29,26 +29,15 @@ def get_link_fit(link: Link, profile: Profile) -> LinkFit:
     the library's overhead, and has the efficiency that collectives reach on all such links. If a
     plan overrides the link's latency, the calibrated latencies shift by the difference.
     """
-    calibrated_fit = profile.links.get(_fit_name(link, profile))
-    if (
-        calibrated_fit is None
-        and link.kind in RDMA_KINDS
-        and (fallback := _fallback_rdma_fit(profile))
-    ):
-        extra_latency = maximum(2 * link.plugin_latency, link.long_latency)
-        calibrated_fit = replace(
-            fallback,
-            efficiency=_unfitted_rdma_efficiency(link, profile),
-            nics=inf,
-            algorithms=(),
-            hop=fallback.hop + extra_latency,
-            transfer=fallback.transfer + extra_latency,
-        )
-    if calibrated_fit is None:
+    fit = profile.links.get(_fit_name(link, profile))
+    if fit is None and link.kind in RDMA_KINDS:
+        fit = _borrow_rdma_fit(link, profile)
+    if fit is None:
         latency = link.latency
         fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
-        return _apply_site_slowdown(fit, link, profile)
-    return _apply_site_slowdown(_apply_latency_override(calibrated_fit, link), link, profile)
+    else:
+        fit = _apply_latency_override(fit, link)
+    return _apply_site_slowdown(fit, link, profile)
 
 
 def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
@@ -79,15 +68,23 @@ def _fit_name(link: Link, profile: Profile) -> str:
     return _first_fitted_link({link.kind}, profile) or link.name
 
 
-def _unfitted_rdma_efficiency(link: Link, profile: Profile) -> Ratio:
-    """Return the efficiency of collectives on a NIC; Gaudi's intra-node ports keep their own."""
-    fit = profile.links.get(_GENERIC_RDMA_FIT)
-    is_nic = link.num_cables == 1
-    return minimum(link.efficiency, fit.efficiency) if fit and is_nic else link.efficiency
-
-
-def _fallback_rdma_fit(profile: Profile) -> LinkFit | None:
-    return profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
+def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
+    """Adapt the fit of another RDMA link to an uncalibrated one."""
+    fit = profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
+    if fit is None:
+        return None
+    efficiency, generic_fit = link.efficiency, profile.links.get(_GENERIC_RDMA_FIT)
+    if generic_fit and link.num_cables == 1:  # a NIC; Gaudi's intra-node ports keep their own
+        efficiency = minimum(efficiency, generic_fit.efficiency)
+    extra_latency = maximum(2 * link.plugin_latency, link.long_latency)
+    return replace(
+        fit,
+        efficiency=efficiency,
+        nics=inf,
+        algorithms=(),
+        hop=fit.hop + extra_latency,
+        transfer=fit.transfer + extra_latency,
+    )
 
 
 def _first_fitted_link(kinds: Collection[str], profile: Profile) -> str:

@@ -121,8 +121,7 @@ def _layer_times(
         return cached.times
     single_device_model = replace(cost_model, dims=ParallelDims(1, 1, 1))
     layer_times = {
-        layer: single_device_model.items_timing(layer_passes.forward, "forward").device_time
-        + single_device_model.items_timing(layer_passes.backward, "backward").device_time
+        layer: single_device_model.layer_time(layer_passes)
         for layer, layer_passes in passes.items()
     }
     if len(_LAYER_TIME_CACHE) == _MAX_CACHED_MODELS:

@@ -66,7 +66,7 @@ _LOOPS = frozenset({"loop", "stacked-loop"})
 
 def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTiming:
     """Return the timing of a layer's router and dispatcher operators in one pass."""
-    software, launch_time = profile.moe, _launch_time(phase, profile)
+    software, launch_time = profile.moe, host_launch_time(phase, profile)
     counts = _COUNTS[software.router]
     num_operators = counts.routing.in_phase(phase)
     num_operators += routing.is_distributed * counts.exchange.in_phase(phase)
@@ -80,7 +80,8 @@ def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTimin
         host_time = host_time + loop_time
         idle_time = idle_time + _waits_for_each_expert(phase, profile) * loop_time
     slowdown = profile.components.host
-    return _idle_timing(slowdown * idle_time, slowdown * host_time)
+    idle_time, host_time = slowdown * idle_time, slowdown * host_time
+    return OpTiming(idle_time, maximum(idle_time, host_time), host_time, 0.0, 0.0)
 
 
 def expert_gemm_timing(
@@ -88,7 +89,7 @@ def expert_gemm_timing(
 ) -> OpTiming:
     """Return the timing of one GEMM of all local experts, given its time on the device."""
     implementation, slowdown = profile.moe.grouped_gemm, profile.components.host
-    launch_time = slowdown * _launch_time(phase, profile)
+    launch_time = slowdown * host_launch_time(phase, profile)
     module_time = launch_time + slowdown * (
         profile.host_gemm + kernel.is_low_precision * profile.host_narrow_gemm
     )
@@ -115,7 +116,8 @@ def expert_gemm_timing(
     return OpTiming(device_time, end_if_idle, host_time, device_time, 0.0)
 
 
-def _launch_time(phase: Phase, profile: Profile) -> Seconds:
+def host_launch_time(phase: Phase, profile: Profile) -> Seconds:
+    """Return the host time to launch one kernel in a phase."""
     return profile.host_backward if phase == "backward" else profile.host_forward
 
 
@@ -131,7 +133,3 @@ def _reads_token_counts(routing: HostTask, profile: Profile) -> bool:
 def _waits_for_each_expert(phase: Phase, profile: Profile) -> bool:
     """Return whether a loop finds each expert's tokens with `torch.where`, which synchronizes."""
     return profile.moe.router == "transformers" and phase != "backward"
-
-
-def _idle_timing(idle_time: Seconds, host_time: Seconds) -> OpTiming:
-    return OpTiming(idle_time, maximum(idle_time, host_time), host_time, 0.0, 0.0)

@@ -121,17 +121,15 @@ class ParameterServers:
         stages_by_rank = [get_rank_stages(stages, rank) for rank in range(int(self.dims.pipeline))]
         if len(stages_by_rank) == 1:
             return self
-        grad_bytes = [
-            sum(stage.grad_bytes for stage in rank_stages) for rank_stages in stages_by_rank
-        ]
-        num_params = [
-            sum(stage.num_params for stage in rank_stages) for rank_stages in stages_by_rank
-        ]
-        bytes_by_pattern = {
-            "push": tuple(size / self.compression_ratio for size in grad_bytes),
-            "pull": tuple(self.parameter_dtype_bytes * rank_params for rank_params in num_params),
-        }
-        return replace(self, bytes_by_stage=bytes_by_pattern)
+        push_bytes = tuple(
+            sum(stage.grad_bytes for stage in rank_stages) / self.compression_ratio
+            for rank_stages in stages_by_rank
+        )
+        pull_bytes = tuple(
+            self.parameter_dtype_bytes * sum(stage.num_params for stage in rank_stages)
+            for rank_stages in stages_by_rank
+        )
+        return replace(self, bytes_by_stage={"push": push_bytes, "pull": pull_bytes})
 
     def _is_local(self, pp_rank: int) -> bool:
         """Return whether a whole pipeline stage is on node 0, with the only server."""

@@ -67,20 +67,6 @@ class OpTiming:
             minimum(overlapped_work, other.compute_time),
         )
 
-    def with_slowdown(self, slowdown: Ratio) -> OpTiming:
-        """Return the timing with every kernel taking `slowdown` times as long.
-
-        Assumes: the device stays busy throughout, because the host is not slowed.
-        """
-        extra_time = (slowdown - 1.0) * self.compute_time
-        return replace(
-            self,
-            device_time=self.device_time + extra_time,
-            end_if_idle=self.end_if_idle + extra_time,
-            compute_time=self.compute_time + extra_time,
-            overlapped_time=self.overlapped_time * slowdown,
-        )
-
     def repeat(self, count: Count) -> OpTiming:
         """Return the timing of `count` ≥ 1 consecutive repetitions.
 
@@ -95,9 +81,6 @@ class OpTiming:
             count * self.comm_time,
             count * self.overlapped_time,
         )
-
-
-ZERO_TIMING = OpTiming(0.0, 0.0, 0.0, 0.0, 0.0)
 
 
 def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.pricing.price import ZERO_TIMING, OpTiming, kernel_timing, message_timing
+from rehearsal.simulator.pricing.price import OpTiming, kernel_timing, message_timing
 
+ZERO_TIMING = OpTiming(0.0, 0.0, 0.0, 0.0, 0.0)
 times = st.floats(0, 1e3)
 items = st.tuples(st.sampled_from([kernel_timing, message_timing]), times, times)
 sequences = st.lists(items, min_size=1, max_size=12)

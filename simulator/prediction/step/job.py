@@ -9,14 +9,12 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
-from rehearsal.models.model import Layer, Model
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
-from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import (
     build_timing_shard_spec,
@@ -38,7 +36,7 @@ from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import (
@@ -57,27 +55,16 @@ def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[i
         return None
     shard = build_timing_shard_spec(plan)
     time_by_layer = {
-        layer: _layer_time(lower_layer(plan, layer, shard), cost_model)
+        layer: float(cost_model.layer_time(lower_layer(plan, layer, shard)))
         for layer in set(model.layers)
     }
-
-    return balance_stages(
-        tuple(time_by_layer[layer] for layer in model.layers if layer.role == "block"),
-        parallelism.num_stages,
-        embedding_time=_role_time(model, time_by_layer, "embedding"),
-        head_time=_role_time(model, time_by_layer, "head"),
+    embedding_times, block_times, head_times = (
+        tuple(time_by_layer[layer] for layer in model.layers if layer.role == role)
+        for role in ("embedding", "block", "head")
     )
-
-
-def _layer_time(passes: LayerPasses, cost_model: CostModel) -> Seconds:
-    """Return the GPU time of a layer's forward and backward pass."""
-    forward_time = cost_model.items_timing(passes.forward, "forward").device_time
-    return float(forward_time + cost_model.items_timing(passes.backward, "backward").device_time)
-
-
-def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> Seconds:
-    """Return the total time of the layers with `role`, such as "embedding" or "head"."""
-    return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)
+    return balance_stages(
+        block_times, parallelism.num_stages, sum(embedding_times), sum(head_times)
+    )
 
 
 @keep_old_names
@@ -190,12 +177,10 @@ def schedule_plan(plan: ResolvedPlan) -> ScheduledPlan:
 
 def add_schedule(partitioned_plan: ScheduledPlan) -> ScheduledPlan:
     """Add the pipeline schedule to a partitioned plan."""
-    return replace(
-        partitioned_plan,
-        schedule=choose_schedule(
-            partitioned_plan.resolved, partitioned_plan.stages, partitioned_plan.cost_model
-        ),
+    schedule = choose_schedule(
+        partitioned_plan.resolved, partitioned_plan.stages, partitioned_plan.cost_model
     )
+    return replace(partitioned_plan, schedule=schedule)
 
 
 def partition_plan(plan: ResolvedPlan) -> ScheduledPlan:

@@ -401,15 +401,22 @@ def _find_backlog_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _P
 
 def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _ProgramCycle | None:
     """Find the part of a rank's op list that repeats every `passes_per_round` passes."""
-    anchors = _find_cycle_anchors(step, rank, passes_per_round)
-    if anchors is None:
+    # The anchors are the same pass in two consecutive rounds, in the middle of the schedule.
+    rank_schedule = step.job.schedule[rank]
+    position = (len(rank_schedule) + passes_per_round) // 2
+    first_anchor, second_anchor = (
+        rank_schedule[position - passes_per_round],
+        rank_schedule[position],
+    )
+    if first_anchor[:2] != second_anchor[:2]:
         return None
     program, op_table = step.graph.ops_by_rank[rank], step.job.workload.op_table
     select_program = itemgetter(*program)
+    labels = select_program(op_table.labels)
     sequence_indices = select_program(op_table.sequence_indices)
     # Grow the range from the anchor in both directions while the ops recur.
-    start = stop = anchors[0]
-    length = anchors[1] - start
+    start = stop = _find_action(first_anchor, labels)
+    length = _find_action(second_anchor, labels) - start
     while (
         stop + length < len(sequence_indices)
         and sequence_indices[stop] == sequence_indices[stop + length]
@@ -543,24 +550,6 @@ def _host_free_time(step: SimulatedStep, program: list[int], position: int) -> S
     for index in program[start:position]:
         free_time += graph.host_time[index]
     return free_time
-
-
-def _find_cycle_anchors(
-    step: SimulatedStep, rank: int, passes_per_round: int
-) -> tuple[int, int] | None:
-    """Return the op-list positions of the same pass in two consecutive micro-batch rounds.
-
-    Return None if the middle of the schedule does not repeat.
-    """
-    job = step.job
-    rank_schedule = job.schedule[rank]
-    position = (len(rank_schedule) + passes_per_round) // 2
-    earlier_action = rank_schedule[position - passes_per_round]
-    later_action = rank_schedule[position]
-    if earlier_action[:2] != later_action[:2]:
-        return None
-    labels = itemgetter(*step.graph.ops_by_rank[rank])(job.workload.op_table.labels)
-    return _find_action(earlier_action, labels), _find_action(later_action, labels)
 
 
 def _find_action(action: Action, labels: Sequence[OpLabel]) -> int:

@@ -66,15 +66,15 @@ def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
     try:
         time = _cached_formula_time(formula, *dimensions, **formula_kwargs)
     except TypeError:  # a fit passes arrays, which are unhashable
-        time = _call_formula(formula, *dimensions, **formula_kwargs)
+        time = formula(*dimensions, **formula_kwargs)
     return alignment_slowdown * time
 
 
-def _call_formula(formula: Callable[..., Seconds], *dimensions: Count, **kwargs: float) -> float:
+@lru_cache(maxsize=4096)  # GEMMs recur across plans
+def _cached_formula_time(
+    formula: Callable[..., Seconds], *dimensions: Count, **kwargs: float
+) -> float:
     return formula(*dimensions, **kwargs)
-
-
-_cached_formula_time = lru_cache(maxsize=4096)(_call_formula)  # GEMMs recur across plans
 
 
 def is_unaligned_bmm(kernel: KernelWork) -> Count:

@@ -19,7 +19,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NET_OVERHEAD,
     Generation,
 )
-from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _GENERATIONS: dict[str, Generation] = {
@@ -98,27 +98,8 @@ def build_nccl_topology(
     )
     if num_nodes == 1:
         return topology
-    nominal_bandwidth, nic_slowdown, extra_latency = _inter_node_params(
-        cluster.network, num_nics, achieved_bandwidth
-    )
-    return topology._replace(
-        network_bandwidth=nominal_bandwidth,
-        num_nics=num_nics,
-        nic_slowdown=nic_slowdown,
-        extra_latency=extra_latency,
-        plugin_latency=cluster.network.plugin_latency,
-        large_message_latency=cluster.network.long_latency,
-        has_ordered_delivery=cluster.network.delivers_in_order,
-    )
-
-
-def _inter_node_params(
-    network: Link, num_nics: Count, achieved_bandwidth: BytesPerSecond
-) -> tuple[BytesPerSecond, Ratio, Seconds]:
-    """Return the nominal bandwidth, slowdown and extra latency of a group's NICs.
-
-    NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
-    """
+    network = cluster.network
+    # NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
     included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
     excess_latency = maximum(network.latency - network.latency_offset - included_latency, 0.0)
     line_rate = network.rated_bandwidth or network.bandwidth
@@ -126,4 +107,12 @@ def _inter_node_params(
     nic_slowdown = 1.0
     if network.bandwidth < float("inf"):
         nic_slowdown = maximum(NETWORK_EFFICIENCY * nominal_bandwidth / achieved_bandwidth, 1)
-    return nominal_bandwidth, nic_slowdown, network.latency_offset + excess_latency
+    return topology._replace(
+        network_bandwidth=nominal_bandwidth,
+        num_nics=num_nics,
+        nic_slowdown=nic_slowdown,
+        extra_latency=network.latency_offset + excess_latency,
+        plugin_latency=network.plugin_latency,
+        large_message_latency=network.long_latency,
+        has_ordered_delivery=network.delivers_in_order,
+    )

@@ -78,6 +78,11 @@ class Communicator(NamedTuple):
         return floor(log2(self.num_nodes))
 
     @property
+    def plateau_bytes(self) -> Bytes:
+        """The size from which a multi-node ring has NCCL's higher latency."""
+        return _PLATEAU_MIN_BYTES * self.num_active_channels * self.num_ranks
+
+    @property
     def node_count_index(self) -> int:
         """The index into NCCL's limits by node count: 0 for one node, 1 for two, 2 for more."""
         return min(int(self.num_nodes), 3) - 1
@@ -152,8 +157,7 @@ def size_cache_key(size: Bytes, comm: Communicator) -> Bytes:
 
     The size only decides whether a ring gets NCCL's higher latency for large messages.
     """
-    is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * comm.num_ranks
-    return tuning_constants.INFINITY if is_large else 0.0
+    return tuning_constants.INFINITY if size >= comm.plateau_bytes else 0.0
 
 
 def _estimate_ring(
@@ -180,13 +184,12 @@ def _estimate_ring(
     inter_node_steps = num_passes * (num_nodes - 1)
     step_latency = num_passes * intra_node_latency + inter_node_steps * network_latency
     plugin_latency = _plugin_latency(inter_node_steps, protocol, comm)
-    # This is the only use of `size`; `canonical_size` relies on that.
-    if protocol == "simple" and pattern == "all-reduce":
-        is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * num_ranks
-        if is_large and is_multi_node:
-            plateau_factor = tuning_constants.RING_PLATEAU_FACTORS[comm.generation]
-            step_latency *= plateau_factor
-            plugin_latency *= plateau_factor
+    # This is the only use of `size`; `size_cache_key` relies on that.
+    has_plateau = protocol == "simple" and pattern == "all-reduce" and is_multi_node
+    if has_plateau and size >= comm.plateau_bytes:
+        plateau_factor = tuning_constants.RING_PLATEAU_FACTORS[comm.generation]
+        step_latency *= plateau_factor
+        plugin_latency *= plateau_factor
     bandwidth = rate * num_ranks / (num_passes * (num_ranks - 1))
     return TunerEstimate(
         "ring",
