@@ -15,52 +15,35 @@ torchgpipe/checkpoint.py, for the checkpoint modes.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-from rehearsal.simulator.lowering.op_emitter import OpEmitter
+from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_timing_shard_spec,
     lower_layer,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import KernelSequence, Repeat, SequenceItem
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
+from rehearsal.simulator.primitives.workload import KernelSequence, Repeat
 
 
-class BackwardWork(NamedTuple):
-    """The kernels of one backward pass and of its optional early recomputation.
+def emit_early_recompute(
+    emitter: OpEmitter, plan: ResolvedPlan, lowered: LoweredStage, action: Action, rank: int
+) -> KernelSequence:
+    """Emit a backward pass's recomputation, unless it is skipped, and return the rest of the pass.
 
-    Fields:
-        sequence: Runs once the output gradient has arrived.
-        recompute: Early recomputation, which does not wait for that gradient.
+    The recomputation does not wait for the output gradient.
     """
-
-    sequence: KernelSequence
-    recompute: KernelSequence | None = None
-
-
-def build_backward(
-    emitter: OpEmitter, plan: ResolvedPlan, lowered: LoweredStage, action: Action
-) -> BackwardWork:
-    """Build a backward pass that may recompute early or skip recomputation."""
-    if not has_early_or_skipped_recompute(plan, action):
-        return BackwardWork(lowered.sequences[action.kind])
     stage = lowered.stage.index
-    backward = emitter.get_or_build_sequence(
+    if action.microbatch or not first_microbatch_skips_recompute(plan):
+        recompute = emitter.get_or_build_sequence(
+            ("recompute", stage), lambda: _build_recompute(lowered)
+        )
+        op = PendingOp(f"{action} recomputed", (rank,), "compute", recompute)
+        emitter.emit(("recompute", action), op)
+    return emitter.get_or_build_sequence(
         ("backward without recompute", action.kind, stage),
-        lambda: KernelSequence(
-            f"backward of stage {stage}",
-            "backward",
-            _backward_without_recompute(plan, lowered, action),
-        ),
+        lambda: _build_backward_without_recompute(plan, lowered, action.kind),
     )
-    if _skips_recompute(plan, action):
-        return BackwardWork(backward)
-    recompute = emitter.get_or_build_sequence(
-        ("recompute", stage), lambda: _build_recompute(lowered)
-    )
-    return BackwardWork(backward, recompute)
 
 
 def _build_recompute(lowered: LoweredStage) -> KernelSequence:
@@ -79,7 +62,8 @@ def has_early_or_skipped_recompute(plan: ResolvedPlan, action: Action) -> bool:
     """Return whether a pass recomputes early or skips recomputation."""
     if action.kind not in {"B", "I"} or not uses_early_or_skipped_recompute(plan):
         return False
-    return plan.parallelism.recompute_early or _skips_recompute(plan, action)
+    # Without early recomputation, only the first micro-batch differs.
+    return plan.parallelism.recompute_early or action.microbatch == 0
 
 
 def uses_early_or_skipped_recompute(plan: ResolvedPlan) -> bool:
@@ -90,23 +74,19 @@ def uses_early_or_skipped_recompute(plan: ResolvedPlan) -> bool:
     return parallelism.recompute_early or first_microbatch_skips_recompute(plan)
 
 
-def _skips_recompute(plan: ResolvedPlan, action: Action) -> bool:
-    return first_microbatch_skips_recompute(plan) and action.microbatch == 0
-
-
 def first_microbatch_skips_recompute(plan: ResolvedPlan) -> bool:
     """Return whether the first micro-batch keeps all of its activations."""
     parallelism = plan.parallelism
     return parallelism.recompute == "full" and not parallelism.recompute_all
 
 
-def _backward_without_recompute(
-    plan: ResolvedPlan, lowered: LoweredStage, action: Action
-) -> tuple[SequenceItem, ...]:
-    shard, is_full_backward = build_timing_shard_spec(plan), action.kind == "B"
-    items: list[SequenceItem] = [*lowered.backward_prologue]
-    for layer, count in reversed(lowered.stage.layer_runs()):
-        passes = lower_layer(plan, layer, shard, "none")
-        layer_items = passes.backward if is_full_backward else passes.backward_input
-        items.append(Repeat(layer_items, count))
-    return tuple(items)
+def _build_backward_without_recompute(
+    plan: ResolvedPlan, lowered: LoweredStage, kind: PassKind
+) -> KernelSequence:
+    shard = build_timing_shard_spec(plan)
+    layers = (
+        Repeat(lower_layer(plan, layer, shard, "none").items(kind), count)
+        for layer, count in reversed(lowered.stage.layer_runs())
+    )
+    name = f"backward of stage {lowered.stage.index}"
+    return KernelSequence(name, "backward", (*lowered.backward_prologue, *layers))

@@ -44,14 +44,15 @@ def lower(
     scheme = select_scheme(plan)
     ranks_per_stage = int(plan.parallelism.parallel_dims.ranks_per_stage)
     sim_ranks = tuple(SimulatedRank(0, rank, 0, ranks_per_stage) for rank in range(len(schedule)))
-    if schedule[0][-1].kind == "F":
-        for rank in range(len(schedule)):
-            emit_passes(emitter, step_context, rank, scheme.build_pass_emitter(step_context, rank))
-        return emitter.resolve(sim_ranks)
+    has_backward = schedule[0][-1].kind != "F"
     for rank in range(len(schedule)):
         pass_emitter = scheme.build_pass_emitter(step_context, rank)
         emit_passes(emitter, step_context, rank, pass_emitter)
-        emit_gradient_sync(emitter, scheme, step_context, rank, pass_emitter.final_reduction_keys)
+        if has_backward:
+            reduction_keys = pass_emitter.final_reduction_keys
+            emit_gradient_sync(emitter, scheme, step_context, rank, reduction_keys)
+    if not has_backward:
+        return emitter.resolve(sim_ranks)
     if scheme.updates_on_devices:  # otherwise the servers sum these
         emit_mirrored_stage_all_reduces(emitter, scheme, step_context)
         emit_tied_embedding_all_reduce(emitter, scheme, plan, stages)

@@ -30,6 +30,7 @@ from rehearsal.simulator.primitives.workload import (
     Stream,
     Workload,
     iter_leaf_items,
+    iter_messages,
 )
 
 
@@ -139,10 +140,12 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
                 ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
             # Each step waits for all concurrent parts of the previous one.
             deps, host_waits = tuple(range(first_index, len(ops))), False
-    messages = {
-        sequence: _to_sent_message(sequence, tuple(workload.sim_ranks[rank] for rank in ranks))
-        for sequence, ranks in splitter.ranks_by_sequence.items()
-    }
+    messages = {}
+    for sequence, ranks in splitter.ranks_by_sequence.items():
+        ((message, _, num_calls),) = iter_leaf_items(sequence.items, sequence.phase)
+        assert isinstance(message, Message)
+        sim_ranks = tuple(workload.sim_ranks[rank] for rank in ranks)
+        messages[sequence] = SentMessage(message, sim_ranks, int(num_calls))
     return SplitWorkload(Workload(workload.sim_ranks, tuple(ops)), messages, splitter.merged)
 
 
@@ -207,8 +210,7 @@ class _MessageSplitter:
     def _copy_sequence(self, sequence: KernelSequence, ranks: tuple[int, ...]) -> KernelSequence:
         """Copy a kernel sequence so that the copy can be timed and routed separately."""
         copy = KernelSequence(sequence.name, sequence.phase, sequence.items)
-        leaves = iter_leaf_items(sequence.items, sequence.phase)
-        if any(self._is_routed(item) for item, _, _ in leaves):
+        if self._has_routed_message(sequence.items):
             self.ranks_by_sequence[copy] = ranks
         return copy
 
@@ -217,7 +219,7 @@ class _MessageSplitter:
     ) -> Iterator[_FlatItem]:
         """Yield kernels and messages in order, unrolling or merging repeats with messages."""
         for item in items:
-            if not (isinstance(item, Repeat) and self._contains_routed_message(item)):
+            if not (isinstance(item, Repeat) and self._has_routed_message(item.items)):
                 yield _FlatItem(self._is_routed(item), phase, num_calls, item)
                 continue
             count = int(item.count)
@@ -226,13 +228,8 @@ class _MessageSplitter:
             for _ in range(num_unrolled):
                 yield from self._flatten(item.items, item.phase or phase, inner_calls)
 
-    def _contains_routed_message(self, repeat: Repeat) -> bool:
-        return any(
-            self._contains_routed_message(inner_item)
-            if isinstance(inner_item, Repeat)
-            else self._is_routed(inner_item)
-            for inner_item in repeat.items
-        )
+    def _has_routed_message(self, items: tuple[SequenceItem, ...]) -> bool:
+        return any(map(self._is_routed, iter_messages(items)))
 
     def _is_routed(self, item: SequenceItem) -> bool:
         """Return whether an item has a message that must become a separate op."""
@@ -263,9 +260,3 @@ class _MessageSplitter:
                 sequence_items += run_items if num_calls == 1 else [Repeat(run_items, num_calls)]
             self._sequence_cache[cache_key] = KernelSequence(name, phase, tuple(sequence_items))
         return self._sequence_cache[cache_key]
-
-
-def _to_sent_message(sequence: KernelSequence, sim_ranks: tuple[SimulatedRank, ...]) -> SentMessage:
-    ((message, _, num_calls),) = iter_leaf_items(sequence.items, sequence.phase)
-    assert isinstance(message, Message)
-    return SentMessage(message, sim_ranks, int(num_calls))

@@ -48,6 +48,7 @@ from rehearsal.simulator.primitives.workload import (
     Phase,
     Repeat,
     SequenceItem,
+    iter_messages,
 )
 
 PhasedKernels = tuple[tuple[SequenceItem, Phase], ...]
@@ -86,7 +87,7 @@ class PassChunker:
         """Append kernels and messages that the rest of the pass depends on."""
         current_phase = phase or self.phase
         for item in items:
-            if isinstance(item, Repeat) and _contains_message(item):
+            if isinstance(item, Repeat) and any(iter_messages(item.items)):
                 for _ in range(int(item.count)):
                     self.add(item.items, item.phase or current_phase)
             elif isinstance(item, Message):
@@ -124,25 +125,6 @@ class PassChunker:
             self.kernels, self.messages, self.deferred_kernels = [], [], []
 
 
-def iter_phased_items(kernels: PhasedKernels, phase: Phase) -> Iterator[SequenceItem]:
-    """Yield the kernels, wrapping those of another phase in a `Repeat`."""
-    for run_phase, run_items in groupby(kernels, key=itemgetter(1)):
-        items = tuple(item for item, _ in run_items)
-        if run_phase == phase:
-            yield from items
-        else:
-            yield Repeat(items, 1, run_phase)
-
-
-def _contains_message(repeat: Repeat) -> bool:
-    return any(
-        _contains_message(inner_item)
-        if isinstance(inner_item, Repeat)
-        else isinstance(inner_item, Message | OverlappedMessage)
-        for inner_item in repeat.items
-    )
-
-
 class OverlappedPass(NamedTuple):
     """A forward or backward pass that overlaps another; `deps` apply to its first chunk."""
 
@@ -166,36 +148,27 @@ class PassChunkCache:
 
     def get_chunks(self, action: Action) -> tuple[PassChunk, ...]:
         """Return the chunks of a forward or a full backward pass."""
-        key = (action.stage, action.kind == "F")
+        is_forward = action.kind == "F"
+        key = (action.stage, is_forward)
         if key not in self.cache:
-            lowered = self.stages[action.stage]
-            split_pass = _split_forward if action.kind == "F" else _split_backward
-            self.cache[key] = split_pass(self.plan, lowered)
+            self.cache[key] = self._split_pass(self.stages[action.stage], is_forward=is_forward)
         return self.cache[key]
 
     def has_messages(self, *actions: Action) -> bool:
         """Return whether any of the passes contains a message."""
         return any(len(self.get_chunks(action)) > 1 for action in actions)
 
-
-def _split_forward(_: ResolvedPlan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
-    chunker = PassChunker("forward")
-    chunker.add(lowered.sequences["F"].items)
-    return chunker.finish()
-
-
-def _split_backward(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
-    chunker = PassChunker("backward")
-    if plan.stage_times is not None:
-        chunker.add(lowered.sequences["B"].items)
-        return chunker.finish()
-    chunker.add(lowered.backward_prologue)
-    for passes, count in reversed(lowered.layer_passes):
-        for _ in range(count):
+    def _split_pass(self, lowered: LoweredStage, *, is_forward: bool) -> tuple[PassChunk, ...]:
+        chunker = PassChunker("forward" if is_forward else "backward")
+        if is_forward or self.plan.stage_times is not None:
+            chunker.add(lowered.sequences["F" if is_forward else "B"].items)
+            return chunker.finish()
+        chunker.add(lowered.backward_prologue)
+        for passes in reversed(lowered.passes_per_layer()):
             chunker.add_gradients(passes.operator_backwards)
-    _, amax_messages = build_amax_all_reduces(plan, lowered.stage)
-    chunker.add(amax_messages)
-    return chunker.finish()
+        _, amax_messages = build_amax_all_reduces(self.plan, lowered.stage)
+        chunker.add(amax_messages)
+        return chunker.finish()
 
 
 def emit_overlapped_pair(
@@ -258,6 +231,11 @@ def _get_kernel_sequence(
     """
     cache_key = ("kernels", phase, *((id(item), item_phase) for item, item_phase in kernels))
     if cache_key not in emitter.sequences:
-        items = tuple(iter_phased_items(kernels, phase))
-        emitter.sequences[cache_key] = KernelSequence(f"part of a {phase} pass", phase, items)
+        items: list[SequenceItem] = []
+        for run_phase, run in groupby(kernels, key=itemgetter(1)):
+            run_items = tuple(item for item, _ in run)
+            # A `Repeat` of 1 only switches its kernels to another phase.
+            items += run_items if run_phase == phase else [Repeat(run_items, 1, run_phase)]
+        name = f"part of a {phase} pass"
+        emitter.sequences[cache_key] = KernelSequence(name, phase, tuple(items))
     return emitter.sequences[cache_key]

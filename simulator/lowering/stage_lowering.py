@@ -87,9 +87,8 @@ def build_profiled_pass(plan: ResolvedPlan, stage: PipelineStage, kind: PassKind
     pass_time = time_by_kind[kind] * parallelism.pipeline / parallelism.num_stages
     if parallelism.pipeline // 2 in parallelism.placement[stage.index]:
         pass_time *= stage_times.slowest
-    name = f"{_PASS_NAMES[kind]} of stage {stage.index}"
-    phase: Phase = "forward" if kind == "F" else "backward"
-    return KernelSequence(name, phase, (MeasuredKernels(name, pass_time),))
+    sequence = _name_pass(stage, kind, ())
+    return replace(sequence, items=(MeasuredKernels(sequence.name, pass_time),))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -121,6 +120,16 @@ class LoweredStage:
     params_by_zero_stage: Mapping[int, ParamCounts]
     dense_chunks: DenseChunks | None = None
     reference: ReferenceStage | None = None
+
+    def prologue(self, kind: PassKind) -> tuple[SequenceItem, ...]:
+        """Return the work before the first layer of a pass."""
+        if kind == "W":
+            return ()
+        return self.forward_prologue if kind == "F" else self.backward_prologue
+
+    def passes_per_layer(self) -> list[LayerPasses]:
+        """Return the passes of each of `stage.layers`."""
+        return [passes for passes, count in self.layer_passes for _ in range(count)]
 
 
 class ReferenceStage(NamedTuple):
@@ -235,10 +244,11 @@ def _clone_stage(
     lowered: LoweredStage, stage: PipelineStage, ranks: tuple[int, ...]
 ) -> LoweredStage:
     """Copy `lowered` for another pipeline stage with the same layers, sharing its kernels."""
-    items = [sequence.items for sequence in lowered.sequences.values()]
-    return replace(
-        lowered, stage=stage, ranks=ranks, sequences=_build_named_sequences(stage, *items)
-    )
+    sequences = {
+        kind: _name_pass(stage, kind, sequence.items)
+        for kind, sequence in lowered.sequences.items()
+    }
+    return replace(lowered, stage=stage, ranks=ranks, sequences=sequences)
 
 
 def _count_layer_params(
@@ -277,33 +287,26 @@ def _build_pass_sequences(
 ) -> dict[PassKind, KernelSequence]:
     """Build a stage's kernel sequence for each pass kind."""
     if plan.stage_times is not None:
-        return {kind: build_profiled_pass(plan, stage, kind) for kind in ("F", "B", "I", "W")}
+        return {kind: build_profiled_pass(plan, stage, kind) for kind in _PASS_NAMES}
     forward_amax, backward_amax = build_amax_all_reduces(plan, stage)
     forward = [Repeat(layer.forward, count) for layer, count in passes]
     backward = [Repeat(layer.backward, count) for layer, count in reversed(passes)]
     dgrad = [Repeat(layer.backward_input, count) for layer, count in reversed(passes)]
     wgrad = [Repeat(layer.backward_weight, count) for layer, count in reversed(passes)]
-    return _build_named_sequences(
-        stage,
-        (*forward_prologue, *forward, *forward_amax),
-        (*backward_prologue, *backward, *backward_amax),
-        (*backward_prologue, *dgrad, *backward_amax),
-        tuple(wgrad),
-    )
-
-
-def _build_named_sequences(
-    stage: PipelineStage, *items: tuple[SequenceItem, ...]
-) -> dict[PassKind, KernelSequence]:
-    """Wrap the forward, backward, dgrad and wgrad kernels in named kernel sequences."""
-    forward, backward, dgrad, wgrad = items
-    suffix = f"of stage {stage.index}"
     return {
-        "F": KernelSequence(f"forward {suffix}", "forward", forward),
-        "B": KernelSequence(f"backward {suffix}", "backward", backward),
-        "I": KernelSequence(f"input gradients {suffix}", "backward", dgrad),
-        "W": KernelSequence(f"weight gradients {suffix}", "backward", wgrad),
+        "F": _name_pass(stage, "F", (*forward_prologue, *forward, *forward_amax)),
+        "B": _name_pass(stage, "B", (*backward_prologue, *backward, *backward_amax)),
+        "I": _name_pass(stage, "I", (*backward_prologue, *dgrad, *backward_amax)),
+        "W": _name_pass(stage, "W", tuple(wgrad)),
     }
+
+
+def _name_pass(
+    stage: PipelineStage, kind: PassKind, items: tuple[SequenceItem, ...]
+) -> KernelSequence:
+    """Wrap the kernels of a stage's pass in a named kernel sequence."""
+    phase: Phase = "forward" if kind == "F" else "backward"
+    return KernelSequence(f"{_PASS_NAMES[kind]} of stage {stage.index}", phase, items)
 
 
 def lower_layer(

@@ -323,3 +323,14 @@ def iter_leaf_items(
             yield from iter_leaf_items(item.items, item.phase or phase, count * item.count)
         else:
             yield item, phase, count
+
+
+def iter_messages(items: tuple[SequenceItem, ...]) -> Iterator[Message]:
+    """Yield the messages among `items`, including overlapped ones, without unrolling repeats."""
+    for item in items:
+        if isinstance(item, Repeat):
+            yield from iter_messages(item.items)
+        elif isinstance(item, OverlappedMessage):
+            yield item.message
+        elif isinstance(item, Message):
+            yield item

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import GradBucket, assign_buckets
 from rehearsal.simulator.lowering.early_recomputation import (
-    build_backward,
+    emit_early_recompute,
     has_early_or_skipped_recompute,
     uses_early_or_skipped_recompute,
 )
@@ -86,11 +86,8 @@ class BucketedPassEmitter(NamedTuple):
             return
         lowered = self.step.stages[action.stage]
         sequence = lowered.sequences[action.kind]
-        if not self.has_standard_recompute:
-            sequence, recompute = build_backward(emitter, self.step.plan, lowered, action)
-            if recompute is not None:
-                recompute_op = PendingOp(f"{action} recomputed", (self.rank,), "compute", recompute)
-                emitter.emit(("recompute", action), recompute_op)
+        if has_early_or_skipped_recompute(self.step.plan, action):
+            sequence = emit_early_recompute(emitter, self.step.plan, lowered, action, self.rank)
         op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
         emitter.emit(action, op)
 
@@ -114,28 +111,19 @@ def _emit_bucketed_backward(
     """
     plan, lowered = step.plan, step.stages[action.stage]
     parallelism = plan.parallelism
-    backward_layers = [
-        (passes.backward if action.kind == "B" else passes.backward_weight, layer)
-        for (passes, count), (layer, _) in reversed(
-            list(zip(lowered.layer_passes, lowered.stage.layer_runs(), strict=True))
-        )
-        for _ in range(count)
-    ]
-    has_tied_copy = has_tied_embedding_copy(plan)
+    layer_items = [passes.items(action.kind) for passes in reversed(lowered.passes_per_layer())]
     buckets_by_layer = assign_buckets(
-        plan, [layer for _, layer in backward_layers], has_tied_copy=has_tied_copy
+        plan, lowered.stage.layers[::-1], has_tied_copy=has_tied_embedding_copy(plan)
     )
     is_profiled = plan.stage_times is not None
-    items: list[SequenceItem] = []
-    if action.kind == "B":
-        items += lowered.backward_prologue
+    items = list(lowered.prologue(action.kind))
     ready_buckets: list[GradBucket] = []
     bucket_index, is_first = 0, True
     ranks = (step.pass_graph.rank_by_pass[action],)
-    for position, (backward, _) in enumerate(backward_layers):
+    for position, backward in enumerate(layer_items):
         items += backward
         ready_buckets += buckets_by_layer[position]
-        is_last = position == len(backward_layers) - 1
+        is_last = position == len(layer_items) - 1
         if (not ready_buckets or is_profiled or exchange.defers_buckets) and not is_last:
             continue
         # Other ops depend on the key of the pass, so the last segment must take it.

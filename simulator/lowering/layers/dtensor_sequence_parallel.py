@@ -22,14 +22,12 @@ Source: the collectives that torch 2.13 issues; its `_functional_collectives.py`
 
 from __future__ import annotations
 
-from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.operators import Embedding, Operator, Split
 from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_sizes
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes, Ratio
-
-_BackwardParts = tuple[list[SequenceItem], tuple[KernelWork, ...]]
 
 
 def quantized_size_ratio(shard: ShardSpec, options: PassOptions) -> Ratio:
@@ -63,27 +61,23 @@ def _reorder_copy(message: Message, shard: ShardSpec, options: PassOptions) -> l
     return [memory_kernel(f"{message.name} order", 2.0 * message.num_bytes)]
 
 
-def dtensor_backward(
-    operator: Operator, shard: ShardSpec, parts: _BackwardParts, options: PassOptions
-) -> _BackwardParts:
-    """Add DTensor's collectives to the backward pass of a replicated operator.
-
-    `parts` holds Megatron-LM's input-gradient work and weight-gradient kernels.
-    """
-    dgrad_items, wgrad_kernels = parts
+def add_dtensor_collectives(
+    operator: Operator, shard: ShardSpec, dgrad_items: list[SequenceItem], options: PassOptions
+) -> list[SequenceItem]:
+    """Add DTensor's collectives to Megatron-LM's input-gradient work of a replicated operator."""
     if operator.split is not Split.NONE or not operator.parameters:
-        return parts
+        return dgrad_items
     if shard.experts.gathers_tokens and operator.name == "router":  # it saw all tokens
-        return parts
+        return dgrad_items
     if isinstance(operator, Embedding):
         size = shard.dtype_bytes * shard.samples * operator.rows_per_sample * operator.embedding_dim
         message = _grad_message(operator, "all-gather", size)
-        return [*all_gather_with_reorder(message, shard, options), *dgrad_items], wgrad_kernels
+        return [*all_gather_with_reorder(message, shard, options), *dgrad_items]
     all_reduces = [
         _grad_message(operator, "all-reduce", shard.dtype_bytes * size)
         for size in operator_param_sizes(operator, shard.tp_size)
     ]
-    return [*dgrad_items, *all_reduces], wgrad_kernels
+    return [*dgrad_items, *all_reduces]
 
 
 def _grad_message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:

@@ -89,21 +89,25 @@ def token_exchange_forward(exchange: TokenExchange, shard: ShardSpec) -> list[Se
         return [*gather, build_routing_task(exchange, shard), *kernels, *messages, *sort_kernels]
     messages = _messages_from_experts(exchange, shard)
     scatter = _token_collective(exchange, shard, "reduce-scatter")
-    return [*sort_kernels, *messages, *kernels, *_token_all_reduce(exchange, shard), *scatter]
+    all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.token_bytes(shard))
+    return [*sort_kernels, *messages, *kernels, *all_reduce, *scatter]
 
 
 def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
     """Return the backward kernels and messages of an MoE token dispatch or combine."""
     kernels, sort_kernels = exchange.backward_input(shard), _sort_kernels(exchange, shard, "I")
     if exchange.direction == "combine":
-        messages = _messages_to_experts(exchange, shard)
-        all_reduce = _routing_grad_all_reduce(exchange, shard)
-        routing = build_routing_task(exchange, shard)
         gather = _token_collective(exchange, shard, "all-gather")
+        routing = build_routing_task(exchange, shard)
+        all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.routing_weight_bytes(shard))
+        messages = _messages_to_experts(exchange, shard)
         return [*gather, routing, *kernels, *all_reduce, *messages, *sort_kernels]
-    messages = _messages_from_experts(exchange, shard)
-    row_sum = _row_grad_all_reduce(exchange, shard)
-    return [*sort_kernels, *messages, *row_sum, *kernels, *_token_all_reduce(exchange, shard)]
+    items: list[SequenceItem] = [*sort_kernels, *_messages_from_experts(exchange, shard)]
+    if _dispatches_gathered_tokens(shard):  # each TP rank has partial gradients of all rows
+        row_bytes = shard.sp_size * exchange.exchanged_bytes(shard)
+        items.append(_exchange_message(exchange, "all-reduce", "tensor", row_bytes))
+    all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.token_bytes(shard))
+    return [*items, *kernels, *all_reduce]
 
 
 def iter_recomputed_messages(
@@ -185,13 +189,6 @@ def _token_collective(
         yield _exchange_message(exchange, pattern, "tensor", exchange.token_bytes(shard))
 
 
-def _row_grad_all_reduce(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
-    """Yield the TP all-reduce of the partial gradients of rows that all TP ranks dispatched."""
-    if _dispatches_gathered_tokens(shard):
-        size = shard.sp_size * exchange.exchanged_bytes(shard)
-        yield _exchange_message(exchange, "all-reduce", "tensor", size)
-
-
 def _sort_kernels(
     exchange: TokenExchange, shard: ShardSpec, pass_kind: str
 ) -> Iterator[KernelWork]:
@@ -230,17 +227,11 @@ def _all_to_alls(
     yield _exchange_message(exchange, "all-to-all", "expert-inside", routed_bytes)
 
 
-def _token_all_reduce(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
-    """Yield the TP all-reduce of partial outputs without sequence parallelism."""
+def _partial_sum_all_reduce(
+    exchange: TokenExchange, shard: ShardSpec, size: Bytes
+) -> Iterator[Message]:
+    """Yield the TP all-reduce of partial outputs or gradients without sequence parallelism."""
     if shard.tp_size > 1 and shard.sp_size <= 1:
-        size = exchange.token_bytes(shard)
-        yield _exchange_message(exchange, "all-reduce", "tensor", size)
-
-
-def _routing_grad_all_reduce(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
-    """Yield the TP all-reduce of the partial gradients of the routing weights."""
-    if shard.tp_size > 1 and shard.sp_size <= 1:
-        size = exchange.routing_weight_bytes(shard)
         yield _exchange_message(exchange, "all-reduce", "tensor", size)
 
 

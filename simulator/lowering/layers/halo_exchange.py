@@ -18,17 +18,17 @@ from rehearsal.simulator.primitives.workload import Message, Repeat, Transfer
 
 def build_halo_exchange(
     operator: Operator, shard: ShardSpec, *, is_backward: bool
-) -> Message | Repeat | None:
-    """Build a spatially split operator's forward or backward halo exchange, or return None."""
+) -> tuple[Message | Repeat, ...]:
+    """Build a spatially split operator's forward or backward halo exchange, if it has one."""
     if operator.split is not Split.SPATIAL or shard.tp_size == 1:
-        return None
+        return ()
     if not isinstance(operator, LocallyConnected | Elementwise):
-        return None
+        return ()
     if isinstance(operator, LocallyConnected) and not operator.needs_input_gradient:
-        return None
+        return ()
     window = operator.sliding_window
     if window is None:
-        return None
+        return ()
     bytes_per_element = shard.dtype_bytes * shard.samples / window.num_passes
     sends = tuple(
         Transfer(owner, reader, bytes_per_element * elements)
@@ -41,4 +41,4 @@ def build_halo_exchange(
         sends = tuple(Transfer(destination, source, size) for source, destination, size in sends)
     total_bytes = sum(send.size for send in sends)
     message = Message(name, "neighbour-exchange", "tensor", total_bytes, sends=sends)
-    return message if window.num_passes == 1 else Repeat((message,), window.num_passes)
+    return (message if window.num_passes == 1 else Repeat((message,), window.num_passes),)

@@ -42,8 +42,8 @@ from rehearsal.simulator.lowering.layers.context_parallel import (
     cp_scan_forward,
 )
 from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
+    add_dtensor_collectives,
     all_gather_with_reorder,
-    dtensor_backward,
 )
 from rehearsal.simulator.lowering.layers.expert_parallel import (
     build_routing_task,
@@ -70,6 +70,7 @@ from rehearsal.simulator.lowering.layers.tensor_parallel import (
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
+from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat, SequenceItem
 
 _GEMM_KINDS = ("matrix", "grouped")
@@ -93,6 +94,15 @@ class LayerPasses:
     backward_input: tuple[SequenceItem, ...]
     backward_weight: tuple[SequenceItem, ...]
     operator_backwards: tuple[OperatorBackward, ...]
+
+    def items(self, kind: PassKind) -> tuple[SequenceItem, ...]:
+        """Return the kernels and messages of one kind of pass."""
+        return {
+            "F": self.forward,
+            "B": self.backward,
+            "I": self.backward_input,
+            "W": self.backward_weight,
+        }[kind]
 
 
 def build_layer_passes(
@@ -133,30 +143,28 @@ def _cached_layer_passes(
         )
     recompute_items = _build_recompute(layer, shard, recompute, recomputed_forward, options)
     backward: list[SequenceItem] = [*recompute_items]
-    dgrad_items: list[SequenceItem] = [*recompute_items]
-    wgrad_kernels: list[SequenceItem] = []
+    backward_input: list[SequenceItem] = [*recompute_items]
+    backward_weight: list[SequenceItem] = []
     operator_backwards: list[OperatorBackward] = [(recompute_items, ())]
     for operator, operator_shard in reversed(operators):
-        dgrad_and_wgrad = _build_dgrad_and_wgrad(operator, operator_shard, options)
-        if options.uses_dtensor and operator_shard.sp_size > 1:
-            dgrad_and_wgrad = dtensor_backward(operator, operator_shard, dgrad_and_wgrad, options)
-        dgrad_and_wgrad[0].extend(
-            rotary_key_collectives(operator, layer, operator_shard, is_backward=True)
-        )
-        backward += _join_backward_parts(operator, dgrad_and_wgrad, options)
-        dgrad_items += dgrad_and_wgrad[0]
-        wgrad_kernels += dgrad_and_wgrad[1]
-        operator_backwards.append((tuple(dgrad_and_wgrad[0]), dgrad_and_wgrad[1]))
+        dgrad = _operator_dgrad(operator, layer, operator_shard, options)
+        wgrad = _operator_wgrad(operator, operator_shard)
+        may_overlap = options.overlaps_grad_gemms and operator.split is Split.COLUMN
+        if may_overlap and dgrad and isinstance(reduction := dgrad[-1], Message):
+            backward += [*dgrad[:-1], OverlappedMessage(reduction, wgrad)]
+        else:
+            backward += [*dgrad, *wgrad]
+        backward_input += dgrad
+        backward_weight += wgrad
+        operator_backwards.append((tuple(dgrad), wgrad))
+
     input_grad_scatter = cp_input_collective("reduce-scatter", layer, shard)
-    backward += input_grad_scatter
-    dgrad_items += input_grad_scatter
-    operator_backwards.append((input_grad_scatter, ()))
     return LayerPasses(
         forward,
-        tuple(backward),
-        tuple(dgrad_items),
-        tuple(wgrad_kernels),
-        tuple(operator_backwards),
+        (*backward, *input_grad_scatter),
+        (*backward_input, *input_grad_scatter),
+        tuple(backward_weight),
+        (*operator_backwards, (input_grad_scatter, ())),
     )
 
 
@@ -228,16 +236,14 @@ def _operator_forward(
     if isinstance(operator, ChunkedScan) and shard.cp_size > 1:
         return cp_scan_forward(operator, shard, options.context)
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
-        is_head = layer.role == "head"
-        tp_items = tp_forward(operator, shard, options, is_head=is_head)
+        tp_items = tp_forward(operator, shard, options, is_head=layer.role == "head")
         return [*_input_casts(operator, shard), *tp_items]
     items = rotary_key_collectives(operator, layer, shard, is_backward=False)
     items += [*_input_casts(operator, shard), *operator.forward(shard)]
     if isinstance(operator, ObjectiveLoss) and operator.sums_sequences and shard.cp_size > 1:
         sum_bytes = get_dtype_bytes("fp32") * shard.samples * shard.cp_size
         items.append(Message(f"{operator.name} all-reduce", "all-reduce", "context", sum_bytes))
-    halo_exchange = build_halo_exchange(operator, shard, is_backward=False)
-    return [halo_exchange, *items] if halo_exchange else items
+    return [*build_halo_exchange(operator, shard, is_backward=False), *items]
 
 
 def _embedding_all_to_all(exchange: EmbeddingAllToAll, shard: ShardSpec) -> Message:
@@ -251,70 +257,49 @@ def _input_casts(operator: Operator, shard: ShardSpec) -> tuple[KernelWork, ...]
     return forward_cast_kernels(operator, shard) if isinstance(operator, Linear) else ()
 
 
-def _join_backward_parts(
-    operator: Operator,
-    dgrad_and_wgrad: tuple[list[SequenceItem], tuple[KernelWork, ...]],
-    options: PassOptions,
+def _operator_dgrad(
+    operator: Operator, layer: Layer, shard: ShardSpec, options: PassOptions
 ) -> list[SequenceItem]:
-    """Concatenate input- and weight-gradient work, overlapping a TP reduction if allowed."""
-    dgrad_items, wgrad_kernels = dgrad_and_wgrad
-    last_item = dgrad_items[-1] if dgrad_items else None
-    may_overlap = options.overlaps_grad_gemms and operator.split is Split.COLUMN
-    if may_overlap and isinstance(last_item, Message):
-        return [*dgrad_items[:-1], OverlappedMessage(last_item, wgrad_kernels)]
-    return [*dgrad_items, *wgrad_kernels]
-
-
-def _build_dgrad_and_wgrad(
-    operator: Operator, shard: ShardSpec, options: PassOptions
-) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
-    """Return an operator's input-gradient and weight-gradient work, including FP8 casts."""
-    dgrad_items, wgrad_kernels = _build_dgrad_and_wgrad_without_casts(operator, shard, options)
-    if not isinstance(operator, Linear):
-        return dgrad_items, wgrad_kernels
-    casts = backward_cast_kernels(operator, shard)
-    return [*casts, *dgrad_items], (*transpose_kernels(operator, shard), *wgrad_kernels)
-
-
-def _build_dgrad_and_wgrad_without_casts(
-    operator: Operator, shard: ShardSpec, options: PassOptions
-) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
+    """Return the kernels and messages of an operator's input gradient, including FP8 casts."""
     if isinstance(operator, TokenExchange):
-        return token_exchange_backward(operator, shard), ()
+        return token_exchange_backward(operator, shard)
     if isinstance(operator, EmbeddingAllToAll):
-        return [_embedding_all_to_all(operator, shard)], ()
+        return [_embedding_all_to_all(operator, shard)]
     if isinstance(operator, FlashAttention) and shard.cp_size > 1:
-        return cp_attention_backward(operator, shard, options.context), ()
-    if isinstance(operator, ChunkedScan) and shard.cp_size > 1:
-        return cp_scan_backward(operator, shard, options.context), ()
-    wgrad_kernels = operator.backward_weight(shard)
+        items = cp_attention_backward(operator, shard, options.context)
+    elif isinstance(operator, ChunkedScan) and shard.cp_size > 1:
+        items = cp_scan_backward(operator, shard, options.context)
+    elif isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
+        items = tp_backward_input(operator, shard, options)
+    else:
+        halo_exchange = build_halo_exchange(operator, shard, is_backward=True)
+        items = [*operator.backward_input(shard), *halo_exchange]
+    if isinstance(operator, Linear):
+        items = [*backward_cast_kernels(operator, shard), *items]
+    if options.uses_dtensor and shard.sp_size > 1:
+        items = add_dtensor_collectives(operator, shard, items, options)
+    return items + rotary_key_collectives(operator, layer, shard, is_backward=True)
+
+
+def _operator_wgrad(operator: Operator, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the kernels that compute and accumulate an operator's weight gradients."""
+    kernels = operator.backward_weight(shard)
+    transposes = transpose_kernels(operator, shard) if isinstance(operator, Linear) else ()
     # The sparse gradient of an `EmbeddingBag` is not accumulated into a dense buffer.
-    if operator.parameters and not isinstance(operator, EmbeddingBag):
-        wgrad_kernels = _add_grad_accumulation(wgrad_kernels, operator, shard)
-    if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
-        return tp_backward_input(operator, shard, options), wgrad_kernels
-    dgrad_kernels = operator.backward_input(shard)
-    halo_exchange = build_halo_exchange(operator, shard, is_backward=True)
-    return [*dgrad_kernels, halo_exchange] if halo_exchange else [*dgrad_kernels], wgrad_kernels
-
-
-def _add_grad_accumulation(
-    wgrad_kernels: tuple[KernelWork, ...], operator: Operator, shard: ShardSpec
-) -> tuple[KernelWork, ...]:
-    """Add gradient accumulation to the weight-gradient kernels.
-
-    A fused GEMM reads and writes the accumulator instead of writing a new gradient.
-    """
+    if not operator.parameters or isinstance(operator, EmbeddingBag):
+        return (*transposes, *kernels)
     if not shard.fuse_grad_accumulation or not isinstance(operator, Linear | ExpertLinear):
-        return (*wgrad_kernels, grad_accumulation_kernel(operator, shard))
+        return (*transposes, *kernels, grad_accumulation_kernel(operator, shard))
+    # A fused GEMM reads and writes the accumulator instead of writing a new gradient.
     num_params = count_operator_params(operator, shard.tp_size, shard.experts.ep_size)
     extra_bytes = (2.0 * shard.grad_dtype_bytes - shard.dtype_bytes) * num_params
-    return tuple(
+    fused_kernels = (
         replace(kernel, bytes_accessed=kernel.bytes_accessed + extra_bytes)
         if kernel.kind in _GEMM_KINDS
         else kernel
-        for kernel in wgrad_kernels
+        for kernel in kernels
     )
+    return (*transposes, *fused_kernels)
 
 
 def grad_accumulation_kernel(operator: Operator, shard: ShardSpec) -> KernelWork:

@@ -142,9 +142,9 @@ def tp_backward_input(
     operator: Linear | Embedding, shard: ShardSpec, options: PassOptions
 ) -> list[SequenceItem]:
     """Return the kernels and collectives of a tensor-parallel operator's input gradient."""
-    dgrad_kernels = operator.backward_input(shard)
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         return _column_backward_input(operator, shard, options)
+    dgrad_kernels = operator.backward_input(shard)
     is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen
     if shard.sp_size <= 1 or is_frozen_table:  # no gradient reaches a frozen table
         return [*dgrad_kernels]

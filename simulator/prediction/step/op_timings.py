@@ -16,13 +16,12 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
-    Message,
     OverlappedMessage,
     Phase,
     Repeat,
     SequenceItem,
     Workload,
-    iter_leaf_items,
+    iter_messages,
 )
 
 if TYPE_CHECKING:
@@ -107,7 +106,11 @@ def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSe
     previous_model, intra_node = cache_entry
     # Classify the sequences only now: most workloads are never timed on a second network.
     if not intra_node:
-        intra_node = frozenset(seq for seq in sequences if _is_intra_node(previous_model, seq))
+        intra_node = frozenset(
+            sequence
+            for sequence in sequences
+            if all(map(previous_model.is_intra_node, iter_messages(sequence.items)))
+        )
         _TIMING_CACHE[workload] = _CacheEntry(previous_model, intra_node)
     # The previous cost model has the intra-node timings cached.
     return {
@@ -120,12 +123,3 @@ def _differ_only_in_network(old_model: CostModel, new_model: CostModel) -> bool:
     """Return whether two cost models are equal apart from the inter-node network."""
     cluster = replace(old_model.cluster, network=new_model.cluster.network)
     return replace(old_model, cluster=cluster) == new_model
-
-
-def _is_intra_node(cost_model: CostModel, sequence: KernelSequence) -> bool:
-    """Return whether all messages in a kernel sequence are intra-node collectives."""
-    items = (item for item, _, _ in iter_leaf_items(sequence.items, sequence.phase))
-    candidates = (item.message if isinstance(item, OverlappedMessage) else item for item in items)
-    return all(
-        cost_model.is_intra_node(message) for message in candidates if isinstance(message, Message)
-    )

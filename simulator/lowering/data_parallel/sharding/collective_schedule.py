@@ -13,7 +13,7 @@ Source: for torch's pipelines, `PipelineStage.backward_maybe_with_nosync` of tor
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import lru_cache
 from itertools import accumulate, groupby, pairwise, zip_longest
 from operator import attrgetter
@@ -98,7 +98,9 @@ def _split_passes(
         pass_flags = (is_final_backward, is_idle, is_turnaround)
         cache_key = (stage, kind, pass_flags, state)
         if cache_key not in pass_cache:
-            planner = _PassPlanner(sharding, action, *pass_flags, state)
+            gathered = _UnitSet(state.gathered, attrgetter("num_gathered_params"))
+            accumulating = _UnitSet(state.accumulating, attrgetter("num_params"))
+            planner = _PassPlanner(sharding, action, *pass_flags, gathered, accumulating)
             pass_cache[cache_key] = planner.plan_pass(spans_by_stage[stage]), planner.state
         pass_segments, state = pass_cache[cache_key]
         if pass_segments[0].action == action:
@@ -117,7 +119,9 @@ def find_reducing_passes(
 ) -> frozenset[Action]:
     """Return the passes that reduce the gradients which have accumulated unsharded."""
     if sharding.reduces_after_each_run:
-        return frozenset(_last_backward_of_each_run(rank_schedule))
+        grad_passes = (action for action in rank_schedule if action.kind in {"B", "W"})
+        runs = groupby(grad_passes, key=attrgetter("stage"))
+        return frozenset(list(run)[-1] for _, run in runs)
     return frozenset(last_grad_pass_by_stage(rank_schedule).values())
 
 
@@ -147,13 +151,6 @@ def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegm
     return [
         ShardedSegment(segments[0].action, None, False, False, gathered_params, unsharded_grads)
     ]
-
-
-def _last_backward_of_each_run(rank_schedule: RankSchedule) -> Iterator[Action]:
-    """Yield the last of each group of consecutive backward passes of the same stage."""
-    grad_passes = [action for action in rank_schedule if action.kind in {"B", "W"}]
-    for _, stage_passes in groupby(grad_passes, key=attrgetter("stage")):
-        yield list(stage_passes)[-1]
 
 
 class _UnitSet:
@@ -196,7 +193,7 @@ class _ShardingState(NamedTuple):
     accumulating: frozenset[ShardingUnit]
 
 
-class _PassPlanner:
+class _PassPlanner(NamedTuple):
     """Decides which FSDP units one pass all-gathers, reshards and reduces.
 
     Fields:
@@ -206,21 +203,13 @@ class _PassPlanner:
             stage.
     """
 
-    def __init__(  # noqa: PLR0913, PLR0917 - one per attribute
-        self,
-        sharding: ShardingConfig,
-        action: Action,
-        is_final_backward: bool,
-        is_idle: bool,
-        backward_follows: bool,
-        state: _ShardingState,
-    ) -> None:
-        self.sharding, self.action = sharding, action
-        self.is_final_backward = is_final_backward
-        self.is_idle = is_idle
-        self.backward_follows = backward_follows
-        self.gathered = _UnitSet(state.gathered, attrgetter("num_gathered_params"))
-        self.accumulating = _UnitSet(state.accumulating, attrgetter("num_params"))
+    sharding: ShardingConfig
+    action: Action
+    is_final_backward: bool
+    is_idle: bool
+    backward_follows: bool
+    gathered: _UnitSet
+    accumulating: _UnitSet
 
     @property
     def state(self) -> _ShardingState:
@@ -251,28 +240,18 @@ class _PassPlanner:
         gathered_params = self.gathered.num_params
         if self._reshards(action, span, backward_follows=backward_follows):
             self.gathered.discard(unit)
-        is_reduced = bool(
-            self._reduces_grads(action, unit) and span.completes_grads and unit.num_params
-        )
-        unsharded_grads = self._track_unsharded_grads(action, unit)
+        computes_grads = action.kind in {"B", "W"}
+        accumulates = self.sharding.accumulates_unsharded(unit.zero_stage)
+        if computes_grads and accumulates and unit.zero_stage > 1:
+            self.accumulating.add(unit)
+        unsharded_grads = self.accumulating.num_params
+        is_due = computes_grads and (self.is_final_backward or not accumulates)
+        is_reduced = bool(is_due and span.completes_grads and unit.num_params)
         if is_reduced:
             self.accumulating.discard(unit)
         return ShardedSegment(
             action, span, is_gathered, is_reduced, gathered_params, unsharded_grads
         )
-
-    def _reduces_grads(self, action: Action, unit: ShardingUnit) -> bool:
-        """Return whether the pass reduces a unit's gradients."""
-        computes_grads = action.kind in {"B", "W"}
-        is_due = self.is_final_backward or not self.sharding.accumulates_unsharded(unit.zero_stage)
-        return computes_grads and is_due
-
-    def _track_unsharded_grads(self, action: Action, unit: ShardingUnit) -> Count:
-        """Record that a unit holds unsharded gradients, and return their total element count."""
-        is_unsharded = self.sharding.accumulates_unsharded(unit.zero_stage)
-        if unit.zero_stage > 1 and is_unsharded and action.kind in {"B", "W"}:
-            self.accumulating.add(unit)
-        return self.accumulating.num_params
 
     def _reshards(self, action: Action, span: UnitSpan, *, backward_follows: bool) -> bool:
         """Return whether an FSDP unit's gathered parameters are freed after its layers run."""

@@ -75,6 +75,11 @@ class ShardingUnit:
         """The number of parameters that are all-gathered, both trainable and frozen."""
         return self.num_params + self.num_frozen
 
+    @property
+    def num_dense_params(self) -> Count:
+        """The trainable parameters that are not expert-parallel."""
+        return self.num_params - self.num_expert_params
+
     def merge(self, other: ShardingUnit, name: str, *, is_root: bool = False) -> ShardingUnit:
         """Merge two units, keeping the settings of the first that has parameters."""
         return replace(

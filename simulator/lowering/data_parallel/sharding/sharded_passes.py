@@ -23,13 +23,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, reduce
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ParamCounts,
     count_params_by_zero_stage,
-    sum_by_zero_stage,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
@@ -46,12 +46,11 @@ from rehearsal.simulator.lowering.data_parallel.sharding.reference_segments impo
     with_reference_segments,
 )
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
-from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
@@ -75,7 +74,7 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     if unit.zero_stage == 0:
         return ()
     dense_param_counts = (
-        _num_dense_params(unit) + unit.padding + unit.num_frozen - unit.num_frozen_expert,
+        unit.num_dense_params + unit.padding + unit.num_frozen - unit.num_frozen_expert,
     )
     message = Message(
         "parameters",
@@ -111,7 +110,7 @@ def build_grad_reductions(
         )
         return (GradReduction("data", all_reduces),)
     weight_sizes = unit.weight_sizes if sharding.gathers_per_weight else ()
-    dense_param_counts = (*weight_sizes, _num_dense_params(unit) + unit.padding - sum(weight_sizes))
+    dense_param_counts = (*weight_sizes, unit.num_dense_params + unit.padding - sum(weight_sizes))
     pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
     message = Message(
         "gradients",
@@ -125,7 +124,7 @@ def build_grad_reductions(
     )
     unit_reductions = [GradReduction("reduce", shard_messages)] if shard_messages else []
     if sharding.num_shard_replicas > 1:
-        dense_shard = (_num_dense_params(unit) + unit.padding) / sharding.num_shards
+        dense_shard = (unit.num_dense_params + unit.padding) / sharding.num_shards
         expert_shard = unit.num_expert_params / sharding.num_expert_shards
         # Under ZeRO-3, the experts are an FSDP unit of their own.
         is_separate = unit.zero_stage == 3 and dense_shard and expert_shard
@@ -155,16 +154,12 @@ def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[K
     """Return the kernels that upcast a rank's reduced gradients of a unit."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
         return ()
-    shard_params = _num_dense_params(unit) / sharding.num_shards
+    shard_params = unit.num_dense_params / sharding.num_shards
     shard_params += unit.num_expert_params / sharding.num_expert_shards
     is_unsharded = unit.zero_stage == 0 or sharding.all_reduces_grads
     num_params = unit.num_params if is_unsharded else shard_params
     bytes_accessed = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * num_params
     return (memory_kernel("gradient cast back", bytes_accessed),)
-
-
-def _num_dense_params(unit: ShardingUnit) -> Count:
-    return unit.num_params - unit.num_expert_params
 
 
 @lru_cache(maxsize=1024)
@@ -353,9 +348,14 @@ class ShardedPassEmitter:
         if gather_key in emitter.pending_ops:
             deps = (*deps, gather_key)
         deps = (*deps, *self._pop_awaited_reductions())
-        lowered = self.step.stages[segment.action.stage]
-        sequence = self._get_segment_sequence(emitter, segment, lowered)
-        op = PendingOp(str(segment.action), (self.rank,), "compute", sequence, deps, host_waits)
+        action, span = segment.action, segment.span
+        sequence = self.step.stages[action.stage].sequences[action.kind]
+        if span is not None:  # all micro-batches share the kernels of a unit's layers
+            sequence = emitter.get_or_build_sequence(
+                ("segment", action.kind, span, segment.is_gathered),
+                lambda: self._build_segment_sequence(emitter, segment, span),
+            )
+        op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
         emitter.emit(self._segment_key(self.position), op)
 
     def _pop_awaited_reductions(self) -> list[Hashable]:
@@ -367,29 +367,24 @@ class ShardedPassEmitter:
         del self.pending_reductions[: len(awaited_keys)]
         return awaited_keys
 
-    def _get_segment_sequence(
-        self, emitter: OpEmitter, segment: ShardedSegment, lowered: LoweredStage
-    ) -> KernelSequence:
-        """Return the cached kernels of one FSDP unit's layers, shared by all micro-batches."""
-        kind, span = segment.action.kind, segment.span
-        if span is None:
-            return lowered.sequences[kind]
-        cache_key = ("segment", kind, span, segment.is_gathered)
-        return emitter.get_or_build_sequence(
-            cache_key, lambda: self._build_segment_sequence(emitter, segment, span, lowered)
-        )
-
     def _build_segment_sequence(
-        self, emitter: OpEmitter, segment: ShardedSegment, span: UnitSpan, lowered: LoweredStage
+        self, emitter: OpEmitter, segment: ShardedSegment, span: UnitSpan
     ) -> KernelSequence:
         """Build the kernels of one FSDP unit's layers, including the all-gather copy-out."""
         kind, unit = segment.action.kind, span.unit
+        lowered = self.step.stages[segment.action.stage]
         if span.is_reference and lowered.reference:
             lowered = lowered.reference.lowered
-        layer_items = _span_items(lowered, span, kind)
-        prologue = _span_prologue(lowered, span, kind)
+        layers = lowered.passes_per_layer()[span.first_layer : span.last_layer + 1]
+        if kind == "F":
+            starts_pass = span.first_layer == 0
+        else:
+            layers.reverse()
+            starts_pass = span.last_layer == len(lowered.stage.layers) - 1
+        layer_items = [passes.items(kind) for passes in layers]
+        prologue = lowered.prologue(kind) if starts_pass else ()
         if self.step.plan.stage_times is not None:
-            layer_items, prologue = (lowered.sequences[kind].items,), ()
+            layer_items, prologue = [lowered.sequences[kind].items], ()
         copy_out: tuple[SequenceItem, ...] = ()
         needs_copy_out = self.sharding.has_copy_out and segment.is_gathered and unit.zero_stage == 3
         if needs_copy_out and (messages := all_gather_messages(self.sharding, unit)):
@@ -442,8 +437,7 @@ class ShardedPassEmitter:
         key = ("compression", self.rank, self.position)
         kernels = tuple(kernel for casts in self.upcast_kernels.values() for kernel in casts)
         sequence = KernelSequence(f"gradient cast of rank {self.rank}", "step", kernels)
-        deps = tuple(self.last_key_by_stream.values())
-        op = PendingOp("compression", (self.rank,), "compute", sequence, deps)
+        op = PendingOp("compression", (self.rank,), "compute", sequence, self.final_reduction_keys)
         emitter.emit(key, op)
         self.last_key_by_stream["compute"] = key
 
@@ -458,17 +452,16 @@ def emit_param_all_gather(
     """Emit the all-gather of the updated parameters under ZeRO-1 and ZeRO-2."""
     rank_stages = get_rank_stages(stages, rank)
     params_by_zero_stage = count_params_by_zero_stage(rank_stages)
-    unsharded_params = sum_by_zero_stage(
-        (1, params_by_zero_stage[zero_stage])
-        for zero_stage in (1, 2)
-        if zero_stage in params_by_zero_stage
-    )
+    unsharded_params = [
+        params_by_zero_stage[stage] for stage in (1, 2) if stage in params_by_zero_stage
+    ]
     if sharding.gathers_in_forward or not unsharded_params:
         return
     spans_by_stage = get_unit_spans(plan, sharding, rank_stages)
     spans = [span for stage_spans in spans_by_stage.values() for span in stage_spans]
     padding = sum(span.unit.padding for span in spans if span.unit.zero_stage in {1, 2})
-    unit = ShardingUnit(f"rank {rank}", *unsharded_params[1], padding=padding, zero_stage=1)
+    counts = reduce(ParamCounts.plus, unsharded_params)
+    unit = ShardingUnit(f"rank {rank}", *counts, padding=padding, zero_stage=1)
     sequence = _get_all_gather_sequence(emitter, sharding, unit)
     if not sequence.items:
         return
@@ -484,34 +477,4 @@ def _get_all_gather_sequence(
         # Recomputation frees each weight after its use, except the last, which is used next.
         messages += messages[:-1]
     cache_key = ("gather", unit, len(messages))
-    return emitter.get_or_build_sequence(
-        cache_key, lambda: KernelSequence(f"gather {unit.name}", "message", messages)
-    )
-
-
-def _span_items(
-    lowered: LoweredStage, span: UnitSpan, kind: PassKind
-) -> tuple[tuple[SequenceItem, ...], ...]:
-    """Return the kernels and messages of each layer in a layer range, in execution order."""
-    layers: list[LayerPasses] = []
-    for run_passes, count in lowered.layer_passes:
-        layers += [run_passes] * count
-    span_layers = layers[span.first_layer : span.last_layer + 1]
-    if kind == "F":
-        return tuple(passes.forward for passes in span_layers)
-    span_layers.reverse()
-    if kind == "B":
-        return tuple(passes.backward for passes in span_layers)
-    if kind == "I":
-        return tuple(passes.backward_input for passes in span_layers)
-    return tuple(passes.backward_weight for passes in span_layers)
-
-
-def _span_prologue(
-    lowered: LoweredStage, span: UnitSpan, kind: PassKind
-) -> tuple[SequenceItem, ...]:
-    """Return the work before a pass's first layer if `span` contains that layer, else `()`."""
-    if kind == "F":
-        return lowered.forward_prologue if span.first_layer == 0 else ()
-    is_first = span.last_layer == len(lowered.stage.layers) - 1
-    return lowered.backward_prologue if is_first and kind != "W" else ()
+    return emitter.get_sequence(cache_key, f"gather {unit.name}", "message", *messages)
