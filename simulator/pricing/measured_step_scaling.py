@@ -85,7 +85,7 @@ def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Se
     layer_times = _layer_times(passes_by_layer, cost_model)
     training = plan.training
     bytes_per_parameter = optimizer_bytes_accessed(
-        training.optimizer, training.precision, training.gradient_precision
+        training.optimizer, training.precision, training.gradient_precision, training.history
     )
     optimizer_kernel = memory_kernel("optimizer", bytes_per_parameter * model.parameters)
     optimizer_time = cost_model.kernel_time(optimizer_kernel)

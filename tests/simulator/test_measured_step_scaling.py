@@ -48,6 +48,11 @@ def test_measured_step_can_include_gradient_accumulation():
     assert one_microbatch.step_time_s + 3 * microbatch_time == pytest.approx(0.2, rel=1e-9)
 
 
+def test_an_lbfgs_step_on_one_gpu_takes_the_measured_time():
+    plan = make_plan(**{"training.optimizer": "lbfgs", "training.history": 10})
+    assert simulate(plan).step_time_s == pytest.approx(0.2, rel=1e-9)
+
+
 def test_scaling_to_a_measured_step_scales_forward_and_backward_equally():
     unmeasured_plan = Plan.from_mapping(
         {k: v for k, v in BASE_CONFIG.items() if k != "device_step"}
