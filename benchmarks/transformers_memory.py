@@ -38,7 +38,6 @@ from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.fused_kernels import attention
 from rehearsal.calibration.capture.recorder import build_without_data, record_trace
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
@@ -146,7 +145,7 @@ def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
     saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_indices)
     launches = sum(call.segment in block_indices and call.kind != "view" for call in trace.calls)
     with _equivalent_plan(config, "hf-ddp" if is_autocast else "hf-ddp-5") as plan:
-        shard = build_shard_spec(plan)
+        shard = plan.shard_spec
         blocks = [layer for layer in plan.built_model.layers if layer.role == "block"]
     if is_autocast:  # the prediction counts the 16-bit copies of weights as weights
         saved_bytes -= 2 * sum(block.parameters for block in blocks)

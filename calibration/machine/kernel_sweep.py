@@ -38,7 +38,6 @@ from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Linear, Lstm
-from rehearsal.simulator.lowering.data_parallel.model_states import optimizer_traffic_per_param
 from rehearsal.topologies.measured_kernels import COPY_FUNCTION, KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
@@ -59,7 +58,7 @@ def iter_optimizer_calls(model: Model, dtype_name: str, device: str) -> Iterator
         parameter.grad = torch.full_like(parameter, 1e-3)
     for name in OPTIMIZERS:
         plan = build_benchmark_plan(dtype_name, {"training.optimizer": name})
-        bytes_accessed = num_params * optimizer_traffic_per_param(plan)
+        bytes_accessed = num_params * plan.optimizer.bytes_accessed
         kernel = memory_kernel("optimizer", bytes_accessed, function=f"{name} optimizer")
         yield OperatorCall((kernel,), build_update_fn(plan, parameters, device), is_backward=False)
 

@@ -14,7 +14,6 @@ from rehearsal.models.model import Model
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import BatchedMatmul, Convolution, Linear, Operator
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
@@ -88,7 +87,7 @@ def predict_kernel(plan: KernelPlan) -> ComponentPrediction:
     """
     kernel, step = plan.kernel, resolve_plan(plan.step)
     cost_model = build_cost_model(step if kernel.in_step else _without_site_slowdowns(step))
-    shard = build_timing_shard_spec(step)
+    shard = step.timing_shard_spec
     timings = [
         cost_model.item_timing(work, phase)
         for work, phase in _iter_work(kernel, step.built_model, shard)

@@ -23,7 +23,6 @@ from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import
 from rehearsal.calibration.torch_engine.parallelism.pipeline import build_pipeline_runtime
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 
@@ -117,7 +116,7 @@ def _run_without_pipeline(
     (stage,) = local_model.stages
     (schedule,) = task.schedule
     num_microbatches = task.plan.num_microbatches
-    sharding = get_sharding_config(task.plan)
+    sharding = task.plan.sharding
     return run_microbatches(
         stage.module,
         schedule,

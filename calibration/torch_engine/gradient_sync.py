@@ -31,8 +31,6 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
 from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, has_duplicated_stages
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -41,7 +39,11 @@ from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 def has_sharded_gradients(plan: ResolvedPlan) -> bool:
     """Return whether gradients are sharded across data-parallel ranks."""
     parallelism = plan.parallelism
-    return parallelism.num_replicas > 1 and parallelism.zero > 0 and not uses_zero_redundancy(plan)
+    return (
+        parallelism.num_replicas > 1
+        and parallelism.zero > 0
+        and not plan.data_parallel.uses_zero_redundancy
+    )
 
 
 class GradientReducer:
@@ -140,7 +142,7 @@ class GradientReducer:
         """Build each stage's gradient buckets, for plans that cannot use DDP's."""
         plan, parallelism = self.plan, self.plan.parallelism
         excluded_ids = set(map(id, self.local_model.expert_parameters))
-        param_precision = param_storage_precision(plan)
+        param_precision = plan.param_precision
         # Scale the bucket size, because fixed-point words are emulated in a wider dtype.
         itemsize = TORCH_DTYPES[param_precision].itemsize
         bucket_bytes = plan.synchronization.bucket * itemsize / get_dtype_bytes(param_precision)

@@ -68,10 +68,6 @@ from rehearsal.calibration.torch_engine.parallelism.ulysses import apply_ulysses
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.training_task import TORCH_DTYPE_NAMES, TrainingTask
 from rehearsal.models.model import Model
-from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uses_compression
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
-from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.lowering.layers.recompute_early_stop import (
     operators_until_early_stop,
     uses_early_stop,
@@ -210,7 +206,7 @@ def build_local_model(
     plan = task.plan
     parallelism = plan.parallelism
     model = plan.built_model
-    param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
+    param_dtype = TORCH_DTYPES[plan.param_precision]
     full_module = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
     for parameter in full_module.parameters():
         if is_frozen or not parameter.requires_grad:
@@ -299,9 +295,9 @@ def _expert_parameters(
 def reduces_in_buckets(plan: ResolvedPlan) -> bool:
     """Return whether gradient buckets are all-reduced during the backward pass."""
     parallelism = plan.parallelism
-    has_full_gradients = not parallelism.zero or uses_zero_redundancy(plan)
+    has_full_gradients = not parallelism.zero or plan.data_parallel.uses_zero_redundancy
     is_all_reduced = (
-        parallelism.num_replicas > 1 and has_full_gradients and not uses_parameter_servers(plan)
+        parallelism.num_replicas > 1 and has_full_gradients and not plan.data_parallel.uses_servers
     )
     return is_all_reduced and plan.synchronization.overlap
 
@@ -310,7 +306,9 @@ def encodes_gradients(plan: ResolvedPlan) -> bool:
     """Return whether unsharded gradients are compressed or fixed-point when all-reduced."""
     if plan.training.precision in FIXED_POINT_DTYPES:
         return plan.parallelism.num_replicas > 1
-    return uses_compression(plan) and (not plan.parallelism.zero or uses_zero_redundancy(plan))
+    return plan.data_parallel.uses_compression and (
+        not plan.parallelism.zero or plan.data_parallel.uses_zero_redundancy
+    )
 
 
 def uses_ddp(task: TrainingTask) -> bool:
@@ -322,7 +320,7 @@ def uses_ddp(task: TrainingTask) -> bool:
     """
     plan = task.plan
     grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
-    has_wider_gradients = grad_dtype.itemsize > TORCH_DTYPES[param_storage_precision(plan)].itemsize
+    has_wider_gradients = grad_dtype.itemsize > TORCH_DTYPES[plan.param_precision].itemsize
     has_split_backward = SCHEDULES[plan.parallelism.schedule].splits_backward
     needs_custom_buckets = (
         has_split_backward or has_wider_gradients or task.is_dry_run or encodes_gradients(plan)
@@ -349,9 +347,9 @@ def _apply_mixed_precision(chunks: Iterable[StageModule], plan: ResolvedPlan) ->
     """Set the compute and gradient dtypes, as `MixedPrecisionPolicy` does for FSDP."""
     compute_dtype = TORCH_DTYPES[plan.training.precision]
     for chunk in chunks:
-        if not uses_parameter_servers(plan):  # parameter-server workers cast when they push
+        if not plan.data_parallel.uses_servers:  # parameter-server workers cast when they push
             set_grad_dtype(TORCH_DTYPES[plan.training.gradient_precision], chunk.parameters())
-        if compute_dtype != TORCH_DTYPES[param_storage_precision(plan)]:
+        if compute_dtype != TORCH_DTYPES[plan.param_precision]:
             for layer in get_layers(chunk):
                 layer.autocast_dtype = compute_dtype
 
@@ -466,7 +464,7 @@ def _apply_tensor_parallel(
 def build_tp_shard(task: TrainingTask, tp_rank: int) -> StageModule:
     """Build the parameters of one TP rank on the CPU, without process groups; it cannot run."""
     plan = task.plan
-    dtype, tp_size = TORCH_DTYPES[param_storage_precision(plan)], plan.parallelism.tensor
+    dtype, tp_size = TORCH_DTYPES[plan.param_precision], plan.parallelism.tensor
     full_module = build_module(plan.built_model, dtype=dtype, device="meta")
     chunk = StageModule(full_module, range(len(full_module.layers)))
     layers = get_layers(chunk)

@@ -36,8 +36,6 @@ from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.models.captured.file_format import parse_capture
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
@@ -75,8 +73,8 @@ class ModuleTrainer:
 
     def __init__(self, task: TrainingTask, target: str, groups: ProcessGroups) -> None:
         self._task, self._groups, plan = task, groups, task.plan
-        self._sharding = get_sharding_config(plan) if plan.world_size > 1 else None
-        param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
+        self._sharding = plan.sharding if plan.world_size > 1 else None
+        param_dtype = TORCH_DTYPES[plan.param_precision]
         compute_dtype = TORCH_DTYPES[plan.training.precision]
         self._is_autocast = param_dtype != compute_dtype and self._sharding is None
         torch.manual_seed(task.seed)  # so that all ranks start from the same weights

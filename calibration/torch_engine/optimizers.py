@@ -12,7 +12,6 @@ from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, MixedPrecisionOptimizer
 from rehearsal.calibration.torch_engine.muon import MuonWithAdam
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.planning.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
@@ -44,7 +43,7 @@ def get_optimizer_class_and_kwargs(
 ) -> OptimizerClassAndKwargs:
     """Return the optimizer's class and kwargs, wrapped for mixed precision if needed."""
     optimizer_class, optimizer_kwargs = _base_optimizer_class_and_kwargs(plan)
-    if loss_scaler is None and not is_mixed_precision(param_storage_precision(plan)):
+    if loss_scaler is None and not is_mixed_precision(plan.param_precision):
         return optimizer_class, optimizer_kwargs
     has_masters = plan.training.master_weights
     return partial(

@@ -20,9 +20,6 @@ from rehearsal.models.model import Model
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
-from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.planning.layer_settings import (
     balances_context,
     neuron_split_layers,
@@ -188,7 +185,7 @@ def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         yield PlanIssue("parallelism.recompute", problem, hint)
     is_model_unsharded = parallelism.tensor * parallelism.pipeline * parallelism.expert == 1
     has_full_gradient = (
-        is_model_unsharded and not parallelism.zero and not uses_parameter_servers(plan)
+        is_model_unsharded and not parallelism.zero and not plan.data_parallel.uses_servers
     )
     has_neuron_sharding = bool(neuron_split_layers(parallelism, plan.built_model))
     has_full_gradient |= plan.synchronization.has_central_servers  # which run the optimizer
@@ -199,7 +196,7 @@ def _plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each setting that real synchronous parameter servers cannot run."""
-    if not uses_parameter_servers(plan):
+    if not plan.data_parallel.uses_servers:
         return
     parallelism, key = plan.parallelism, "synchronization.scheme"
     if parallelism.pipeline > 1:
@@ -218,10 +215,10 @@ def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     sync, parallelism = plan.synchronization, plan.parallelism
     if sync.compression is None:
         return
-    has_sharded_buckets = parallelism.zero in {1, 2} and not uses_zero_redundancy(plan)
+    has_sharded_buckets = parallelism.zero in {1, 2} and not plan.data_parallel.uses_zero_redundancy
     is_power_sgd = sync.compression == "power-sgd"
     conflicts = {
-        "synchronous parameter servers": uses_parameter_servers(plan),
+        "synchronous parameter servers": plan.data_parallel.uses_servers,
         "bucketed gradient sharding": has_sharded_buckets and parallelism.num_replicas > 1,
         "per-layer sharding": any(
             rule.zero is not None or rule.split == "neurons" for rule in parallelism.layers
@@ -248,7 +245,7 @@ def _fixed_point_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         "parallelism.layers": bool(parallelism.layers),
         "synchronization.scheme": not sync.spec.reduces_in_step,
         "synchronization.compression": sync.compression is not None,
-        "training.parameter_precision": param_storage_precision(plan) != training.precision,
+        "training.parameter_precision": plan.param_precision != training.precision,
     }
     for key in (key for key, is_used in conflicts.items() if is_used):
         yield PlanIssue(
@@ -263,7 +260,7 @@ def _muon_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     sync = plan.synchronization
     updates_on_servers = sync.has_central_servers and not SCHEMES[sync.scheme].has_optimizer
     conflicts = {
-        "on parameter servers": updates_on_servers or uses_parameter_servers(plan),
+        "on parameter servers": updates_on_servers or plan.data_parallel.uses_servers,
         "in a captured model": plan.built_model.is_captured,
         'with split = "neurons"': bool(neuron_split_layers(plan.parallelism, plan.built_model)),
     }
@@ -329,7 +326,7 @@ def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         if precision is not None and precision not in TORCH_DTYPE_NAMES:
             hint = f"allowed: {', '.join(TORCH_DTYPE_NAMES)}"
             yield PlanIssue(f"training.{key}", f"{precision} {UNSUPPORTED_MESSAGE}", hint)
-    training, param_precision = plan.training, param_storage_precision(plan)
+    training, param_precision = plan.training, plan.param_precision
     is_adaptive = training.optimizer in {"adam", "adagrad", "muon"}
     if param_precision == "fp16" and is_adaptive and not training.master_weights:
         problem = f"{training.optimizer} with fp16 state underflows and gives NaN"
@@ -415,10 +412,8 @@ def _per_layer_zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
                 " pipeline or expert parallelism"
             )
             yield PlanIssue(key, problem, hint)
-        elif training.precision not in {"tf32", param_storage_precision(plan)}:
-            problem = (
-                f"mixing unsharded {param_storage_precision(plan)} parameters with sharded ones"
-            )
+        elif training.precision not in {"tf32", plan.param_precision}:
+            problem = f"mixing unsharded {plan.param_precision} parameters with sharded ones"
             problem += f" that are all-gathered in {training.precision} {UNSUPPORTED_MESSAGE}"
             yield PlanIssue(key, problem, 'set precision = "fp32"')
 

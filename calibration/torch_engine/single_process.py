@@ -30,7 +30,6 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import co
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
 from rehearsal.calibration.torch_engine.trainer import Trainer, build_trainer, select_device
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 
 
 def train_rank(task: TrainingTask, rank_context: RankContext) -> list[float]:
@@ -115,7 +114,7 @@ def _build_full_model(task: TrainingTask, *, is_frozen: bool = False) -> StageMo
     """Build all layers in the plan's precisions, checkpointed as planned to save memory."""
     plan, training = task.plan, task.plan.training
     dtype, compute_dtype = (
-        TORCH_DTYPES[precision] for precision in (param_storage_precision(plan), training.precision)
+        TORCH_DTYPES[precision] for precision in (plan.param_precision, training.precision)
     )
     full_module = build_module(plan.built_model, dtype=dtype, device=task.device, seed=task.seed)
     module = StageModule(full_module, range(len(full_module.layers)))

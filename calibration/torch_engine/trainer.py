@@ -63,7 +63,6 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, req
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
-from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Seconds
@@ -124,7 +123,7 @@ def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | Ho
     plan = task.plan
     groups = ProcessGroups(plan.parallelism.parallel_dims, rank_context.rank, task.device)
     groups.create_groups(required_axes(plan.parallelism))
-    transport_group = groups.create_transport_group() if uses_parameter_servers(plan) else None
+    transport_group = groups.create_transport_group() if plan.data_parallel.uses_servers else None
     if transport_group is not None and plan.synchronization.sum_on == "device":
         groups.create_device_transport_group(plan.world_size)
     if transport_group is not None and rank_context.rank >= plan.world_size:
@@ -434,7 +433,7 @@ class Trainer:
         plan = self.plan
         updates_per_slice = bool(self._per_slice_parameters())
         can_check_overflow = not (
-            updates_per_slice or uses_parameter_servers(plan) or plan.training.post_validation
+            updates_per_slice or plan.data_parallel.uses_servers or plan.training.post_validation
         )
         return plan.training.precision == "fp16" and can_check_overflow
 

@@ -16,11 +16,7 @@ torchgpipe/checkpoint.py, for the checkpoint modes.
 from __future__ import annotations
 
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.stage_lowering import (
-    LoweredStage,
-    build_timing_shard_spec,
-    lower_layer,
-)
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
 from rehearsal.simulator.primitives.workload import KernelSequence, Repeat
@@ -83,7 +79,7 @@ def first_microbatch_skips_recompute(plan: ResolvedPlan) -> bool:
 def _build_backward_without_recompute(
     plan: ResolvedPlan, lowered: LoweredStage, kind: PassKind
 ) -> KernelSequence:
-    shard = build_timing_shard_spec(plan)
+    shard = plan.timing_shard_spec
     layers = (
         Repeat(lower_layer(plan, layer, shard, "none").items(kind), count)
         for layer, count in reversed(lowered.stage.layer_runs())

@@ -19,20 +19,12 @@ _DDP_DEFAULT_BUCKET_MIB = 25
 _TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 
 
-def has_dtensor_parameters(plan: ResolvedPlan) -> bool:
-    """Return whether a plan's sharded parameters are DTensors, as under FSDP2 and torch's TP."""
-    traits, parallelism = plan.traits, plan.parallelism
-    is_native = traits.uses_torch_sharding and plan.model.kernels != "xla"
-    is_fsdp2 = parallelism.fsdp_version == 2 and parallelism.gather == "layer"
-    return is_native and is_fsdp2 and traits.has_dtensors
-
-
 def uses_transformers_tp(plan: ResolvedPlan) -> bool:
     """Return whether TP wraps each linear layer of a Transformers model on its own."""
     parallelism = plan.parallelism
     is_plain_tp = parallelism.tensor > 1 and not parallelism.sequence
     has_modules = plan.model.kernels in _TRANSFORMERS_KERNELS
-    return is_plain_tp and has_modules and has_dtensor_parameters(plan)
+    return is_plain_tp and has_modules and plan.has_dtensor_parameters
 
 
 def has_projection_modules(plan: ResolvedPlan) -> bool:
@@ -55,7 +47,7 @@ def shares_frozen_table(plan: ResolvedPlan) -> bool:
     shape, model = plan.built_model.shape, plan.model
     is_frozen_and_tied = bool(model.adapter_rank and shape and shape.tied)
     is_transformers = model.kernels in _TRANSFORMERS_KERNELS
-    return is_frozen_and_tied and is_transformers and has_dtensor_parameters(plan)
+    return is_frozen_and_tied and is_transformers and plan.has_dtensor_parameters
 
 
 def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:

@@ -25,11 +25,9 @@ from rehearsal.simulator.lowering.pass_dependencies import (
 )
 from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
+from rehearsal.simulator.planning.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -52,7 +50,6 @@ class StepContext(NamedTuple):
     overlapped_pairs: OverlapPairs
     allows_compute_only: bool
     send_cache: dict[Hashable, tuple[SequenceItem, ...]]
-    boundary_bytes_by_layer: dict[Layer, Bytes]
 
 
 def build_step_context(
@@ -64,7 +61,7 @@ def build_step_context(
     allows_compute_only = not overlapped_pairs and not has_dense_chunks
     pass_graph = get_pass_graph(schedule)
     return StepContext(
-        plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only, {}, {}
+        plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only, {}
     )
 
 
@@ -224,11 +221,9 @@ class _RankEmitter(NamedTuple):
         layer = lowered.stage.layers[-1]
         items = step.send_cache.get((rank_pair, name, layer))
         if items is None:
-            if layer not in step.boundary_bytes_by_layer:
-                step.boundary_bytes_by_layer[layer] = boundary_activation_bytes(step.plan, lowered)
             stage_times = step.plan.stage_times
             transfer_time = None if stage_times is None else stage_times.transfer
-            send_bytes = step.boundary_bytes_by_layer[layer]
+            send_bytes = boundary_activation_bytes(step.plan, lowered)
             items = (Message(name, "send", "pipeline", send_bytes, rank_pair, transfer_time),)
             if is_forward and stage_times is None and runs_reference_in_step(step.plan.training):
                 reference_bytes = _reference_width_ratio(step.plan, layer) * send_bytes
@@ -267,12 +262,8 @@ def _ddp_bucket_deps(
 
 def boundary_activation_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Bytes:
     """Return the activation bytes that a TP rank sends to the next stage."""
-    num_samples = (
-        plan.batch.micro / plan.parallelism.context * computed_work_fractions(plan).token_fraction
-    )
-    num_samples *= sequences_per_sample(plan.training)
-    num_elements = lowered.stage.layers[-1].output_elements * num_samples
-    activation_bytes = get_dtype_bytes(plan.training.precision) * num_elements
+    num_elements = lowered.stage.layers[-1].output_elements * plan.timing_shard_spec.samples
+    activation_bytes = plan.dtype_bytes * num_elements
     return (
         activation_bytes / plan.parallelism.tensor
         if sends_activation_shards(plan)

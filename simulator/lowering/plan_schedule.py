@@ -9,8 +9,6 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
-from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
@@ -54,8 +52,7 @@ def find_overlapped_pairs(plan: ResolvedPlan, pipeline_schedule: Schedule) -> Ov
 def wgrad_activation_fraction(plan: ResolvedPlan) -> Ratio:
     """Return the fraction of a block's activations kept for its weight-gradient pass."""
     block = next(layer for layer in plan.built_model.layers if layer.role == "block")
-    parallelism = plan.parallelism
-    recompute = resolve_layer_settings(parallelism, block).recompute
-    shard = apply_layer_overrides(parallelism, block, build_timing_shard_spec(plan))
+    recompute = plan.layer_settings(block).recompute
+    shard = apply_layer_overrides(plan, block, plan.timing_shard_spec)
     saved_bytes = saved_activation_bytes(block, shard, recompute)
     return min(wgrad_saved_bytes(block, shard) / saved_bytes, 1.0) if saved_bytes else 1.0

@@ -9,22 +9,14 @@ Limits: the copies are spread evenly over all parameters. Parameters stored only
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 
-def caches_quantized_weights(plan: ResolvedPlan) -> bool:
-    """Return whether quantized weights are cached for the whole step."""
-    kernels = plan.model.kernels
-    is_megatron_default = kernels in {None, "library"} and not plan.traits.defaults_to_eager_kernels
-    return kernels == "engine" or is_megatron_default
-
-
 def quantized_copy_bytes(plan: ResolvedPlan) -> Bytes:
     """Return the size of the block-scaled copies per model parameter [B]."""
-    quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
-    if quant_format is None or not quant_format.block_size or not caches_quantized_weights(plan):
+    quantization = plan.shard_spec.quantization
+    if quantization is None or not quantization.is_cached:
         return 0.0
     model = plan.built_model
     blocks = [layer for layer in model.layers if layer.role == "block"]
@@ -36,4 +28,4 @@ def quantized_copy_bytes(plan: ResolvedPlan) -> Bytes:
         "dense": block_params - expert_params,
     }
     quantized_params = params_by_scope[plan.training.quantized]
-    return 2 * quant_format.bytes_per_element * quantized_params / model.parameters
+    return 2 * quantization.operand_bytes * quantized_params / model.parameters

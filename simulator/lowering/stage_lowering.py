@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 from typing import NamedTuple
 
-from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import shard_embedding_tables
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
@@ -15,7 +15,6 @@ from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     build_dense_chunks,
     without_dense_layers,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ParamCounts, sum_by_zero_stage
 from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
 from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses, build_layer_passes
@@ -25,31 +24,23 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_o
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
 from rehearsal.simulator.lowering.library_parallelism import (
-    has_dtensor_parameters,
     resends_moe_tokens,
     uses_transformers_tp,
     without_unused_input_gradient,
 )
-from rehearsal.simulator.lowering.quantized_weights import caches_quantized_weights
 from rehearsal.simulator.lowering.stage_partition import (
+    ParamCounts,
     PipelineStage,
     count_expert_params,
     count_layer_params,
     partition_model,
+    sum_by_zero_stage,
 )
-from rehearsal.simulator.planning.dtype_sizes import (
-    dispatch_dtype_bytes,
-    get_dtype_bytes,
-    num_cast_reads,
-)
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.planning.tables.value_types import Recompute
-from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import (
     HostTask,
@@ -149,11 +140,11 @@ def lower_stages(
     parallelism = plan.parallelism
     model = shard_embedding_tables(plan.built_model, parallelism.num_replicas)
     model = without_unused_input_gradient(plan, model)
-    shard = build_timing_shard_spec(plan)
+    shard = plan.timing_shard_spec
     placement = parallelism.placement
-    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    grad_dtype_bytes = plan.grad_dtype_bytes
     passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
-    has_tied_copy = has_tied_embedding_copy(plan)
+    has_tied_copy = plan.has_tied_embedding_copy
     params_by_layer = {
         layer: _count_layer_params(plan, layer, has_tied_copy=has_tied_copy)
         for layer in passes_by_layer
@@ -255,18 +246,12 @@ def _count_layer_params(
     plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
 ) -> tuple[int, ParamCounts]:
     """Return a layer's ZeRO stage and its parameter counts per TP rank."""
-    settings = resolve_layer_settings(plan.parallelism, layer)
+    settings = plan.layer_settings(layer)
     parallel_sizes = plan.parallelism.tensor, settings.ep_size
     return settings.zero_stage, ParamCounts(
         count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy),
         count_expert_params(layer, *parallel_sizes),
     )
-
-
-def has_tied_embedding_copy(plan: ResolvedPlan) -> bool:
-    """Return whether tied embeddings need a copy: the end stages are on different ranks."""
-    placement = plan.parallelism.placement
-    return set(placement[0]) != set(placement[-1])
 
 
 def sends_activation_shards(plan: ResolvedPlan) -> bool:
@@ -313,7 +298,7 @@ def lower_layer(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
 ) -> LayerPasses:
     """Build a layer's forward and backward kernels; `recompute` overrides the plan's mode."""
-    parallelism, settings = plan.parallelism, resolve_layer_settings(plan.parallelism, layer)
+    parallelism, settings = plan.parallelism, plan.layer_settings(layer)
     context_options = ContextParallelOptions(
         settings.context_method, parallelism.context_balanced, plan.traits.uses_torch_cp
     )
@@ -332,7 +317,7 @@ def lower_layer(
         resends_tokens=resends_moe_tokens(plan),
     )
     recompute_mode = recompute or settings.recompute
-    shard = apply_layer_overrides(parallelism, layer, shard)
+    shard = apply_layer_overrides(plan, layer, shard)
     passes = build_layer_passes(layer, shard, recompute_mode, options)
     return add_offload_copies(plan, layer, shard, passes)
 
@@ -350,78 +335,8 @@ def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:
     if plan.built_model.smallest_spatial_output is not None:
         return ()
     block = next(layer for layer in plan.built_model.layers if layer.role == "block")
-    elements = block.output_elements * build_timing_shard_spec(plan).samples
-    return (activation_all_gather(get_dtype_bytes(plan.training.precision) * elements),)
-
-
-def build_shard_spec(plan: ResolvedPlan) -> ShardSpec:
-    """Describe one GPU's share of a micro-batch of full-length samples as a `ShardSpec`."""
-    return build_shard_spec_for_dims(plan, plan.parallelism.parallel_dims, plan.batch.micro)
-
-
-def build_timing_shard_spec(plan: ResolvedPlan) -> ShardSpec:
-    """Build the `ShardSpec` at the mean sample length, used for time but not for memory."""
-    shard = build_shard_spec(plan)
-    if plan.batch.mean_length is None:
-        return shard
-    token_fraction, attended_fraction = computed_work_fractions(plan)
-    return replace(
-        shard, samples=token_fraction * shard.samples, attended_fraction=attended_fraction
-    )
-
-
-def build_shard_spec_for_dims(
-    plan: ResolvedPlan, dims: ParallelDims, microbatch_size: Count
-) -> ShardSpec:
-    """Build one GPU's `ShardSpec` for the parallel sizes `dims` instead of the plan's."""
-    parallelism, tp_size = plan.parallelism, dims.tensor
-    has_unsharded_experts = dims.has_unsharded_experts
-    ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
-    return ShardSpec(
-        samples=sequences_per_sample(plan.training) * microbatch_size / dims.context,
-        tp_size=tp_size,
-        sp_size=tp_size if parallelism.sequence else 1,
-        dtype_bytes=get_dtype_bytes(plan.training.precision),
-        grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
-        cp_size=dims.context,
-        fuse_grad_accumulation=plan.training.fused_accumulation,
-        quantization=build_quantization_spec(plan, tp_size),
-        experts=ExpertShardSpec(
-            ep_size=ep_size,
-            load_imbalance=parallelism.expert_imbalance if ep_size > 1 else 1.0,
-            has_unsharded_experts=has_unsharded_experts,
-            dispatch_dtype_bytes=dispatch_dtype_bytes(plan.training.dispatch_precision),
-            dispatch_group_size=dims.dispatch_group_size,
-            max_groups_per_token=parallelism.expert_nodes or 0,
-            gathers_tokens=plan.traits.gathers_moe_tokens,
-        ),
-        saves_gathered_input=parallelism.sequence and has_dtensor_parameters(plan),
-    )
-
-
-def build_quantization_spec(plan: ResolvedPlan, tp_size: Count) -> QuantizationSpec | None:
-    """Describe how weight GEMMs are quantized, or return None if they are not."""
-    quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
-    if quant_format is None:
-        return None
-    scope = plan.training.quantized
-    if quant_format.block_size:
-        is_cached = caches_quantized_weights(plan)
-        return QuantizationSpec(
-            quant_format.bytes_per_element,
-            num_reads=1 + quant_format.has_tensor_scale,
-            scope=scope,
-            is_block_scaled=True,
-            is_cached=is_cached,
-            # torchao's `nvfp4_mm_triton` saves only FP4 codes and scales.
-            saves_quantized_inputs=is_cached or quant_format.peak_dtype == "fp4",
-        )
-    # In PyTorch, each TP rank casts its shard before the all-gather.
-    casts_before_gather = plan.traits.uses_torch_tp and plan.parallelism.sequence
-    num_cast_shards = tp_size if casts_before_gather else 1
-    return QuantizationSpec(
-        quant_format.bytes_per_element, num_cast_reads(plan.model.kernels), num_cast_shards, scope
-    )
+    elements = block.output_elements * plan.timing_shard_spec.samples
+    return (activation_all_gather(plan.dtype_bytes * elements),)
 
 
 def get_rank_stages(stages: tuple[LoweredStage, ...], rank: int) -> tuple[LoweredStage, ...]:
@@ -437,3 +352,12 @@ def get_stage_layers(stages: tuple[LoweredStage, ...]) -> tuple[tuple[Layer, ...
 def distinct_layers(stages: tuple[LoweredStage, ...]) -> set[Layer]:
     """Return the set of layers in `stages`."""
     return set().union(*get_stage_layers(stages))
+
+
+def count_params_by_zero_stage(stages: tuple[LoweredStage, ...]) -> dict[int, ParamCounts]:
+    """Return the parameter counts of `stages`, grouped by ZeRO stage."""
+    return sum_by_zero_stage(
+        stage_and_counts
+        for lowered in stages
+        for stage_and_counts in lowered.params_by_zero_stage.items()
+    )

@@ -6,8 +6,10 @@ head and any MTP layers outside the partition join the last.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
+from typing import NamedTuple
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear
@@ -21,6 +23,7 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.quantization import Dequantize
+from rehearsal.topologies.units import Count
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -33,6 +36,31 @@ class PipelineStage:
     def layer_runs(self) -> list[tuple[Layer, int]]:
         """Return `(layer, count)` for each run of identical layers, in order."""
         return [(layer, len(list(group))) for layer, group in groupby(self.layers)]
+
+
+class ParamCounts(NamedTuple):
+    """The parameters on one TP rank, and their expert-parallel subset."""
+
+    num_params: Count = 0.0
+    num_expert_params: Count = 0.0
+
+    def plus(self, other: ParamCounts) -> ParamCounts:
+        """Add another `ParamCounts` to this one, field by field."""
+        return ParamCounts(
+            self.num_params + other.num_params, self.num_expert_params + other.num_expert_params
+        )
+
+    def times(self, count: Count) -> ParamCounts:
+        """Return the parameter counts of `count` identical layers."""
+        return ParamCounts(count * self.num_params, count * self.num_expert_params)
+
+
+def sum_by_zero_stage(entries: Iterable[tuple[int, ParamCounts]]) -> dict[int, ParamCounts]:
+    """Sum `(zero_stage, parameter counts)` pairs by ZeRO stage."""
+    totals: dict[int, ParamCounts] = {}
+    for zero_stage, counts in entries:
+        totals[zero_stage] = totals.get(zero_stage, ParamCounts()).plus(counts)
+    return totals
 
 
 def partition_model(

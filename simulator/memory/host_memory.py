@@ -15,20 +15,16 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    count_params_by_zero_stage,
-    cpu_optimizer_precision,
-    ema_bytes,
-)
+from rehearsal.simulator.lowering.data_parallel.model_states import ema_bytes
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.layers.offload import (
     offloaded_activation_bytes,
     weight_shard_bytes,
 )
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
+from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 
@@ -61,12 +57,10 @@ def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
 
 def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
-    training, precision = plan.training, cpu_optimizer_precision(plan)
+    training, precision = plan.training, plan.optimizer.state_precision
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))
     num_updated *= training.has_cpu_optimizer
-    state_bytes = optimizer_state_bytes(
-        training.optimizer, precision, training.history, has_master=False
-    )
+    state_bytes = plan.optimizer.cpu_state_bytes
     layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
     weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in layer_runs)
     weight_bytes += ema_bytes(plan) * num_updated
@@ -83,10 +77,10 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
 
 def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     """Return the peak bytes that a rank's in-flight micro-batches offload."""
-    plan, shard = job.resolved, build_shard_spec(job.resolved)
+    plan, shard = job.resolved, job.resolved.shard_spec
 
     def layer_bytes(layer: Layer) -> Bytes:
-        layer_shard = apply_layer_overrides(plan.parallelism, layer, shard)
+        layer_shard = apply_layer_overrides(plan, layer, shard)
         return offloaded_activation_bytes(plan, layer, layer_shard)
 
     stages = (lowered.stage for lowered in get_rank_stages(job.stages, rank))

@@ -15,11 +15,9 @@ from __future__ import annotations
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.model_states import offloads_gradients
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -38,7 +36,7 @@ def lazy_grad_bytes_by_layer(
     """Return the gradient bytes that each layer's backward pass allocates, if any."""
     parallelism = plan.parallelism
     is_one_pass = parallelism.pipeline == 1 and plan.num_microbatches == 1
-    if not (frees_gradients(plan) and is_one_pass) or get_sharding_config(plan):
+    if not (frees_gradients(plan) and is_one_pass) or plan.sharding:
         return {}
     if any(lowered.dense_chunks for lowered in stages):  # these accumulate over chunks
         return {}
@@ -48,7 +46,7 @@ def lazy_grad_bytes_by_layer(
     bytes_by_layer = {}
     for layer in layers:
         if layer.name not in tied_names:
-            ep_size = resolve_layer_settings(parallelism, layer).ep_size
+            ep_size = plan.layer_settings(layer).ep_size
             num_params = count_layer_params(layer, parallelism.tensor, ep_size, is_tied_copy=False)
             bytes_by_layer[layer] = dtype_bytes * num_params
     return bytes_by_layer

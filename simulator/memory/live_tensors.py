@@ -27,10 +27,6 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Embedding
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers, PassSegment
-from rehearsal.simulator.lowering.data_parallel.sharding.config import (
-    ShardingConfig,
-    get_sharding_config,
-)
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     count_stored_padding,
@@ -41,8 +37,6 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     apply_layer_overrides,
     block_input_bytes,
 )
-from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
 from rehearsal.simulator.memory.layer_memory import (
     LayerMemory,
@@ -58,8 +52,8 @@ from rehearsal.simulator.memory.loss_memory import (
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.topologies.units import Bytes
 
@@ -87,7 +81,7 @@ class _LayerCall(NamedTuple):
 
 def is_captured_fsdp(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs a captured model under FSDP2's default prefetch."""
-    sharding, training = get_sharding_config(plan), plan.training
+    sharding, training = plan.sharding, plan.training
     if sharding is None or plan.built_model.layers[0].measurements is None:
         return False
     is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
@@ -112,13 +106,13 @@ def iter_fsdp_snapshots(
     Source: torch 2.13, `_fsdp_param_group.py` (`wait_for_unshard`, `pre_backward`, `post_backward`)
     and `_fsdp_collectives.py` (`foreach_reduce`).
     """
-    plan, sharding = tracker.plan, get_sharding_config(tracker.plan)
+    plan, sharding = tracker.plan, tracker.plan.sharding
     assert sharding
-    parallelism, default_shard = plan.parallelism, build_shard_spec(plan)
+    parallelism, default_shard = plan.parallelism, plan.shard_spec
     spans = get_unit_spans(plan, sharding, tracker.stages)[0]
     layer_calls = []
     for layer, span in zip(tracker.stages[0].stage.layers, spans, strict=True):
-        shard = apply_layer_overrides(parallelism, layer, default_shard)
+        shard = apply_layer_overrides(plan, layer, default_shard)
         num_params = count_layer_params(
             layer, parallelism.tensor, parallelism.expert, is_tied_copy=False
         )
@@ -304,7 +298,7 @@ def _iter_snapshots(
     max_buffer_bytes = _max_buffer_bytes(plan, layers)
     is_sharded = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
     # The output of the previous layer, or its gradient, waits while a unit is all-gathered.
-    hidden_bytes = block_input_bytes(layers[0], build_shard_spec(plan))
+    hidden_bytes = block_input_bytes(layers[0], plan.shard_spec)
     saved_bytes = allocated_grads = pending_tied_grads = 0.0
     for segment in tracker.scheme.pass_segments(rank_schedule, tracker.stages).iter_segments():
         first_layer, last_layer = segment.layer_range or (0, len(layers) - 1)
@@ -427,7 +421,7 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
 def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> _BackwardPeaks:
     """Return the peak memory of a layer's backward pass on one GPU."""
     parallelism = plan.parallelism
-    shard = apply_layer_overrides(parallelism, layer, build_shard_spec(plan))
+    shard = apply_layer_overrides(plan, layer, plan.shard_spec)
     if layer.measurements:
         accumulating, allocating = (
             _OperatorBackwardMemory(0.0, layer.measurements.peak_bytes(kind, shard), 0.0)
@@ -436,9 +430,9 @@ def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> 
         num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
         return _BackwardPeaks(None, accumulating, allocating, shard.dtype_bytes * num_params)
     logits = logits_memory(layer, shard, plan.training.loss_copies, get_loss_setup(plan))
-    cp_method = resolve_layer_settings(parallelism, layer).context_method
+    cp_method = plan.layer_settings(layer).context_method
     # DTensor computes a table's gradient for the whole vocabulary, then copies out its shard.
-    is_table_sharded = parallelism.tensor > 1 and has_dtensor_parameters(plan)
+    is_table_sharded = parallelism.tensor > 1 and plan.has_dtensor_parameters
     table_grads = 1 + parallelism.tensor * is_table_sharded
     operator_memories = list(_iter_operator_memory(layer, shard, cp_method, logits, table_grads))
     loss = operator_memories.pop(0) if logits.temporaries else None

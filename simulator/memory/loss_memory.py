@@ -28,7 +28,6 @@ from rehearsal.models.objective_heads import (
     find_logits,
 )
 from rehearsal.models.operators import Elementwise, Linear
-from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -82,7 +81,7 @@ def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     hf_code = shape.hf_implementation if shape else None
     is_pure_16bit = plan.traits.defaults_to_eager_kernels and not training.master_weights
     is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
-    return LossSetup(not is_parallel, is_upcast or training.autocast, has_dtensor_parameters(plan))
+    return LossSetup(not is_parallel, is_upcast or training.autocast, plan.has_dtensor_parameters)
 
 
 def logits_memory(

@@ -18,18 +18,15 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
-from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
 from rehearsal.simulator.memory.layer_memory import activation_grad_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     reference_shares_weights,
@@ -56,7 +53,7 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
         return 0.0
     _, reference_stages = get_role_stages(plan, stages, "reference")
     rank_stages = tuple(lowered for lowered in reference_stages if rank in lowered.ranks)
-    sharding, num_params = get_sharding_config(plan), 0.0
+    sharding, num_params = plan.sharding, 0.0
     for zero_stage, (total, experts) in count_params_by_zero_stage(rank_stages).items():
         if sharding and zero_stage == 3:
             num_params += (total - experts) / sharding.num_shards
@@ -96,9 +93,7 @@ def objective_bytes_by_stage(
             # Shared weights use the policy's all-gather buffers.
             reference_bytes[index] = snapshot.working + (0.0 if is_shared else snapshot.buffers)
     head = stages[-1].stage.layers[-1]
-    held_bytes, peak_bytes = objective_loss_bytes(
-        head, build_shard_spec(plan), get_loss_setup(plan)
-    )
+    held_bytes, peak_bytes = objective_loss_bytes(head, plan.shard_spec, get_loss_setup(plan))
     reference_bytes[-1] = held_bytes + max(peak_bytes, reference_bytes[-1])
     return dict(enumerate(reference_bytes))
 
@@ -107,7 +102,7 @@ def forward_only_peaks(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
 ) -> list[MemorySnapshot]:
     """Return each stage's transient memory at the peak of a forward pass without gradients."""
-    shard = build_shard_spec(plan)
+    shard = plan.shard_spec
     layers = {layer for lowered in stages for layer in lowered.stage.layers}
     working = {layer: _forward_only_bytes(plan, layer, shard) for layer in layers}
     peaks = []
@@ -125,13 +120,13 @@ def _forward_only_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> B
     """Return the tensors that are live while a layer's largest operator runs."""
     shape = plan.built_model.shape
     assert shape is not None
-    shard = apply_layer_overrides(plan.parallelism, layer, shard)
+    shard = apply_layer_overrides(plan, layer, shard)
     stream_bytes = 4.0 if shape.kernels == "huggingface-autocast" else shard.dtype_bytes
     hidden_bytes = stream_bytes * shard.samples * shape.sequence_length * shape.hidden
     hidden_bytes /= shard.sp_size
     if layer.role == "head":
         return hidden_bytes + objective_loss_bytes(layer, shard, get_loss_setup(plan))[1]
-    cp_method = resolve_layer_settings(plan.parallelism, layer).context_method
+    cp_method = plan.layer_settings(layer).context_method
     # An operator's inputs and outputs are as large as their gradients.
     return _LIVE_HIDDEN_STATES * hidden_bytes + max(
         activation_grad_bytes(operator, operator_shard, cp_method)
@@ -141,7 +136,7 @@ def _forward_only_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> B
 
 def _gathered_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:
     """Return the unsharded weights while each layer runs: the root, its unit and the next."""
-    sharding, layers = get_sharding_config(plan), lowered.stage.layers
+    sharding, layers = plan.sharding, lowered.stage.layers
     if sharding is None or sharding.zero_stage < 3:
         is_copied = plan.training.offload_parameters
         return [2 * weight_shard_bytes(plan, layer) if is_copied else 0.0 for layer in layers]

@@ -26,30 +26,22 @@ from rehearsal.simulator.cost_models.convolutions.algorithm_selection import con
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ModelStateBytes,
-    count_params_by_zero_stage,
-    frozen_bytes,
-    optimizer_temp_bytes,
-    param_storage_precision,
-)
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, frozen_bytes
 from rehearsal.simulator.lowering.data_parallel.muon import adam_moment_bytes
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import (
     DataParallelScheme,
     select_scheme,
     total_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import padding_state_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
-    build_shard_spec,
+    count_params_by_zero_stage,
     distinct_layers,
     get_rank_stages,
     get_stage_layers,
-    has_tied_embedding_copy,
 )
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.memory.live_tensors import find_live_peak, supports_live_peak
@@ -61,7 +53,6 @@ from rehearsal.simulator.memory.other_models import (
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.tracker import MemoryTracker, estimate_memory_by_layer
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
@@ -90,17 +81,8 @@ def num_updated_at_once(plan: ResolvedPlan, shard_params: Count) -> Count:
 
 
 def update_temp_bytes_per_param(plan: ResolvedPlan) -> Bytes:
-    """Return the optimizer step's temporary bytes per parameter, including `foreach` buffers.
-
-    Adam's foreach implementation takes the square root of all second moments at once.
-
-    Source: torch 2.13, `torch/optim/adam.py`, `_multi_tensor_adam`.
-    """
-    training = plan.training
-    if not training.foreach or training.optimizer != "adam" or training.offload:
-        return optimizer_temp_bytes(plan)
-    moment_precision = "fp32" if training.master_weights else param_storage_precision(plan)
-    return optimizer_temp_bytes(plan) + get_dtype_bytes(moment_precision)
+    """Return the optimizer step's temporary bytes per parameter, including `foreach` buffers."""
+    return plan.optimizer.temp_bytes + plan.optimizer.foreach_temp_bytes
 
 
 def grad_copy_block_bytes(
@@ -121,7 +103,7 @@ def grad_copy_block_bytes(
     """
     parallelism, training = plan.parallelism, plan.training
     dtype_bytes = get_dtype_bytes(training.gradient_precision)
-    has_tied_copy = has_tied_embedding_copy(plan)
+    has_tied_copy = plan.has_tied_embedding_copy
     sizes_by_layer = (
         layer_param_sizes(layer, parallelism.tensor, is_tied_copy=has_tied_copy)
         for layer in {layer for lowered in stages for layer in lowered.stage.layers}
@@ -282,7 +264,7 @@ def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
     )
     return (
         SCHEDULES[parallelism.schedule].differs_only_in_warmup
-        and (is_in_place or get_sharding_config(plan) is None)
+        and (is_in_place or plan.sharding is None)
         and not has_extras
     )
 
@@ -342,7 +324,10 @@ def _model_state_bytes(
     embedding_table_bytes = embedding_table_state_bytes(plan, [lowered.stage for lowered in stages])
     padding = padding_state_bytes(plan, stages)
     return ModelStateBytes(
-        weights + frozen_bytes(plan, stages) + embedding_table_bytes.weights + padding.weights,
+        weights
+        + frozen_bytes(plan, [lowered.stage for lowered in stages])
+        + embedding_table_bytes.weights
+        + padding.weights,
         gradients + embedding_table_bytes.gradients + padding.gradients,
         optimizer
         + embedding_table_bytes.optimizer
@@ -432,11 +417,11 @@ def _with_live_tensors(
 
 def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     """Return each layer's largest convolution workspace, by pass kind."""
-    parallelism = job.resolved.parallelism
+    plan = job.resolved
     workspaces: dict[tuple[Layer, PassKind], Bytes] = {}
     for layer in filter(_has_convolutions, distinct_layers(job.stages)):
-        shard = apply_layer_overrides(parallelism, layer, build_shard_spec(job.resolved))
-        recompute = resolve_layer_settings(parallelism, layer).recompute
+        shard = apply_layer_overrides(plan, layer, plan.shard_spec)
+        recompute = plan.layer_settings(layer).recompute
         is_recomputed = layer.role == "block" and recompute == "full"
         for direction, kernel in _iter_conv_kernels(layer, shard):
             rates = job.cost_model.device_rates.convolution_rates

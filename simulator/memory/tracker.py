@@ -25,11 +25,7 @@ from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataPara
 from rehearsal.simulator.lowering.early_recomputation import first_microbatch_skips_recompute
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
-from rehearsal.simulator.lowering.stage_lowering import (
-    LoweredStage,
-    build_shard_spec,
-    distinct_layers,
-)
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.memory.layer_memory import LayerMemory, estimate_layer_memory
 from rehearsal.simulator.memory.lazy_gradients import lazy_grad_bytes_by_layer
 from rehearsal.simulator.memory.loss_memory import get_loss_setup
@@ -40,7 +36,6 @@ from rehearsal.simulator.memory.pass_memory import (
     PassMemoryChange,
     compute_pass_memory_change,
 )
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes
@@ -71,15 +66,15 @@ def estimate_memory_by_layer(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], recompute: str | None = None
 ) -> dict[Layer, LayerMemory]:
     """Return each layer's memory per micro-batch; `recompute` overrides the plan."""
-    shard, parallelism = build_shard_spec(plan), plan.parallelism
+    shard, parallelism = plan.shard_spec, plan.parallelism
     layers = distinct_layers(stages)
     loss = get_loss_setup(plan)
     memory_by_layer = {}
     for layer in layers:
-        settings = resolve_layer_settings(parallelism, layer)
+        settings = plan.layer_settings(layer)
         memory = estimate_layer_memory(
             layer,
-            apply_layer_overrides(parallelism, layer, shard),
+            apply_layer_overrides(plan, layer, shard),
             recompute or settings.recompute,
             loss_copies=plan.training.loss_copies,
             cp_method=settings.context_method,
@@ -310,7 +305,7 @@ def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:
 
 def _stage_input_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
     """Return each stage's input bytes per micro-batch; 0 for the first stage."""
-    shard = build_shard_spec(plan)
+    shard = plan.shard_spec
     input_sizes = [0, *(lowered.stage.layers[-1].output_elements for lowered in stages[:-1])]
     return {
         stage: shard.dtype_bytes * shard.samples * num_elements / shard.sp_size

@@ -2,11 +2,28 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
 
-from rehearsal.models.model import Model
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer, Model
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
+from rehearsal.simulator.planning.specs.data_parallel import (
+    DataParallelSpec,
+    build_data_parallel_spec,
+)
+from rehearsal.simulator.planning.specs.optimizer import OptimizerSpec, build_optimizer_spec
+from rehearsal.simulator.planning.specs.shard_spec import build_shard_spec
+from rehearsal.simulator.planning.specs.sharding import (
+    ShardingConfig,
+    build_sharding_config,
+    has_dtensor_parameters,
+)
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
@@ -22,11 +39,13 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
 
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
+@dataclass(frozen=True, eq=False, repr=False)
 class ResolvedPlan:
     """A plan with defaults chosen and its model, cluster and calibration profile built.
 
-    `resolve_plan` creates one. Its sections and derived values are named as on `Plan`.
+    `resolve_plan` creates one. Its sections and derived values are named as on `Plan`. Its specs,
+    such as `optimizer` and `sharding`, are built on first use, so a plan that a search rejects does
+    not pay for them. They depend only on `source`, except for `timing_shard_spec`.
 
     Fields:
         source: The `Plan` with the chosen defaults filled in. `source.replace` discards those
@@ -62,14 +81,88 @@ class ResolvedPlan:
         for name in _COPIED_FIELDS:
             object.__setattr__(self, name, getattr(self.source, name))
 
-    @property
+    @cached_property
     def traits(self) -> Traits:
         """How the plan's library and framework behave where no key describes it."""
         return self.training.traits
 
+    @cached_property
+    def dtype_bytes(self) -> int:
+        """The size of a weight or activation in the compute dtype."""
+        return get_dtype_bytes(self.training.precision)
+
+    @cached_property
+    def grad_dtype_bytes(self) -> int:
+        """The size of a gradient element."""
+        return get_dtype_bytes(self.training.gradient_precision)
+
+    @cached_property
+    def param_precision(self) -> str:
+        """The dtype in which parameters are stored between steps."""
+        training = self.training
+        is_zero3 = self.sharding is not None and self.sharding.zero_stage == 3
+        # The shards are the fp32 master copy, unless there is none or the host has it.
+        stores_master = is_zero3 and training.master_weights and not training.has_cpu_optimizer
+        return training.parameter_precision or ("fp32" if stores_master else training.precision)
+
+    @cached_property
+    def optimizer(self) -> OptimizerSpec:
+        """The optimizer's state, memory traffic and temporaries per parameter."""
+        return build_optimizer_spec(self.source, self.param_precision)
+
+    @cached_property
+    def sharding(self) -> ShardingConfig | None:
+        """The ZeRO and FSDP settings, or None if nothing is sharded."""
+        return build_sharding_config(self.source)
+
+    @cached_property
+    def data_parallel(self) -> DataParallelSpec:
+        """The scheme by which replicas synchronize."""
+        return build_data_parallel_spec(self.source)
+
+    @cached_property
+    def shard_spec(self) -> ShardSpec:
+        """One GPU's share of a micro-batch of full-length samples."""
+        return build_shard_spec(self.source)
+
+    @cached_property
+    def timing_shard_spec(self) -> ShardSpec:
+        """The same at the mean sample length, which is used for time but not for memory."""
+        shard = self.shard_spec
+        if self.batch.mean_length is None:
+            return shard
+        token_fraction, key_fraction = computed_work_fractions(self.source, self.built_model)
+        return replace(
+            shard, samples=token_fraction * shard.samples, attended_fraction=key_fraction
+        )
+
+    @cached_property
+    def has_dtensor_parameters(self) -> bool:
+        """Whether sharded parameters are DTensors, as under FSDP2 and torch's TP."""
+        return has_dtensor_parameters(self.source)
+
+    @cached_property
+    def has_tied_embedding_copy(self) -> bool:
+        """Whether tied embeddings need a copy, because the end stages are on different ranks."""
+        placement = self.parallelism.placement
+        return set(placement[0]) != set(placement[-1])
+
+    def layer_settings(self, layer: Layer) -> LayerSettings:
+        """Return the plan-wide settings with a layer's overrides applied."""
+        if layer not in self._settings_by_layer:
+            self._settings_by_layer[layer] = resolve_layer_settings(self.parallelism, layer)
+        return self._settings_by_layer[layer]
+
+    @cached_property
+    def _settings_by_layer(self) -> dict[Layer, LayerSettings]:
+        return {}
+
     def with_profile(self, profile: Profile) -> ResolvedPlan:
-        """Return a copy with another calibration profile, keeping the chosen defaults."""
-        return replace(self, profile=profile, explicit_profile=profile)
+        """Return a copy with another calibration profile, keeping the defaults and specs."""
+        plan = copy(self)
+        object.__setattr__(plan, "profile", profile)
+        object.__setattr__(plan, "explicit_profile", profile)
+        return plan
 
 
 _COPIED_FIELDS = tuple(spec.name for spec in fields(ResolvedPlan) if not spec.init)

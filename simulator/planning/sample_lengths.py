@@ -20,8 +20,10 @@ from math import exp, log, sqrt
 from statistics import NormalDist
 from typing import NamedTuple
 
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.objectives import sequences_per_sample
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.section_registry import BatchSection
 from rehearsal.topologies.units import Ratio
 
 _NUM_QUANTILES = 512
@@ -38,25 +40,23 @@ class SequenceWorkFractions(NamedTuple):
     key_fraction: Ratio = 1.0
 
 
-def non_padding_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
+def non_padding_work_fractions(batch: BatchSection, model: Model) -> SequenceWorkFractions:
     """Return the fractions of a batch's tokens and attention keys that are not padding."""
-    if plan.batch.mean_length is None:
+    if batch.mean_length is None:
         return SequenceWorkFractions()
-    mean, mean_square = _max_length_moments(plan, 1)
-    return SequenceWorkFractions(
-        1.0 if plan.batch.padding == "packed" else mean, mean_square / mean
-    )
+    mean, mean_square = _max_length_moments(batch, model, 1)
+    return SequenceWorkFractions(1.0 if batch.padding == "packed" else mean, mean_square / mean)
 
 
-def samples_per_sequence(plan: ResolvedPlan) -> float:
+def samples_per_sequence(batch: BatchSection, model: Model) -> float:
     """Return how many samples of the data set one sequence of the batch holds.
 
     It is 1 without packing, and else the sequence length over the mean of the truncated lengths.
     """
-    mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
-    if mean is None or plan.batch.padding != "packed":
+    mean, deviation = batch.mean_length, batch.length_deviation
+    if mean is None or batch.padding != "packed":
         return 1.0
-    relative_mean = mean / plan.built_model.tokens_per_sample
+    relative_mean = mean / model.tokens_per_sample
     sigma = sqrt(log(1 + _relative_deviation(mean, deviation) ** 2))
     if not sigma:
         return 1 / relative_mean
@@ -69,32 +69,32 @@ def _relative_deviation(mean: float, deviation: float | None) -> Ratio:
     return 0.5 if deviation is None else deviation / mean
 
 
-def computed_work_fractions(plan: ResolvedPlan) -> SequenceWorkFractions:
+def computed_work_fractions(plan: Plan, model: Model) -> SequenceWorkFractions:
     """Return the token and attention-key fractions the slowest rank computes, with padding."""
     batch, parallelism = plan.batch, plan.parallelism
     if batch.mean_length is None or batch.padding == "max-length":
         return SequenceWorkFractions()
     if batch.padding == "packed":
-        return non_padding_work_fractions(plan)
+        return non_padding_work_fractions(batch, model)
     is_padded = batch.padding != "none"
     num_sequences = batch.micro * sequences_per_sample(plan.training)
-    mean, mean_square = _max_length_moments(plan, num_sequences if is_padded else 1)
+    mean, mean_square = _max_length_moments(batch, model, num_sequences if is_padded else 1)
     num_draws = 1 if is_padded else num_sequences
     num_draws *= 1 if parallelism.zero > 1 else plan.num_microbatches
     # With one draw per rank, the slowest rank has the longest sample of all ranks.
     if num_draws == 1:
-        mean, mean_square = _max_length_moments(plan, num_sequences * parallelism.data)
+        mean, mean_square = _max_length_moments(batch, model, num_sequences * parallelism.data)
         return SequenceWorkFractions(mean, mean_square / mean)
     deviation = sqrt(max(mean_square - mean**2, 0.0) / num_draws)
     max_z_score = NormalDist().inv_cdf((parallelism.data - 0.375) / (parallelism.data + 0.25))
     return SequenceWorkFractions(min(mean + max_z_score * deviation, 1.0), mean_square / mean)
 
 
-def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ratio]:
+def _max_length_moments(batch: BatchSection, model: Model, num_samples: int) -> tuple[Ratio, Ratio]:
     """Return E[x] and E[x²] for x = longest of `num_samples` lengths / `sequence_length`."""
-    mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
+    mean, deviation = batch.mean_length, batch.length_deviation
     assert mean is not None
-    relative_mean = mean / plan.built_model.tokens_per_sample
+    relative_mean = mean / model.tokens_per_sample
     return _lognormal_max_moments(relative_mean, _relative_deviation(mean, deviation), num_samples)
 
 

@@ -18,8 +18,8 @@ from rehearsal.models.model import Layer
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, lower_layer
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_bytes_accessed
+from rehearsal.simulator.lowering.stage_lowering import lower_layer
+from rehearsal.simulator.planning.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -64,7 +64,7 @@ def _initial_pull_time(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
     sync, servers = plan.synchronization, cost_model.servers
     if servers is None or sync.sum_on != "host" or sync.pull != "before-forward":
         return 0.0
-    size = get_dtype_bytes(plan.training.precision) * plan.built_model.parameters
+    size = plan.dtype_bytes * plan.built_model.parameters
     host = cost_model.profile.host
     return host_copy_time(size, 1, host.device, host.root)
 
@@ -74,7 +74,7 @@ def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Se
 
     T = micro-batches · Σ over layers (forward + backward) + optimizer
     """
-    plan_shard = build_shard_spec(plan)
+    plan_shard = plan.shard_spec
     shard = ShardSpec(
         plan.batch.micro,
         dtype_bytes=plan_shard.dtype_bytes,
@@ -84,9 +84,13 @@ def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Se
     passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
     layer_times = _layer_times(passes_by_layer, cost_model)
     training = plan.training
-    bytes_per_parameter = optimizer_bytes_accessed(
-        training.optimizer, training.precision, training.gradient_precision, training.history
-    )
+    rule = plan.optimizer.rule
+    if is_mixed_precision(training.precision):
+        bytes_per_parameter = rule.mixed_bytes_accessed(
+            training.precision, training.gradient_precision
+        )
+    else:
+        bytes_per_parameter = rule.bytes_accessed(training.precision)
     optimizer_kernel = memory_kernel("optimizer", bytes_per_parameter * model.parameters)
     optimizer_time = cost_model.kernel_time(optimizer_kernel)
     num_microbatches = plan.device_step.micro_batches if plan.device_step else 1

@@ -31,7 +31,6 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     compression_kernels,
 )
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import ReduceLocation
 from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
@@ -221,7 +220,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
         effective_servers = effective_num_servers(variable_numels, num_servers)
     dims = plan.parallelism.parallel_dims
     replicas_per_node = count_replicas_per_node(dims, cluster)
-    dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    dtype_bytes = plan.grad_dtype_bytes
     gradients = GradBuffer(sum(variable_numels), dtype_bytes)
     gradient_bytes = gradients.num_elements * gradients.dtype_bytes
     kernels = compression_kernels(synchronization, gradients)
@@ -235,7 +234,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
         effective_reducers=replicas_per_node
         if synchronization.sum_on == "devices"
         else effective_num_servers(variable_numels, int(replicas_per_node)),
-        parameter_dtype_bytes=get_dtype_bytes(plan.training.precision),
+        parameter_dtype_bytes=plan.dtype_bytes,
         compression_ratio=gradient_bytes / compressed_bytes(synchronization, gradients),
         compression_traffic=sum(kernel.bytes_accessed for kernel in kernels) / gradient_bytes,
         is_dedicated=synchronization.dedicated_servers,

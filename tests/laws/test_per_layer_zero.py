@@ -13,7 +13,6 @@ from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule imp
     PrefetchOrder,
     build_sharded_segments,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
@@ -158,7 +157,7 @@ def test_layers_without_reshard_stay_gathered_until_their_backward():
 def test_prefetch_skips_unsharded_layers():
     plan = make_zero_plan(3, {"blocks": "1::2", "zero": 0}, microbatches=1)
     job = build_job(freeze_plan(plan))
-    sharding = get_sharding_config(freeze_plan(plan))
+    sharding = freeze_plan(plan).sharding
     segments = build_sharded_segments(
         sharding, job.schedule[0], get_unit_spans(freeze_plan(plan), sharding, job.stages)
     )

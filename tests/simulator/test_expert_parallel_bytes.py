@@ -8,7 +8,7 @@ GPU dispatches R = 2 · b · (s / c) · k · h bytes.
 import pytest
 
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, lower_layer
+from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,
@@ -186,7 +186,7 @@ def test_gpu_with_several_experts_sorts_their_tokens(options, num_rows):
     one. A single local expert needs no sorting.
     """
     plan = make_cp_ep_plan(experts=MOE_KEYS, **{"micro": MICRO_BATCH, "layers": 1, **options})
-    shard = build_shard_spec(freeze_plan(plan))
+    shard = freeze_plan(plan).shard_spec
     block = next(layer for layer in plan.build_model().layers if layer.role == "block")
     passes = lower_layer(freeze_plan(plan), block, shard)
     sort_kernels = [

@@ -15,7 +15,6 @@ from rehearsal.simulator.planning.sample_lengths import (
     computed_work_fractions,
     non_padding_work_fractions,
 )
-from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PARAMETERS_70B = 70_553_706_496
 
@@ -95,12 +94,11 @@ def test_token_fraction_of_variable_length_batches_matches_monte_carlo_sampling(
     lengths = np.minimum(sampled_lengths, 4096) / 4096
     tokens = lengths.max(3) if padding == "longest" else lengths.mean(3)
     slowest_rank_tokens = tokens.max(1).mean() if zero_stage else tokens.mean(2).max(1).mean()
-    assert computed_work_fractions(
-        freeze_plan(make_plan(overrides))
-    ).token_fraction == pytest.approx(slowest_rank_tokens, rel=0.02)
-    assert non_padding_work_fractions(
-        freeze_plan(make_plan(overrides))
-    ).token_fraction == pytest.approx(lengths.mean(), rel=0.01)
+    plan = make_plan(overrides)
+    computed = computed_work_fractions(plan, plan.build_model())
+    assert computed.token_fraction == pytest.approx(slowest_rank_tokens, rel=0.02)
+    non_padding = non_padding_work_fractions(plan.batch, plan.build_model())
+    assert non_padding.token_fraction == pytest.approx(lengths.mean(), rel=0.01)
 
 
 def test_fixed_short_samples_take_the_step_time_of_a_shorter_sequence_length():

@@ -7,8 +7,8 @@ from rehearsal.models.operators import Linear, Split
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
-from rehearsal.simulator.planning.dtype_sizes import optimizer_bytes_accessed, optimizer_state_bytes
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -118,11 +118,11 @@ def test_fp8_step_time_is_equal_in_the_event_and_analytical_engines():
 def test_fixed_point_keeps_no_master_copy():
     # Per parameter: weight and gradient of two bytes, and two states of two for Adam,
     # where mixed precision keeps a master copy and states of four.
-    assert optimizer_state_bytes("adam", "fixed16") == 4
-    assert optimizer_state_bytes("adam", "fp16") == 12
+    assert get_update_rule("adam").state_bytes("fixed16") == 4
+    assert get_update_rule("adam").state_bytes("fp16", has_master=True) == 12
     # Gradient read (2), weight and momentum read and written (8), gradient cleared (2).
-    assert optimizer_bytes_accessed("momentum", "fixed16", "fixed16") == 12
-    assert optimizer_bytes_accessed("momentum", "fp32", "fp32") == 24
+    assert get_update_rule("momentum").bytes_accessed("fixed16") == 12
+    assert get_update_rule("momentum").bytes_accessed("fp32") == 24
 
 
 def test_fixed16_plan_stores_two_bytes_per_value_and_ignores_the_binary_point():

@@ -6,7 +6,6 @@ import pytest
 
 from rehearsal import Plan, PlanError, capture, export_plan, simulate
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
-from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.output.reporting.plan_notes import optional_setting_notes
@@ -40,7 +39,7 @@ def predict(changes):
 def block_timings(changes):
     """Return the timings of a transformer layer's forward and backward passes."""
     plan = resolve_plan(make_plan(changes))
-    passes = build_layer_passes(plan.built_model.layers[1], build_timing_shard_spec(plan), "none")
+    passes = build_layer_passes(plan.built_model.layers[1], plan.timing_shard_spec, "none")
     cost_model = build_cost_model(plan)
     return (
         cost_model.items_timing(passes.forward, "forward"),

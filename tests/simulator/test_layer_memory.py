@@ -5,7 +5,6 @@ import pytest
 from rehearsal.models.catalogue import create_model, model_names
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
@@ -38,7 +37,7 @@ def memory_of_layer(plan, role, copies=1):
     parallelism = plan.parallelism
     return estimate_layer_memory(
         layer,
-        build_shard_spec(freeze_plan(plan)),
+        freeze_plan(plan).shard_spec,
         "none",
         loss_copies=copies,
         cp_method=parallelism.context_method,

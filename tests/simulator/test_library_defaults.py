@@ -10,7 +10,6 @@ from rehearsal import Plan, simulate
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.plan_notes import library_notes
 from rehearsal.simulator.planning.libraries.application import library_defaults
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -265,7 +264,7 @@ def test_saved_activations_match_each_librarys_kernels(library, hidden, kv, ffn)
     plan = library_plan(library)
     block = plan.build_model().layers[1]
 
-    saved_bytes = saved_activation_bytes(block, build_shard_spec(freeze_plan(plan)), "none")
+    saved_bytes = saved_activation_bytes(block, freeze_plan(plan).shard_spec, "none")
 
     bytes_per_token = hidden * 4096 + kv * 1024 + ffn * 14336
     assert saved_bytes / SEQ_LEN == pytest.approx(bytes_per_token, rel=0.1)

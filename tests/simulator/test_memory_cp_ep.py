@@ -7,7 +7,6 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import schedule_plan
@@ -29,7 +28,7 @@ NUM_EXPERTS, TOP_K = MOE_KEYS["experts"], MOE_KEYS["top_k"]
 def first_block_bytes(plan, function=saved_activation_bytes, *args):
     """Return the activation bytes that a plan's first transformer block saves for backward."""
     block = next(layer for layer in plan.build_model().layers if layer.role == "block")
-    return function(block, build_shard_spec(freeze_plan(plan)), *args)
+    return function(block, freeze_plan(plan).shard_spec, *args)
 
 
 def test_device_holds_its_local_experts_and_all_dense_parameters():

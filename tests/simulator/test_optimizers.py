@@ -10,11 +10,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.data_parallel.model_states import build_cpu_optimizer_step
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
-from rehearsal.simulator.planning.dtype_sizes import (
-    optimizer_bytes_accessed,
-    optimizer_scratch_bytes,
-    optimizer_state_bytes,
-)
+from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
@@ -49,31 +45,35 @@ def test_lbfgs_memory_traffic_and_state_grow_with_its_history_length():
     A pair needs 2 dot products of 2 vectors and 2 additions of 3.
     """
     num_memory_passes = 4 + 1 + 2 * (2 + 3) * LBFGS_HISTORY + 9
-    assert optimizer_bytes_accessed("lbfgs", "fp32", "fp32", LBFGS_HISTORY) == 4 * num_memory_passes
-    assert optimizer_state_bytes("lbfgs", "fp32", LBFGS_HISTORY) == 4 * (2 * LBFGS_HISTORY + 2)
-    assert optimizer_scratch_bytes("lbfgs") == 4
+    assert get_update_rule("lbfgs", LBFGS_HISTORY).bytes_accessed("fp32") == 4 * num_memory_passes
+    assert get_update_rule("lbfgs", LBFGS_HISTORY).state_bytes("fp32") == 4 * (
+        2 * LBFGS_HISTORY + 2
+    )
+    assert get_update_rule("lbfgs").scratch_bytes == 4
 
 
 def test_adagrad_has_the_memory_traffic_of_momentum():
     """Weight and one state read and written, gradient read and cleared: 6 passes."""
-    assert optimizer_bytes_accessed("adagrad", "fp32", "fp32") == 4 * 6
-    assert optimizer_bytes_accessed("momentum", "fp32", "fp32") == 4 * 6
+    assert get_update_rule("adagrad").bytes_accessed("fp32") == 4 * 6
+    assert get_update_rule("momentum").bytes_accessed("fp32") == 4 * 6
 
 
 def test_adam_needs_no_scratch_memory():
-    assert optimizer_scratch_bytes("adam") == 0
+    assert get_update_rule("adam").scratch_bytes == 0
 
 
 def test_8bit_adam_and_adafactor_have_compact_state():
     """8-bit Adam has one fp32 scale per 256 values; Adafactor's state is negligible."""
-    assert optimizer_state_bytes("adam-8bit", "fp32") == 2 * (1 + 4 / 256)
-    assert optimizer_state_bytes("adam-8bit", "bf16") == 4 + 2 * (1 + 4 / 256)
-    assert optimizer_state_bytes("adafactor", "fp32") == 0
-    assert optimizer_state_bytes("adafactor", "bf16", has_master=False) == 0
+    assert get_update_rule("adam-8bit").state_bytes("fp32") == 2 * (1 + 4 / 256)
+    assert get_update_rule("adam-8bit").state_bytes("bf16", has_master=True) == 4 + 2 * (
+        1 + 4 / 256
+    )
+    assert get_update_rule("adafactor").state_bytes("fp32") == 0
+    assert get_update_rule("adafactor").state_bytes("bf16") == 0
     # SGD's traffic plus both states read and written, or plus three more passes.
-    sgd_bytes = optimizer_bytes_accessed("sgd", "fp32", "fp32")
-    assert optimizer_bytes_accessed("adam-8bit", "fp32", "fp32") == sgd_bytes + 4 * (1 + 4 / 256)
-    assert optimizer_bytes_accessed("adafactor", "fp32", "fp32") == sgd_bytes + 4 * 3
+    sgd_bytes = get_update_rule("sgd").bytes_accessed("fp32")
+    assert get_update_rule("adam-8bit").bytes_accessed("fp32") == sgd_bytes + 4 * (1 + 4 / 256)
+    assert get_update_rule("adafactor").bytes_accessed("fp32") == sgd_bytes + 4 * 3
 
 
 @pytest.mark.parametrize(("zero", "shards"), [(0, 1), (1, 4), (3, 4)])

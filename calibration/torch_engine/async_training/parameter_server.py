@@ -63,7 +63,6 @@ from rehearsal.calibration.torch_engine.optimizers import (
 )
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
 from rehearsal.calibration.torch_engine.training_task import RankReport, TrainingTask
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 
@@ -187,7 +186,7 @@ class AsyncParameterServer:
             server_group: Group of all servers, if they shard L-BFGS.
         """
         self.on_update: Callable[[torch.Tensor], None] | None = None
-        dtype = TORCH_DTYPES[param_storage_precision(global_plan)]
+        dtype = TORCH_DTYPES[global_plan.param_precision]
         full_module = build_module(global_plan.built_model, dtype=dtype, seed=task.seed)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, dict(full_module.named_parameters()))

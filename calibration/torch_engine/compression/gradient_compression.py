@@ -19,7 +19,6 @@ from rehearsal.calibration.torch_engine.compression import reductions
 from rehearsal.calibration.torch_engine.compression.codecs import build_gradient_encoder
 from rehearsal.calibration.torch_engine.compression.reductions import Reduction, ReductionSteps
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uncompressed_group_size
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 
@@ -133,7 +132,7 @@ def build_compressed_reduction(
     if sync.compression == "power-sgd":
         shapes = [parameter.shape for parameter in bucket]
         return PowerSgdReduction(sync.compression_rank, shapes, groups.group("data"))
-    if uncompressed_group_size(plan) == 1:
+    if plan.data_parallel.uncompressed_group_size == 1:
         return _build_group_reduction(groups.group("data"), sync, dtype)
     inter_node = _build_group_reduction(groups.group("replicate"), sync, dtype)
     return partial(reductions.sum_hierarchically, inter_node, groups.group("shard"))

@@ -38,7 +38,6 @@ from rehearsal.calibration.torch_engine.training_task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     find_reducing_passes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
@@ -95,7 +94,7 @@ class Zero2Optimizer:
             grad_norm_ids: The `id` of each parameter that only this rank adds to the norm.
         """
         plan = task.plan
-        sharding = get_sharding_config(plan)
+        sharding = plan.sharding
         assert sharding is not None, "ZeRO is enabled"
         self._plan, self._sharding, self._groups = plan, sharding, groups
         self._shard_group = groups.group("shard")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
@@ -49,7 +48,7 @@ def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
     num_servers = sync.servers or num_nodes
     if sync.has_central_servers:
         return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
-    if not uses_parameter_servers(plan):
+    if not plan.data_parallel.uses_servers:
         return ProcessLayout(num_nodes, num_devices, 0, 0)
     if sync.sum_on == "host":
         if sync.dedicated_servers:

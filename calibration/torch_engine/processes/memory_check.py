@@ -13,7 +13,6 @@ from typing import NamedTuple
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.step.job import Job
@@ -59,7 +58,7 @@ def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
     rank_bytes = required_bytes_per_rank(job, device)
     num_workers = num_ranks - num_hosts
     # A host holds the parameters, the gradient sum and a receive buffer.
-    parameter_bytes = get_dtype_bytes(param_storage_precision(job.resolved)) * job.model.parameters
+    parameter_bytes = get_dtype_bytes(job.resolved.param_precision) * job.model.parameters
     host_bytes = 3 * parameter_bytes + _PROCESS_OVERHEAD_BYTES
     total_bytes = num_workers * rank_bytes + num_hosts * host_bytes
     if total_bytes <= budget.free_bytes:

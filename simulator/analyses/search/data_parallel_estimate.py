@@ -19,11 +19,8 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     build_cpu_optimizer_step,
     ddp_bucket_bytes_per_param,
-    optimizer_temp_bytes,
-    optimizer_traffic_per_param,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
@@ -48,7 +45,7 @@ class ShardingEstimate:
         self, plan: ResolvedPlan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
     ) -> None:
         self._plan, self._get_cost_model = plan, get_cost_model
-        self._sharding = sharding = get_sharding_config(plan)
+        self._sharding = sharding = plan.sharding
         self._zero_stage = sharding.zero_stage if sharding else 0
         self._grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
         self._dtype_bytes = get_dtype_bytes(plan.training.precision)
@@ -67,7 +64,7 @@ class ShardingEstimate:
                 unsharded_bytes + has_buckets * ddp_bucket_bytes_per_param(plan),
                 unsharded_bytes,
             )
-        self._update_bytes_per_param = optimizer_temp_bytes(plan)
+        self._update_bytes_per_param = plan.optimizer.temp_bytes
         block_costs = costs.prefix_sums[costs.block_end] - costs.prefix_sums[costs.block_start]
         self._params_per_block = max(
             float(block_costs[CostColumn.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
@@ -237,7 +234,7 @@ class ShardingEstimate:
         if plan.training.has_cpu_optimizer:
             step = build_cpu_optimizer_step(plan, self._params_per_collective)
             return cost_model.item_timing(step, "step").device_time / self._params_per_collective
-        return optimizer_traffic_per_param(plan) / cost_model.copy_bandwidth
+        return plan.optimizer.bytes_accessed / cost_model.copy_bandwidth
 
     def _collective_times_for_rank(self, rank: RankMemory) -> list[Seconds]:
         """Return each collective's time per parameter for a rank's mix of dense and expert ones."""

@@ -13,11 +13,7 @@ from numpy.typing import NDArray
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
-from rehearsal.simulator.lowering.stage_lowering import (
-    build_shard_spec,
-    build_timing_shard_spec,
-    lower_layer,
-)
+from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.lowering.stage_partition import (
     count_expert_params,
     count_layer_params,
@@ -27,7 +23,6 @@ from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.memory.tracker import apply_offloading
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     reference_shares_weights,
@@ -143,7 +138,7 @@ def _compute_cost_rows(
     plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
 ) -> CostTable:
     """Return the result of `_compute_layer_cost_row` for each layer of a plan."""
-    layers, shard_spec = plan.built_model.layers, build_timing_shard_spec(plan)
+    layers, shard_spec = plan.built_model.layers, plan.timing_shard_spec
     parallelism = plan.parallelism
     row_index_by_layer: dict[Layer, int] = {}
     distinct_layer_costs: list[list[float]] = []
@@ -195,12 +190,12 @@ def _compute_layer_cost_row(
 ) -> list[float]:
     """Return one layer's `CostColumn` values, followed by its output and working bytes."""
     parallelism, passes = plan.parallelism, lower_layer(plan, layer, shard)
-    settings = resolve_layer_settings(parallelism, layer)
+    settings = plan.layer_settings(layer)
     forward = cost_model.items_timing(passes.forward, "forward")
     backward = cost_model.items_timing(passes.backward, "backward")
     memory = estimate_layer_memory(
         layer,
-        apply_layer_overrides(parallelism, layer, build_shard_spec(plan)),
+        apply_layer_overrides(plan, layer, plan.shard_spec),
         settings.recompute,
         loss_copies=plan.training.loss_copies,
         cp_method=settings.context_method,

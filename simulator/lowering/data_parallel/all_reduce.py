@@ -16,7 +16,6 @@ from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
-    ParamCounts,
     ddp_bucket_bytes_per_param,
     unsharded_state_bytes,
 )
@@ -25,6 +24,7 @@ from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_r
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem

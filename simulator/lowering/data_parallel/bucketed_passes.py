@@ -14,7 +14,6 @@ from rehearsal.simulator.lowering.early_recomputation import (
 )
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
-from rehearsal.simulator.lowering.stage_lowering import has_tied_embedding_copy
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
 from rehearsal.topologies.units import Bytes
@@ -113,7 +112,7 @@ def _emit_bucketed_backward(
     parallelism = plan.parallelism
     layer_items = [passes.items(action.kind) for passes in reversed(lowered.passes_per_layer())]
     buckets_by_layer = assign_buckets(
-        plan, lowered.stage.layers[::-1], has_tied_copy=has_tied_embedding_copy(plan)
+        plan, lowered.stage.layers[::-1], has_tied_copy=plan.has_tied_embedding_copy
     )
     is_profiled = plan.stage_times is not None
     items = list(lowered.prologue(action.kind))

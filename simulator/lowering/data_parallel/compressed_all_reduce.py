@@ -36,32 +36,15 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     make_hierarchical,
     max_received_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
-from rehearsal.simulator.lowering.stage_lowering import (
-    LoweredStage,
-    get_rank_stages,
-    has_tied_embedding_copy,
-)
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
 from rehearsal.topologies.units import Count
-
-
-def uses_compression(plan: ResolvedPlan) -> bool:
-    """Return whether the plan compresses gradients and has peers to send them to."""
-    is_enabled = plan.synchronization.compression is not None
-    return is_enabled and plan.parallelism.num_replicas > uncompressed_group_size(plan)
-
-
-def uncompressed_group_size(plan: ResolvedPlan) -> int:
-    """Return how many replicas reduce their gradients before compression."""
-    is_inter_node_only = plan.synchronization.compression_between_nodes
-    return plan.parallelism.shard if is_inter_node_only else 1
 
 
 @dataclass(frozen=True)
@@ -117,7 +100,7 @@ class CompressedScheme(AllReduceScheme):
     ) -> ModelStateBytes:
         """Return the bytes per parameter, counting error feedback as gradients."""
         states = self.base_scheme.state_bytes_per_param(zero_stage, for_experts=for_experts)
-        intra_node_size = uncompressed_group_size(self.plan)
+        intra_node_size = self.plan.data_parallel.uncompressed_group_size
         num_ranks = self.plan.parallelism.num_replicas // intra_node_size
         error_ratio = error_buffer_ratio(self.plan.synchronization, num_ranks) / intra_node_size
         return states._replace(gradients=(1 + error_ratio) * states.gradients)
@@ -150,7 +133,7 @@ class CompressedScheme(AllReduceScheme):
         )
 
     def _build_rounds(self, gradients: GradBuffer) -> tuple[CompressionRound, ...]:
-        plan, intra_node_size = self.plan, uncompressed_group_size(self.plan)
+        plan, intra_node_size = self.plan, self.plan.data_parallel.uncompressed_group_size
         matrices = tuple(matrix.row_shard(intra_node_size) for matrix in gradients.matrices)
         shard_elements = ceil(gradients.num_elements / intra_node_size)
         grad_shard = gradients._replace(num_elements=shard_elements, matrices=matrices)
@@ -162,18 +145,18 @@ class CompressedScheme(AllReduceScheme):
         return make_hierarchical(exchange_rounds, padded_bytes)
 
     def _bucket_rounds(self, bucket: GradBucket) -> tuple[CompressionRound, ...]:
-        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
+        dtype_bytes = self.plan.grad_dtype_bytes
         return self._build_rounds(GradBuffer(bucket.size / dtype_bytes, dtype_bytes))
 
     def _rank_gradients(self, stages: tuple[LoweredStage, ...]) -> GradBuffer:
         plan = self.plan
-        dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+        dtype_bytes = plan.grad_dtype_bytes
         matrices = (
             matrix
             for lowered in stages
             for layer in lowered.stage.layers
             for matrix in iter_weight_matrices(
-                layer, plan.parallelism.tensor, is_tied_copy=has_tied_embedding_copy(plan)
+                layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy
             )
         )
         num_elements = all_grads_as_bucket(plan, stages).size / dtype_bytes

@@ -25,7 +25,6 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
-from rehearsal.simulator.planning.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -105,7 +104,6 @@ def _num_lookups(plan: ResolvedPlan, table: EmbeddingBag) -> int:
 
 def _row_state_bytes(plan: ResolvedPlan, table: EmbeddingBag) -> Bytes:
     """Return the optimizer bytes per embedding row; row-wise Adagrad stores one value."""
-    training = plan.training
-    if training.optimizer == "adagrad":
+    if plan.training.optimizer == "adagrad":
         return _FP32_BYTES
-    return table.embedding_dim * optimizer_state_bytes(training.optimizer, "fp32", training.history)
+    return table.embedding_dim * plan.optimizer.rule.state_bytes("fp32")

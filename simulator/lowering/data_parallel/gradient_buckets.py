@@ -29,7 +29,6 @@ from rehearsal.simulator.lowering.library_parallelism import (
 )
 from rehearsal.simulator.lowering.stage_partition import count_expert_params, count_layer_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Count
 
@@ -51,7 +50,7 @@ def assign_buckets(
     plan: ResolvedPlan, layers: Sequence[Layer], *, has_tied_copy: bool
 ) -> list[tuple[GradBucket, ...]]:
     """Return the gradient buckets that each layer fills; `layers` are in backward order."""
-    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    grad_dtype_bytes = plan.grad_dtype_bytes
     is_ddp = plan.traits.uses_torch_ddp
     param_precision = plan.training.parameter_precision or plan.training.precision
     counted_dtype_bytes = get_dtype_bytes(param_precision) if is_ddp else grad_dtype_bytes
@@ -77,9 +76,7 @@ def assign_buckets(
     if is_ddp:
         parallelism = plan.parallelism
         num_expert_params = sum(
-            count_expert_params(
-                layer, parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
-            )
+            count_expert_params(layer, parallelism.tensor, plan.layer_settings(layer).ep_size)
             for layer in layers
         )
         num_params += num_expert_params
@@ -101,7 +98,7 @@ def _partition_bucket(plan: ResolvedPlan, bucket: GradBucket) -> list[GradBucket
 
 def all_grads_as_bucket(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> GradBucket:
     """Return all gradients of `stages` as one bucket."""
-    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    grad_dtype_bytes = plan.grad_dtype_bytes
     return GradBucket(
         sum(lowered.grad_bytes for lowered in stages),
         grad_dtype_bytes * sum(lowered.num_expert_params for lowered in stages),
@@ -113,7 +110,7 @@ def _iter_param_groups(
 ) -> Iterator[tuple[Count, Count]]:
     """Yield `(parameters, expert parameters)` of each unit that a bucket cannot split."""
     parallelism = plan.parallelism
-    parallel_sizes = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
+    parallel_sizes = parallelism.tensor, plan.layer_settings(layer).ep_size
     num_params = count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy)
     num_expert_params = count_expert_params(layer, *parallel_sizes)
     if not plan.traits.uses_torch_ddp:

@@ -34,10 +34,8 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
-from rehearsal.simulator.lowering.data_parallel.model_states import optimizer_traffic_per_param
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.layer_settings import (
     first_neuron_split_rule,
     get_dense_linear,
@@ -112,11 +110,11 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     assert rule is not None, "some layers are split by neurons"
     scheme, dp_size = rule.scheme or "in-turn", plan.parallelism.data
     is_single_chunk = scheme == "all-at-once"
-    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    dtype_bytes = plan.dtype_bytes
     shard = ShardSpec(
         samples=plan.batch.micro * (dp_size if is_single_chunk else 1),
         dtype_bytes=dtype_bytes,
-        grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
+        grad_dtype_bytes=plan.grad_dtype_bytes,
     )
     operator_shards = _shard_operators(layers, shard, dp_size)
     num_params = sum(operator_shard.operator.parameters for operator_shard in operator_shards)
@@ -124,7 +122,7 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     updates_per_chunk = rule.updates == "each-portion"
     items = _build_chunk_passes(operator_shards)
     if updates_per_chunk:
-        items = (*items, memory_kernel("update", optimizer_traffic_per_param(plan) * num_params))
+        items = (*items, memory_kernel("update", plan.optimizer.bytes_accessed * num_params))
     num_chunks = 1 if is_single_chunk else dp_size
     saved_bytes = sum(
         operator_shard.operator.saved_bytes(operator_shard.shard)

@@ -30,18 +30,14 @@ from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
-from rehearsal.simulator.lowering.data_parallel.model_states import (
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import (
     ParamCounts,
-    param_storage_precision,
+    count_layer_params,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
-from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis, Message, SequenceItem
 from rehearsal.topologies.units import Bytes
@@ -92,25 +88,25 @@ def adam_moment_bytes(
     training, parallelism = plan.training, plan.parallelism
     if training.optimizer != "muon":
         return 0.0
-    is_tied_copy = has_tied_embedding_copy(plan)
+    is_tied_copy = plan.has_tied_embedding_copy
     params_by_zero_stage = sum_by_zero_stage(
         (
-            resolve_layer_settings(parallelism, layer).zero_stage,
+            plan.layer_settings(layer).zero_stage,
             ParamCounts(count_layer_params(layer, parallelism.tensor, is_tied_copy=is_tied_copy)),
         )
         for lowered in stages
         for layer in lowered.stage.layers
         if layer.role != "block"
     )
-    precision = "fp32" if training.master_weights else param_storage_precision(plan)
-    return get_dtype_bytes(precision) * scheme.num_updated_params(params_by_zero_stage)
+    moment_bytes = get_dtype_bytes(plan.optimizer.state_precision)
+    return moment_bytes * scheme.num_updated_params(params_by_zero_stage)
 
 
 def _iter_matrices(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[_MatrixBatch, int]]:
     """Yield the batch and number of matrices of each of a layer's weights on one TP and EP rank."""
-    sharding, settings = get_sharding_config(plan), resolve_layer_settings(plan.parallelism, layer)
+    sharding, settings = plan.sharding, plan.layer_settings(layer)
     is_layer_wise = plan.parallelism.zero == 1 and not plan.traits.uses_torch_sharding
-    has_whole_tensors = is_layer_wise or uses_zero_redundancy(plan)
+    has_whole_tensors = is_layer_wise or plan.data_parallel.uses_zero_redundancy
     for operator in layer.operators:
         ep_size = settings.ep_size if isinstance(operator, ExpertLinear) else 1
         for stack_size, num_rows, num_columns in _iter_shapes(operator, plan.parallelism.tensor):

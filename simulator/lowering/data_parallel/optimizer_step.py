@@ -12,12 +12,8 @@ from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
     iter_embedding_update_kernels,
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ParamCounts,
     build_cpu_optimizer_step,
-    count_params_by_zero_stage,
     ema_bytes,
-    optimizer_traffic_per_param,
-    sum_by_zero_stage,
 )
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
@@ -25,16 +21,17 @@ from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
+    count_params_by_zero_stage,
     get_rank_stages,
     get_stage_layers,
-    has_tied_embedding_copy,
 )
 from rehearsal.simulator.lowering.stage_partition import (
+    ParamCounts,
     count_tied_params,
     count_tp_replicated_params,
+    sum_by_zero_stage,
 )
-from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import (
     HostTask,
@@ -77,7 +74,7 @@ def _post_backward_reductions(
     if parallelism.sequence and not plan.traits.uses_torch_tp and reduces_on_gpus:
         replicated_params = sum_by_zero_stage(
             (
-                resolve_layer_settings(parallelism, layer).zero_stage,
+                plan.layer_settings(layer).zero_stage,
                 ParamCounts(count * count_tp_replicated_params(layer)),
             )
             for layer, count in Counter(chain(*get_stage_layers(rank_stages))).items()
@@ -114,13 +111,13 @@ def emit_tied_embedding_all_reduce(
     parallelism = plan.parallelism
     tied_params = sum_by_zero_stage(
         (
-            resolve_layer_settings(parallelism, layer).zero_stage,
+            plan.layer_settings(layer).zero_stage,
             ParamCounts(count_tied_params(layer, parallelism.tensor)),
         )
         for layer in stages[-1].stage.layers
         if layer.tied_to is not None
     )
-    if not has_tied_embedding_copy(plan) or not tied_params:
+    if not plan.has_tied_embedding_copy or not tied_params:
         return
     grad_bytes = _reduced_grad_bytes(scheme, plan, tied_params)
     message = Message("tied embedding", "all-reduce", "embedding", grad_bytes)
@@ -135,7 +132,7 @@ def _reduced_grad_bytes(
     scheme: DataParallelScheme, plan: ResolvedPlan, params_by_zero_stage: Mapping[int, ParamCounts]
 ) -> Bytes:
     """Return the bytes of one GPU's shard of the reduced gradients."""
-    dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    dtype_bytes = plan.grad_dtype_bytes
     return sum(
         dtype_bytes * counts.num_params / scheme.num_grad_shards(zero_stage)
         for zero_stage, counts in params_by_zero_stage.items()
@@ -214,7 +211,7 @@ def _build_optimizer_items(
     num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
         dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
     )
-    bytes_accessed = optimizer_traffic_per_param(plan) * num_params
+    bytes_accessed = plan.optimizer.bytes_accessed * num_params
     items: tuple[SequenceItem, ...] = (
         HostTask("step", "step"),
         memory_kernel("optimizer", bytes_accessed, function=f"{plan.training.optimizer} optimizer"),

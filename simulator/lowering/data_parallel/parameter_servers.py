@@ -34,27 +34,17 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     compression_kernels,
     error_buffer_ratio,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
-from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_layer_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem, Stream
 from rehearsal.topologies.units import Bytes, Count, Ratio
-
-
-def uses_parameter_servers(plan: ResolvedPlan) -> bool:
-    """Return whether the weights live on parameter servers.
-
-    A single replica keeps its weights on its GPUs unless the plan sums on the host.
-    """
-    sync = plan.synchronization
-    needs_servers = plan.parallelism.num_replicas > 1 or sync.sum_on == "host"
-    return needs_servers and sync.scheme == "parameter-server"
 
 
 def pulls_before_forward(plan: ResolvedPlan) -> bool:
@@ -176,7 +166,7 @@ class ParameterServerScheme(ReplicatedScheme):
 
     def _grad_buffer(self, bucket: GradBucket, fraction: Ratio = 1.0) -> GradBuffer:
         """Return a fraction of a gradient bucket as the buffer to be compressed."""
-        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
+        dtype_bytes = self.plan.grad_dtype_bytes
         return GradBuffer(fraction * bucket.size / dtype_bytes, dtype_bytes)
 
 
@@ -250,8 +240,8 @@ class PullingPassEmitter(NamedTuple):
         step = self.base_emitter.step
         plan, lowered = step.plan, step.stages[action.stage]
         pulls_per_bucket = plan.synchronization.pull == "before-use"
-        dtype_bytes = get_dtype_bytes(plan.training.precision)
-        tp_size, has_tied_copy = plan.parallelism.tensor, has_tied_embedding_copy(plan)
+        dtype_bytes = plan.dtype_bytes
+        tp_size, has_tied_copy = plan.parallelism.tensor, plan.has_tied_embedding_copy
         segments: list[tuple[list[SequenceItem], Bytes]] = [([*lowered.forward_prologue], 0.0)]
         for (passes, count), (layer, _) in zip(
             lowered.layer_passes, lowered.stage.layer_runs(), strict=True

@@ -16,25 +16,16 @@ from collections.abc import Hashable, Mapping
 from typing import Protocol
 
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
-from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import (
-    CompressedScheme,
-    uses_compression,
-)
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
-from rehearsal.simulator.lowering.data_parallel.parameter_servers import (
-    ParameterServerScheme,
-    uses_parameter_servers,
-)
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import ParameterServerScheme
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
-from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
-from rehearsal.simulator.lowering.data_parallel.zero_redundancy import (
-    ZeroRedundancyScheme,
-    uses_zero_redundancy,
-)
+from rehearsal.simulator.lowering.data_parallel.zero_redundancy import ZeroRedundancyScheme
 from rehearsal.simulator.lowering.data_parallel.zero_scheme import ZeroScheme
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline_passes import PassEmitter, StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
@@ -101,14 +92,14 @@ class DataParallelScheme(Protocol):
 
 def select_scheme(plan: ResolvedPlan) -> DataParallelScheme:
     """Return the data-parallel scheme of a plan."""
-    if uses_parameter_servers(plan):
+    if plan.data_parallel.uses_servers:
         return ParameterServerScheme(plan)
     base_scheme = AllReduceScheme(plan)
-    if sharding := get_sharding_config(plan):
-        if not uses_zero_redundancy(plan):
+    if sharding := plan.sharding:
+        if not plan.data_parallel.uses_zero_redundancy:
             return ZeroScheme(plan, sharding)
         base_scheme = ZeroRedundancyScheme(plan, sharding)
-    if uses_compression(plan):
+    if plan.data_parallel.uses_compression:
         return CompressedScheme(plan, base_scheme)
     return base_scheme
 

@@ -21,13 +21,8 @@ from rehearsal.simulator.lowering.data_parallel.all_reduce import (
     AllReduceScheme,
     add_ddp_bucket_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ModelStateBytes,
-    ParamCounts,
-    param_storage_precision,
-)
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
     build_sharded_segment_table,
     count_optimizer_shard_params,
@@ -35,29 +30,14 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
 )
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
-from rehearsal.simulator.lowering.stage_lowering import (
-    LoweredStage,
-    get_rank_stages,
-    has_tied_embedding_copy,
-)
-from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_operator_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message
 from rehearsal.topologies.units import Count
-
-
-def uses_zero_redundancy(plan: ResolvedPlan) -> bool:
-    """Return whether the plan runs ZeRO-1 as torch's `ZeroRedundancyOptimizer` does.
-
-    That assigns whole tensors to ranks, whereas `overlap_gather` and `sum_whole` shard buckets
-    evenly.
-    """
-    parallelism = plan.parallelism
-    shards_evenly = parallelism.overlap_gather or parallelism.sum_whole
-    return parallelism.zero == 1 and plan.traits.uses_torch_sharding and not shards_evenly
 
 
 @dataclass(frozen=True)
@@ -76,12 +56,12 @@ class ZeroRedundancyScheme(AllReduceScheme):
         plan, parallelism = self.plan, self.plan.parallelism
         if parallelism.shard == 1:
             return
-        dtype_bytes = get_dtype_bytes(param_storage_precision(plan))
+        dtype_bytes = get_dtype_bytes(plan.param_precision)
         messages = tuple(
             Message("parameters broadcast", "broadcast", axis, dtype_bytes * num_elements)
             for lowered in get_rank_stages(stages, rank)
             for layer in lowered.stage.layers
-            if resolve_layer_settings(parallelism, layer).zero_stage
+            if plan.layer_settings(layer).zero_stage
             for axis, num_elements in _iter_broadcast_tensors(plan, layer)
         )
         sequence = KernelSequence(f"parameters of rank {rank}", "message", messages)
@@ -112,8 +92,8 @@ class ZeroRedundancyScheme(AllReduceScheme):
 
 def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[Axis, Count]]:
     """Yield the process group and element count of each of a layer's tensors."""
-    parallelism, has_tied_copy = plan.parallelism, has_tied_embedding_copy(plan)
-    tp_size, ep_size = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
+    parallelism, has_tied_copy = plan.parallelism, plan.has_tied_embedding_copy
+    tp_size, ep_size = parallelism.tensor, plan.layer_settings(layer).ep_size
     for num_elements in layer_param_sizes(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
         yield "shard", num_elements
     axis: Axis = "expert-data" if parallelism.shard == parallelism.num_replicas else "expert-shard"

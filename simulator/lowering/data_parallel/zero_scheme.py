@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (
     ShardedPassEmitter,
     emit_param_all_gather,
@@ -21,7 +20,9 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count

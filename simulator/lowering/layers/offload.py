@@ -24,8 +24,6 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_layer_params,
     frozen_weight_bytes,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask, SequenceItem
 from rehearsal.topologies.units import Bytes
@@ -40,7 +38,7 @@ def add_offload_copies(
     if not weight_bytes and not activation_bytes:
         return passes
     # Weights that are not resharded are still on the GPU for the backward pass.
-    refetched_bytes = weight_bytes * resolve_layer_settings(plan.parallelism, layer).reshard
+    refetched_bytes = weight_bytes * plan.layer_settings(layer).reshard
     forward_copy = _offload_copy(passes.forward, activation_bytes, weight_bytes)
     backward_copy = _offload_copy(passes.backward, 0.0, activation_bytes + refetched_bytes)
     dgrad_copy = replace(backward_copy, overlapped=passes.backward_input)
@@ -64,15 +62,15 @@ def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpe
     if not plan.training.offload_activations or layer.role != "block":
         return 0.0
     parallelism = plan.parallelism
-    recompute = resolve_layer_settings(parallelism, layer).recompute
+    recompute = plan.layer_settings(layer).recompute
     num_shards = shard.tp_size if parallelism.recompute_divided and recompute == "full" else 1
     return saved_activation_bytes(layer, shard, recompute) / num_shards
 
 
 def weight_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the bytes of a GPU's shard of a layer's weights in the compute dtype."""
-    parallelism, dtype_bytes = plan.parallelism, get_dtype_bytes(plan.training.precision)
-    settings = resolve_layer_settings(parallelism, layer)
+    parallelism, dtype_bytes = plan.parallelism, plan.dtype_bytes
+    settings = plan.layer_settings(layer)
     parallel_sizes = parallelism.tensor, settings.ep_size
     total_bytes, expert_bytes = frozen_weight_bytes(
         layer, *parallel_sizes, dtype_bytes, include_tied=False

@@ -17,19 +17,17 @@ from dataclasses import replace
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes
 
 
-def apply_layer_overrides(
-    parallelism: ParallelismSection, layer: Layer, shard: ShardSpec
-) -> ShardSpec:
+def apply_layer_overrides(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> ShardSpec:
     """Return `shard` adjusted to the expert- and context-parallel sizes of one layer."""
+    parallelism = plan.parallelism
     if not parallelism.layers:
         return shard
-    settings = resolve_layer_settings(parallelism, layer)
+    settings = plan.layer_settings(layer)
     if settings.ep_size < parallelism.ep_replicas:
         shard = replace(shard, experts=replace(shard.experts, ep_size=1, load_imbalance=1.0))
     if settings.cp_size < parallelism.context:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
-from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
 from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
@@ -67,9 +66,7 @@ def _unmodelled_op_notes(result: Prediction) -> list[str]:
     times = {
         name: passes_per_rank
         * sum(count * job.cost_model.kernel_time(kernel) for kernel, count in kernels)
-        for name, kernels in find_unmodelled_kernels(
-            job.model, build_shard_spec(job.resolved)
-        ).items()
+        for name, kernels in find_unmodelled_kernels(job.model, job.resolved.shard_spec).items()
     }
     op_list = ", ".join(
         f"{name} ({times[name] / result.step_time_s:.2%} of the step)"

@@ -12,8 +12,7 @@ from math import ceil, inf
 from typing import Any
 
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import (
@@ -194,11 +193,13 @@ def count_run_steps(plan: ResolvedPlan) -> int:
         return count_rl_steps(plan.source.rollout, run_section)
     if run_section.tokens is not None:
         full_sequences = run_section.tokens / plan.built_model.tokens_per_sample
-        sequences = full_sequences / non_padding_work_fractions(plan).token_fraction
+        sequences = (
+            full_sequences / non_padding_work_fractions(plan.batch, plan.built_model).token_fraction
+        )
         sequences /= sequences_per_sample(plan.training)  # `batch.global` counts DPO's pairs
     else:
         samples = run_section.samples or (run_section.epochs or 0) * (run_section.dataset or 0)
-        sequences = samples / samples_per_sequence(plan)
+        sequences = samples / samples_per_sequence(plan.batch, plan.built_model)
     return ceil(sequences / plan.batch.global_)
 
 
@@ -232,11 +233,8 @@ def build_failure_model(plan: ResolvedPlan) -> FailureModel:
 
 def checkpoint_bytes(plan: ResolvedPlan) -> Bytes:
     """Return the size of the whole job's trainable parameters and optimizer state."""
-    training, param_precision = plan.training, param_storage_precision(plan)
-    bytes_per_param = get_dtype_bytes(param_precision) + optimizer_state_bytes(
-        training.optimizer, param_precision, training.history, has_master=training.master_weights
-    )
-    return float(bytes_per_param * plan.built_model.parameters)
+    bytes_per_param = get_dtype_bytes(plan.param_precision) + plan.optimizer.state_bytes
+    return bytes_per_param * plan.built_model.parameters
 
 
 def _run_section(plan: ResolvedPlan) -> RunSection:

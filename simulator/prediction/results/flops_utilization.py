@@ -24,7 +24,6 @@ from rehearsal.simulator.lowering.layers.recompute_early_stop import (
     uses_early_stop,
 )
 from rehearsal.simulator.lowering.library_parallelism import without_unused_input_gradient
-from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.objectives import (
     Role,
@@ -105,7 +104,7 @@ def forward_flop(plan: ResolvedPlan, role: Role) -> Flop:
 
 
 def _mean_sequence(plan: ResolvedPlan) -> ShardSpec:
-    token_fraction, attention_fraction = non_padding_work_fractions(plan)
+    token_fraction, attention_fraction = non_padding_work_fractions(plan.batch, plan.built_model)
     return ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
 
 
@@ -150,12 +149,10 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """
-    parallelism = job.resolved.parallelism
-    stops_early = uses_early_stop(job.resolved)
+    plan = job.resolved
+    stops_early = uses_early_stop(plan)
     layer_counts = Counter(job.model.layers)  # equal layers are one object
-    recompute_by_layer = {
-        layer: resolve_layer_settings(parallelism, layer).recompute for layer in layer_counts
-    }
+    recompute_by_layer = {layer: plan.layer_settings(layer).recompute for layer in layer_counts}
     recomputed_flop = sum(
         count * _recomputed_flop(layer, recompute_by_layer[layer], stops_early=stops_early)
         for layer, count in layer_counts.items()

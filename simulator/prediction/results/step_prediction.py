@@ -82,7 +82,8 @@ def build_prediction(
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
     tokens_per_sample = (
-        job.model.tokens_per_sample * non_padding_work_fractions(plan).token_fraction
+        job.model.tokens_per_sample
+        * non_padding_work_fractions(plan.batch, plan.built_model).token_fraction
     )
     tokens_per_sample *= sequences_per_sample(plan.training)
     get_peak = compute_once(

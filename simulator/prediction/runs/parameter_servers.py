@@ -25,7 +25,6 @@ from rehearsal.simulator.cost_models.formulas.parameter_server import (
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
-from rehearsal.simulator.planning.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
@@ -193,8 +192,7 @@ def server_update_time(context: RunContext, *, has_optimizer: bool) -> Seconds:
 
     The server reads the gradient, and reads and writes parameters and optimizer state.
     """
-    training = context.plan.training
-    num_states = optimizer_state_bytes(training.optimizer, "fp32", training.history) / _FP32_BYTES
+    num_states = context.plan.optimizer.rule.state_bytes("fp32") / _FP32_BYTES
     num_states *= has_optimizer
     shard_bytes = _FP32_BYTES * context.num_parameters / effective_server_count(context)
     return host_reduce_time(shard_bytes, 2 + 2 * num_states, server_memory_rate(context))

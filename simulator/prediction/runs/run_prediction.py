@@ -172,7 +172,9 @@ def _build_run_prediction(
         status="completed" if fits else "out_of_memory",
         step_time_s=step_time,
         samples_per_s=plan.batch.global_ / step_time,
-        tokens_per_s=padded_tokens * non_padding_work_fractions(plan).token_fraction / step_time,
+        tokens_per_s=padded_tokens
+        * non_padding_work_fractions(plan.batch, plan.built_model).token_fraction
+        / step_time,
         mfu=step.mfu * relative_speed * work_per_worker * peak_ratio,
         hfu=step.hfu * relative_speed * work_per_worker * peak_ratio,
         world_size=plan.world_size,

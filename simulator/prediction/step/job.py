@@ -16,10 +16,7 @@ from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.stage_balance import balance_stages
-from rehearsal.simulator.lowering.stage_lowering import (
-    build_timing_shard_spec,
-    lower_layer,
-)
+from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
@@ -53,7 +50,7 @@ def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[i
     model, parallelism = plan.built_model, plan.parallelism
     if parallelism.balance != "time":
         return None
-    shard = build_timing_shard_spec(plan)
+    shard = plan.timing_shard_spec
     time_by_layer = {
         layer: float(cost_model.layer_time(lower_layer(plan, layer, shard)))
         for layer in set(model.layers)

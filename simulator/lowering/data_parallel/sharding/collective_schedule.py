@@ -19,9 +19,9 @@ from itertools import accumulate, groupby, pairwise, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit, UnitSpan
 from rehearsal.simulator.lowering.pass_dependencies import last_grad_pass_by_stage
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes, Count
 

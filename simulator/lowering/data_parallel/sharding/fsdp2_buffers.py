@@ -21,13 +21,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers, SegmentFields
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Bytes
 
 _NO_UNIT = ShardingUnit("", 0.0)
@@ -41,7 +40,7 @@ def iter_fsdp2_fields(
 ) -> Iterator[SegmentFields]:
     """Refine the buffers in use of each part of a step without a pipeline."""
     gathered = [s.span.unit if s.span and s.is_gathered else _NO_UNIT for s in segments]
-    is_cast = get_dtype_bytes(param_storage_precision(plan)) > sharding.grad_dtype_bytes
+    is_cast = get_dtype_bytes(plan.param_precision) > sharding.grad_dtype_bytes
     regathers_experts = plan.traits.gathers_moe_tokens and plan.parallelism.recompute != "none"
     divides_experts = plan.traits.gathers_moe_tokens and sharding.num_expert_shards == 1
     table_excess = _accumulated_table_excess(plan, sharding)

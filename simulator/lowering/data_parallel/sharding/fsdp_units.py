@@ -17,22 +17,18 @@ from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
-from rehearsal.simulator.lowering.library_parallelism import (
-    has_dtensor_parameters,
-    shares_frozen_table,
-)
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
+from rehearsal.simulator.lowering.library_parallelism import shares_frozen_table
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import (
     count_expert_params,
     count_layer_params,
     count_operator_params,
     frozen_weight_bytes,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
+from rehearsal.simulator.planning.layer_settings import LayerSettings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Count
 
 _PERSISTENCE_THRESHOLD: Count = 100_000
@@ -158,7 +154,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     if key.has_root:
         return {0: _spans_with_root_embeddings(plan, stages[0])}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
-    return spans if has_tied_embedding_copy(plan) else _merge_tied_units(spans, stages)
+    return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
 
 
 def _whole_stage_span(plan: ResolvedPlan, lowered: LoweredStage) -> UnitSpan:
@@ -317,10 +313,10 @@ def _units_by_layer(
 
 def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     parallelism = plan.parallelism
-    settings = resolve_layer_settings(parallelism, layer)
+    settings = plan.layer_settings(layer)
     tp_size, ep_size = parallelism.tensor, settings.ep_size
-    has_tied_copy = has_tied_embedding_copy(plan)
-    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    has_tied_copy = plan.has_tied_embedding_copy
+    dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
     is_separate = not (shares_frozen_table(plan) and has_root_embeddings(plan))
     frozen_sizes = frozen_weight_bytes(
@@ -330,7 +326,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         size / dtype_bytes * (settings.zero_stage == 3) for size in frozen_sizes
     )
     # `padding` is also reduced, which frozen weights are not.
-    if layer.measurements or (num_frozen and has_dtensor_parameters(plan)):
+    if layer.measurements or (num_frozen and plan.has_dtensor_parameters):
         frozen_layer = replace(layer, operators=layer.frozen_operators)
         num_frozen += _fsdp_padding(plan, frozen_layer, settings)
     num_expert_params = count_expert_params(layer, tp_size, ep_size)
@@ -368,9 +364,9 @@ def _frozen_weight_sizes(
 
 def count_stored_padding(plan: ResolvedPlan, layer: Layer) -> Count:
     """Return the padding of a layer's trainable tensors that FSDP2 stores, over all shards."""
-    if not has_dtensor_parameters(plan):
+    if not plan.has_dtensor_parameters:
         return 0.0
-    return _fsdp_padding(plan, layer, resolve_layer_settings(plan.parallelism, layer))
+    return _fsdp_padding(plan, layer, plan.layer_settings(layer))
 
 
 def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:
@@ -392,7 +388,7 @@ def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> 
         for operator in layer.operators
         if has_replicated_experts or not isinstance(operator, ExpertLinear)
     )
-    if has_tied_embedding_copy(plan) and layer.tied_to is not None:
+    if plan.has_tied_embedding_copy and layer.tied_to is not None:
         return operator_padding + tied_shard_padding(layer, parallelism.tensor, parallelism.shard)
     return float(operator_padding)
 

@@ -12,7 +12,6 @@ from itertools import groupby
 from operator import attrgetter
 
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     UnitSpan,
@@ -21,6 +20,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.objectives import reference_shares_weights
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 
 
 def with_reference_segments(

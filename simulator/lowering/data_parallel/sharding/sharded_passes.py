@@ -27,16 +27,11 @@ from functools import lru_cache, reduce
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ParamCounts,
-    count_params_by_zero_stage,
-)
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
     ShardedSegment,
     build_sharded_segments,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     UnitSpan,
@@ -48,8 +43,14 @@ from rehearsal.simulator.lowering.data_parallel.sharding.reference_segments impo
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    count_params_by_zero_stage,
+    get_rank_stages,
+)
+from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,

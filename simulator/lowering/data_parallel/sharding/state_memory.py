@@ -20,9 +20,6 @@ from operator import add
 
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
-    ParamCounts,
-    count_params_by_zero_stage,
-    param_storage_precision,
     unsharded_state_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.pass_buffers import (
@@ -35,10 +32,6 @@ from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule imp
     build_sharded_segments,
     segment_buffer_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.config import (
-    ShardingConfig,
-    get_sharding_config,
-)
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp2_buffers import iter_fsdp2_fields
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
@@ -47,11 +40,11 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     get_unit_spans,
     has_root_embeddings,
 )
-from rehearsal.simulator.lowering.library_parallelism import has_dtensor_parameters
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
-from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
+from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_layer_params
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.topologies.units import Bytes, Count
 
@@ -71,13 +64,13 @@ def iter_retained_bytes(
 
 def _retained_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:
     """Return the bytes that each layer's backward pass leaves allocated."""
-    parallelism, shard = plan.parallelism, build_shard_spec(plan)
+    parallelism, shard = plan.parallelism, plan.shard_spec
     if parallelism.zero != 3 or parallelism.num_stages > 1:
         return []
     is_reentrant = parallelism.recompute == "full" and not parallelism.recompute_stops
     has_hooks = parallelism.fsdp_version == 1 and is_reentrant
     has_root = has_root_embeddings(plan)
-    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    dtype_bytes = plan.dtype_bytes
     retained_bytes = []
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
@@ -112,9 +105,7 @@ def sharded_state_bytes(
     if zero_stage == 1:
         return ModelStateBytes(weight_bytes, grad_bytes, optimizer_bytes)
     # Offloaded gradients take 0 bytes, which must stay 0.
-    grad_dtype_bytes = grad_bytes and max(
-        get_dtype_bytes(param_storage_precision(plan)), grad_bytes
-    )
+    grad_dtype_bytes = grad_bytes and max(get_dtype_bytes(plan.param_precision), grad_bytes)
     return ModelStateBytes(weight_bytes, grad_dtype_bytes / num_shards, optimizer_bytes)
 
 
@@ -157,7 +148,7 @@ def build_sharded_segment_table(
     bucket_sharding = replace(sharding, overlaps_reduction=True) if is_bucketed else sharding
     spans = get_unit_spans(plan, bucket_sharding, stages)
     segments = build_sharded_segments(sharding, rank_schedule, spans)
-    is_fsdp2 = sharding.zero_stage == 3 and has_dtensor_parameters(plan)
+    is_fsdp2 = sharding.zero_stage == 3 and plan.has_dtensor_parameters
     if is_fsdp2 and any(span.unit.padding for each in spans.values() for span in each):
         padded = build_sharded_segments(sharding, rank_schedule, _with_padding(spans))
         segments = tuple(  # gradients accumulate without padding
@@ -199,7 +190,7 @@ def padding_state_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) ->
 
     FSDP2 splits dimension 0. With 8 experts on 16 ranks, 8 ranks hold a whole expert each.
     """
-    sharding = get_sharding_config(plan)
+    sharding = plan.sharding
     if sharding is None or sharding.zero_stage < 3:
         return ModelStateBytes(0.0, 0.0, 0.0)
     layer_runs = (run for lowered in stages for run in lowered.stage.layer_runs())

@@ -21,7 +21,6 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_reduce_time
-from rehearsal.simulator.planning.dtype_sizes import optimizer_bytes_accessed
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,
@@ -173,9 +172,7 @@ def sharded_optimizer_time(context: RunContext) -> Seconds:
     two per history pair, plus three. Other optimizers need one.
     """
     training, cluster = context.plan.training, context.inter_worker_cluster
-    bytes_per_parameter = optimizer_bytes_accessed(
-        training.optimizer, "fp32", "fp32", training.history
-    )
+    bytes_per_parameter = context.plan.optimizer.rule.bytes_accessed("fp32")
     shard_bytes = bytes_per_parameter * context.num_parameters / effective_server_count(context)
     link = cluster.fabric if is_single_node(context) else cluster.network
     num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1

@@ -19,12 +19,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
-    GradBuffer,
-    compressed_bytes,
-)
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes
 
@@ -82,7 +79,7 @@ class ShardingConfig:
         return zero_stage == 3 or not self.accumulates_unsharded(zero_stage)
 
 
-def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
+def build_sharding_config(plan: Plan) -> ShardingConfig | None:
     """Return the plan's sharding settings, or None if nothing is sharded."""
     parallelism, training = plan.parallelism, plan.training
     grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
@@ -92,6 +89,7 @@ def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
     reduce_each = not has_pipeline if parallelism.reduce_each is None else parallelism.reduce_each
     reduces_every_microbatch = parallelism.zero > 1 and (reduce_each or plan.num_microbatches == 1)
     is_default_pipeline = has_pipeline and parallelism.reduce_each is None
+    is_cast = plan.synchronization.compression in CAST_COMPRESSIONS
     return ShardingConfig(
         zero_stage=parallelism.zero,
         num_shards=parallelism.shard,
@@ -99,11 +97,10 @@ def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
         num_expert_shards=parallelism.shard // parallelism.ep_replicas,
         param_dtype_bytes=get_dtype_bytes(training.precision),
         grad_dtype_bytes=grad_dtype_bytes,
-        # The compressed size of one element is the dtype size on the wire.
-        reduce_dtype_bytes=compressed_bytes(plan.synchronization, GradBuffer(1, grad_dtype_bytes)),
+        reduce_dtype_bytes=get_dtype_bytes("bf16") if is_cast else grad_dtype_bytes,
         prefetch=parallelism.prefetch,
         keeps_params_until_step_end=has_pipeline,
-        keeps_params_after_backward=has_pipeline and plan.traits.uses_torch_sharding,
+        keeps_params_after_backward=has_pipeline and training.traits.uses_torch_sharding,
         reduces_every_microbatch=reduces_every_microbatch,
         reduces_after_each_run=parallelism.zero == 2 and is_default_pipeline,
         all_reduces_grads=parallelism.sum_whole,
@@ -112,3 +109,11 @@ def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
         gathers_in_forward=parallelism.overlap_gather,
         has_copy_out=plan.model.kernels != "xla",
     )
+
+
+def has_dtensor_parameters(plan: Plan) -> bool:
+    """Return whether a plan's sharded parameters are DTensors, as under FSDP2 and torch's TP."""
+    traits, parallelism = plan.training.traits, plan.parallelism
+    is_native = traits.uses_torch_sharding and plan.model.kernels != "xla"
+    is_fsdp2 = parallelism.fsdp_version == 2 and parallelism.gather == "layer"
+    return is_native and is_fsdp2 and traits.has_dtensors

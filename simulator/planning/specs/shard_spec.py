@@ -1,0 +1,82 @@
+"""The share of a micro-batch that one GPU computes, and its dtypes."""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
+from rehearsal.simulator.planning.dtype_sizes import dispatch_dtype_bytes, get_dtype_bytes
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.specs.sharding import has_dtensor_parameters
+
+
+def build_shard_spec(plan: Plan) -> ShardSpec:
+    """Describe one GPU's share of a micro-batch of full-length samples."""
+    parallelism, dims = plan.parallelism, plan.parallelism.parallel_dims
+    tp_size = dims.tensor
+    has_unsharded_experts = dims.has_unsharded_experts
+    ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
+    return ShardSpec(
+        samples=sequences_per_sample(plan.training) * plan.batch.micro / dims.context,
+        tp_size=tp_size,
+        sp_size=tp_size if parallelism.sequence else 1,
+        dtype_bytes=get_dtype_bytes(plan.training.precision),
+        grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
+        cp_size=dims.context,
+        fuse_grad_accumulation=plan.training.fused_accumulation,
+        quantization=_build_quantization_spec(plan),
+        experts=ExpertShardSpec(
+            ep_size=ep_size,
+            load_imbalance=parallelism.expert_imbalance if ep_size > 1 else 1.0,
+            has_unsharded_experts=has_unsharded_experts,
+            dispatch_dtype_bytes=dispatch_dtype_bytes(plan.training.dispatch_precision),
+            dispatch_group_size=dims.dispatch_group_size,
+            max_groups_per_token=parallelism.expert_nodes or 0,
+            gathers_tokens=plan.training.traits.gathers_moe_tokens,
+        ),
+        saves_gathered_input=parallelism.sequence and has_dtensor_parameters(plan),
+    )
+
+
+def _build_quantization_spec(plan: Plan) -> QuantizationSpec | None:
+    """Describe how weight GEMMs are quantized, or return None if they are not."""
+    quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
+    if quant_format is None:
+        return None
+    scope = plan.training.quantized
+    if quant_format.block_size:
+        is_cached = _caches_quantized_weights(plan)
+        return QuantizationSpec(
+            quant_format.bytes_per_element,
+            num_reads=1 + quant_format.has_tensor_scale,
+            scope=scope,
+            is_block_scaled=True,
+            is_cached=is_cached,
+            # torchao's `nvfp4_mm_triton` saves only FP4 codes and scales.
+            saves_quantized_inputs=is_cached or quant_format.peak_dtype == "fp4",
+        )
+    # In PyTorch, each TP rank casts its shard before the all-gather.
+    casts_before_gather = plan.training.traits.uses_torch_tp and plan.parallelism.sequence
+    num_cast_shards = plan.parallelism.tensor if casts_before_gather else 1
+    return QuantizationSpec(
+        quant_format.bytes_per_element, _num_cast_reads(plan.model.kernels), num_cast_shards, scope
+    )
+
+
+def _caches_quantized_weights(plan: Plan) -> bool:
+    """Return whether quantized weights are cached for the whole step."""
+    kernels = plan.model.kernels
+    is_megatron_default = (
+        kernels in {None, "library"} and not plan.training.traits.defaults_to_eager_kernels
+    )
+    return kernels == "engine" or is_megatron_default
+
+
+def _num_cast_reads(kernels: str | None) -> int:
+    """Return how many times the cast to FP8 reads a GEMM operand from memory.
+
+    Eager kernels read it twice: for its largest magnitude (amax) and for the cast. torch.compile
+    computes the amax in the kernel that produces the operand. Transformer Engine and Flax also cast
+    there (google/flax, `fp8_ops.py`; the others from memory).
+    """
+    return {"engine": 0, "xla": 0, "compiled": 1}.get(kernels or "", 2)
