@@ -46,6 +46,7 @@ from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
+    step_time_at,
     step_time_with_profile,
 )
 from rehearsal.simulator.prediction.intervals.workload_categories import classify_workload
@@ -95,7 +96,7 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     num_tests = min(_MAX_TEST_RUNS, len(test_runs))
     for run in (test_runs[int((k + 0.5) * len(test_runs) / num_tests)] for k in range(num_tests)):
         plan, measured = run.plan, run.measured_time()
-        time_before = step_time_with_profile(plan, profile_with_parameters(plan, initial_values))
+        time_before = step_time_at(plan, initial_values)
         factors = workload_factors(plan.source, plan.built_model, record)
         values = {
             name: value * factors.get(name, 1.0)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +25,11 @@ from rehearsal.calibration.fitting.surrogate import (
     Surrogate,
     fitted_parameter_names,
     linearize,
-    step_time,
 )
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring import cross_validation_folds, intervals
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
@@ -55,63 +56,34 @@ def linearize_observations(
     slow_host_values = {
         name: prior * _SLOW_HOST_FACTOR ** (".host_" in name) for name, prior in priors.items()
     }
-    linearized_steps = []
+    steps = []
     with Progress("linearising", len(observations)) as progress:
-        for num_done, observation in enumerate(observations):
-            progress.update(num_done, observation.table_name)
-            linearized_step = LinearizedStep(
-                observation.table_name, observation.source, observation.measured_time()
-            )
-            linearized_step.tangents.append(
-                linearize(observation.plan, priors, fitted_parameter_names())
-            )
-            _refine_tangents(linearized_step, observation, slow_host_values)
-            linearized_steps.append(linearized_step)
-    max_error = 0.0
+        for num_done, run in enumerate(observations):
+            progress.update(num_done, run.table_name)
+            tangents = [linearize(run.plan, priors)]
+            step = LinearizedStep(run.table_name, run.source, run.measured_time(), tangents)
+            _refine_tangents(step, run.plan, slow_host_values)
+            steps.append(step)
     for _ in range(_MAX_REFINEMENT_PASSES):
-        max_error = _refine_all_tangents(
-            linearized_steps, observations, Surrogate(linearized_steps).fit_folds().__getitem__
-        )
-        if max_error < 2 * _LINEARIZATION_TOLERANCE:
+        values_by_source, errors = Surrogate(steps).fit_folds(), list[Ratio]()
+        with Progress("checking", len(steps)) as progress:
+            for step, run in zip(steps, observations, strict=True):
+                progress.update(len(errors), run.table_name)
+                errors.append(_refine_tangents(step, run.plan, values_by_source[run.source]))
+        if max(errors) < 2 * _LINEARIZATION_TOLERANCE:
             break
-    return linearized_steps, max_error
+    return steps, max(errors)
 
 
-def _refine_all_tangents(
-    rows: Sequence[LinearizedStep],
-    observations: Sequence[Observation],
-    values_for_source: Callable[[str], ParameterValues],
-) -> Ratio:
-    """Add tangents where a linearized step time is off; return the largest error found."""
-    errors = []
-    with Progress("checking", len(rows)) as progress:
-        for num_done, (linearized_step, observation) in enumerate(
-            zip(rows, observations, strict=True)
-        ):
-            progress.update(num_done, observation.table_name)
-            errors.append(
-                _refine_tangents(
-                    linearized_step, observation, values_for_source(linearized_step.source)
-                )
-            )
-    return max(errors)
-
-
-def _refine_tangents(
-    linearized_step: LinearizedStep, observation: Observation, values: ParameterValues
-) -> Ratio:
+def _refine_tangents(step: LinearizedStep, plan: ResolvedPlan, values: ParameterValues) -> Ratio:
     """Return the linearization error at `values`, and add a tangent if it is large."""
-    time = step_time(observation.plan, values)
-    error = abs(linearized_step.approximate_time(values) / time - 1)
+    time = step_time_at(plan, values)
+    error = abs(step.approximate_time(values) / time - 1)
     if error > _LINEARIZATION_TOLERANCE:
         # Step time is not convex in the parameters, so a distant tangent can overshoot.
         max_time = (1 + _LINEARIZATION_TOLERANCE) * time
-        linearized_step.tangents[:] = [
-            tangent for tangent in linearized_step.tangents if tangent.evaluate(values) < max_time
-        ]
-        linearized_step.tangents.append(
-            linearize(observation.plan, values, fitted_parameter_names())
-        )
+        kept = [tangent for tangent in step.tangents if tangent.evaluate(values) < max_time]
+        step.tangents[:] = [*kept, linearize(plan, values)]
     return error
 
 

@@ -10,18 +10,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
-from rehearsal.simulator.prediction.freeze import build_plan_profile
-from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    applicable_parameters,
+    profile_with_parameters,
+    vary_parameters,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.layers import LayerParameter, ParameterValues, layer_parameters
+from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds
 
 _NOISE_STD: Ratio = 0.05  # of the log error of a source with one table
@@ -36,7 +38,7 @@ class Tangent(NamedTuple):
 
     Fields:
         time: The step time at `values` [s].
-        elasticities: The nonzero d log(time) / d log(value), by parameter.
+        elasticities: The nonzero d log(time) / d log(value), by fitted parameter.
     """
 
     time: Seconds
@@ -52,47 +54,18 @@ class Tangent(NamedTuple):
         return self.time * (1 + sum(changes))
 
 
-def step_time(plan: ResolvedPlan, values: ParameterValues | None = None) -> Seconds:
-    """Return the analytical step time with `values` overriding the parameters."""
-    return step_time_with_profile(plan, build_plan_profile(plan, values or {}))
-
-
-def linearize(
-    plan: ResolvedPlan, values: ParameterValues | None = None, names: list[str] | None = None
-) -> Tangent:
-    """Compute the tangent of the step time by finite differences.
+def linearize(plan: ResolvedPlan, values: ParameterValues) -> Tangent:
+    """Compute the tangent of the step time in the fitted parameters, by finite differences.
 
     Args:
-        plan: If its profile is not layered, the tangent is flat.
+        plan: Its profile must be layered.
         values: Overrides of the plan's parameters.
-        names: The parameters to vary. Defaults to all.
     """
-    profile = build_plan_profile(plan, values or {})
-    time = step_time_with_profile(plan, profile)
-    point, elasticities = profile.parameters, {}
-    for name in (names or layer_parameters()) if profile.is_layered else ():
-        if not point[name] or not _can_affect_step_time(layer_parameters()[name], plan):
-            continue
-        perturbed = {**point, name: point[name] * (1 + _FINITE_DIFF_STEP)}
-        perturbed_profile = build_plan_profile(plan, perturbed)
-        # Simulate only if the parameter changes a constant of this plan's profile.
-        if replace(perturbed_profile, parameters=point) != profile:
-            perturbed_time = step_time_with_profile(plan, perturbed_profile)
-            elasticities[name] = (perturbed_time / time - 1) / _FINITE_DIFF_STEP
-    return Tangent(
-        time, point, {name: elasticity for name, elasticity in elasticities.items() if elasticity}
-    )
-
-
-def _can_affect_step_time(parameter: LayerParameter, plan: ResolvedPlan) -> bool:
-    match parameter.needs:
-        case "gpus":
-            return plan.world_size > 1
-        case "nodes":
-            return plan.cluster.nodes > 1
-        case "experts":
-            return num_experts(plan.built_model) > 0
-    return True
+    profile, applicable = profile_with_parameters(plan, values), applicable_parameters(plan)
+    names = [name for name in fitted_parameter_names() if name in applicable]
+    time, ratios = vary_parameters(plan, profile, dict.fromkeys(names, 1 + _FINITE_DIFF_STEP))
+    elasticities = {name: (ratio - 1) / _FINITE_DIFF_STEP for name, ratio in ratios.items()}
+    return Tangent(time, profile.parameters, elasticities)
 
 
 def fitted_parameter_names() -> list[str]:
@@ -132,16 +105,9 @@ class Surrogate:
         for i, step in enumerate(rows):
             for j, (time, values, elasticities) in enumerate(step.tangents):
                 ratio = time / step.measured_time
-                fitted_elasticities = {
-                    name: elasticities[name] for name in self.names if name in elasticities
-                }
-                self._offsets[i, j] = ratio * (1 - sum(fitted_elasticities.values()))
-                self._slopes[i, j] = [
-                    ratio * fitted_elasticities[name] / values[name]
-                    if name in fitted_elasticities
-                    else 0.0
-                    for name in self.names
-                ]
+                self._offsets[i, j] = ratio * (1 - sum(elasticities.values()))
+                for name, elasticity in elasticities.items():
+                    self._slopes[i, j, self.names.index(name)] = ratio * elasticity / values[name]
         self._weights = _compute_run_weights(rows)
 
     def fit(self, held_out_source: str = "", disabled: Sequence[str] = ()) -> dict[str, float]:

@@ -16,12 +16,12 @@ from rehearsal.calibration.fitting.surrogate import (
     Tangent,
     fitted_parameter_names,
     linearize,
-    step_time,
 )
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.cross_validation_folds import load_cross_validation
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters
 
 PLAN = Plan.from_mapping(
@@ -86,24 +86,25 @@ def test_organisations_times_do_not_affect_the_fold_that_holds_it_out():
 
 
 def test_linearized_step_time_is_within_2_percent_of_the_full_prediction():
-    tangent = linearize(freeze_plan(PLAN))
+    tangent = linearize(freeze_plan(PLAN), {})
     assert tangent.time == simulate(PLAN, engine="analytical").step_time_s
     rng = np.random.default_rng(0)
     for _ in range(5):
         perturbed = {
             name: value * rng.uniform(0.85, 1.15)
             for name, value in default_parameter_values().items()
+            if name in fitted_parameter_names()
         }
         assert tangent.evaluate(perturbed) == pytest.approx(
-            step_time(freeze_plan(PLAN), perturbed), rel=0.02
+            step_time_at(freeze_plan(PLAN), perturbed), rel=0.02
         )
 
 
 def test_single_node_step_does_not_depend_on_the_network():
-    assert linearize(freeze_plan(PLAN)).elasticities["site.network"] > 0
+    assert linearize(freeze_plan(PLAN), {}).elasticities["site.network"] > 0
     assert (
         "site.network"
-        not in linearize(freeze_plan(PLAN.replace({"cluster.nodes": 1}))).elasticities
+        not in linearize(freeze_plan(PLAN.replace({"cluster.nodes": 1})), {}).elasticities
     )
 
 
@@ -124,14 +125,14 @@ def test_every_fitted_parameter_lowers_the_cross_validated_error():
 def test_published_runs_are_scored_with_parameters_fitted_without_their_organisation(tmp_path):
     path = PUBLISHED_DIR / "fms-fsdp.toml"
     observation = next(iter_observations(*read_score_files([path])))
-    held_out_time = step_time(
+    held_out_time = step_time_at(
         observation.plan, load_cross_validation()["folds"][observation.source]
     )
     assert score_files([path]).files[0].rows[0].prediction.step_time_s == held_out_time
     user_file = tmp_path / "mine.toml"
     user_file.write_text(path.read_text("utf-8").replace(observation.source, "Us"), "utf-8")
     scored_time = score_files([user_file]).files[0].rows[0].prediction.step_time_s
-    assert scored_time == step_time(observation.plan) != held_out_time
+    assert scored_time == step_time_at(observation.plan, {}) != held_out_time
 
 
 def test_docs_state_the_number_of_constants_fitted_to_step_times():

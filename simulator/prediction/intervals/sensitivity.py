@@ -1,7 +1,12 @@
-"""The sensitivity of the step time to the fitted software and cluster slowdowns."""
+"""The step time as a function of the fitted software and cluster slowdowns.
+
+Intervals, the joint fit and calibration all vary parameters through this module. Each summarizes
+the result in its own way: by one sensitivity, by tangents, or by a curve per parameter.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from math import exp, log
 
@@ -39,6 +44,32 @@ def step_time_with_profile(plan: ResolvedPlan, profile: Profile) -> Seconds:
     return step_time + data_loader_wait(plan, step_time)
 
 
+def step_time_at(plan: ResolvedPlan, values: ParameterValues) -> Seconds:
+    """Return the analytical step time with the given software and site parameters."""
+    return step_time_with_profile(plan, profile_with_parameters(plan, values))
+
+
+def vary_parameters(
+    plan: ResolvedPlan, profile: Profile, factors: Mapping[str, Ratio]
+) -> tuple[Seconds, dict[str, Ratio]]:
+    """Return the step time, and the factor by which scaling each parameter alone changes it.
+
+    Parameters without an effect are omitted.
+
+    Args:
+        profile: The plan's profile at the values to start from.
+        factors: By parameter name.
+    """
+    step_time, ratios = step_time_with_profile(plan, profile), {}
+    values = {**default_parameter_values(), **profile.parameters}
+    for name, factor in factors.items():
+        varied = profile_with_parameters(plan, values | {name: values[name] * factor})
+        # Skip the costly prediction if the parameter changes no constant of the profile.
+        if replace(varied, parameters=profile.parameters) != profile:
+            ratios[name] = step_time_with_profile(plan, varied) / step_time
+    return step_time, {name: ratio for name, ratio in ratios.items() if ratio != 1}
+
+
 def compute_sensitivities(
     plan: ResolvedPlan, values: ParameterValues
 ) -> tuple[Seconds, dict[str, Ratio]]:
@@ -49,15 +80,10 @@ def compute_sensitivities(
     `values`.
     """
     profile = profile_with_parameters(plan, values)
-    step_time, sensitivities = step_time_with_profile(plan, profile), {}
-    base_values = {**default_parameter_values(), **profile.parameters}
-    for name in relevant_parameters(plan, profile):
-        perturbed_value = base_values[name] * exp(layer_parameters()[name].between)
-        perturbed_profile = profile_with_parameters(plan, base_values | {name: perturbed_value})
-        # Skip the costly prediction if the parameter changes no constant of the profile.
-        if replace(perturbed_profile, parameters={}) != replace(profile, parameters={}):
-            sensitivities[name] = log(step_time_with_profile(plan, perturbed_profile) / step_time)
-    return step_time, {name: change for name, change in sensitivities.items() if change}
+    names = relevant_parameters(plan, profile)
+    factors = {name: exp(layer_parameters()[name].between) for name in names}
+    step_time, ratios = vary_parameters(plan, profile, factors)
+    return step_time, {name: log(ratio) for name, ratio in ratios.items()}
 
 
 def link_parameters(cluster: Cluster) -> set[str]:
@@ -67,8 +93,8 @@ def link_parameters(cluster: Cluster) -> set[str]:
     return {_PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER) for link in links}
 
 
-def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
-    """Return the parameters that vary between sites and may affect a plan."""
+def applicable_parameters(plan: ResolvedPlan) -> list[str]:
+    """Return the parameters whose precondition, such as several nodes, a plan meets."""
     is_applicable = {
         "": True,
         "gpus": plan.world_size > 1,
@@ -76,12 +102,17 @@ def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
         "experts": num_experts(plan.built_model) > 0,
         "rollout": plan.source.rollout is not None,
     }
+    return [name for name, entry in layer_parameters().items() if is_applicable[entry.needs]]
+
+
+def relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
+    """Return the parameters that vary between sites and may affect a plan."""
     unused = LINK_PARAMETERS - link_parameters(plan.built_cluster)
     if not plan.training.offloads:
         unused |= _OFFLOAD_PARAMETERS
     return [
         name
-        for name, parameter in layer_parameters().items()
-        if parameter.between and is_applicable[parameter.needs] and name not in unused
+        for name in applicable_parameters(plan)
+        if layer_parameters()[name].between and name not in unused
         if profile.is_layered or name in PROFILE_FIELDS_BY_PARAMETER
     ]
