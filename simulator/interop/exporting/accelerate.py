@@ -8,9 +8,12 @@ from typing import Any
 
 from rehearsal.simulator.interop.exporting import trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob, one_line
-from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import describe_script
-from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    ACCELERATE_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.topologies.units import parse_quantity
 
@@ -81,7 +84,7 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
     # MULTI_GPU selects torchrun, also for CPUs: MULTI_CPU needs MPI to start processes.
     distributed_type = "FSDP" if is_sharded(job) else "MULTI_GPU" if plan.world_size > 1 else "NO"
     yield "compute_environment", "LOCAL_MACHINE"
-    yield "distributed_type", distributed_type
+    yield ACCELERATE_OPTIONS["backend"], distributed_type
     yield "mixed_precision", precision if precision in {"bf16", "fp16"} else "no"
     yield "num_machines", job.num_nodes
     yield "num_processes", plan.world_size
@@ -93,9 +96,9 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
                 f"This config reduces gradients in {precision}: half the predicted bytes.",
                 "The script of `--to transformers` reduces them in fp32.",
             )
-        yield "fsdp_config", {f"fsdp_{name}": value for name, value in fsdp_settings(job)}
-    if mesh := dict(mesh_settings(job)):
-        yield "parallelism_config", {f"parallelism_config_{name}": mesh[name] for name in mesh}
+        yield "fsdp_config", fsdp_settings(job)
+    if mesh := mesh_settings(job):
+        yield "parallelism_config", mesh
         if plan.parallelism.tensor > 1:
             job.add_note("Load the model for tensor parallelism, on the device mesh of accelerate.")
         if plan.parallelism.tensor > 1 and is_sharded(job):
@@ -105,29 +108,27 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
             )
 
 
-def fsdp_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
-    """Yield the keys of `fsdp_config`, without their prefix."""
+def fsdp_settings(job: ExportJob) -> dict[str, Any]:
+    """Return the contents of `fsdp_config`."""
     parallelism = job.plan.parallelism
+    strategy = None  # only FSDP1 has one
     if parallelism.zero == 2:
-        yield "version", 1
-        yield "sharding_strategy", "SHARD_GRAD_OP"
-        yield "reshard_after_forward", "SHARD_GRAD_OP"
+        strategy = "SHARD_GRAD_OP"
+    elif _is_fsdp1_hybrid(job):
+        strategy = "HYBRID_SHARD" if parallelism.reshard else "HYBRID_SHARD_ZERO2"
     elif parallelism.fsdp_version == 1:
-        if any(mesh_settings(job)):
+        if mesh_settings(job):
             job.reject("parallelism.fsdp_version", "a device mesh needs FSDP2")
         strategy = "FULL_SHARD" if parallelism.reshard else "SHARD_GRAD_OP"
-        if _is_fsdp1_hybrid(job):
-            strategy = "HYBRID_SHARD" if parallelism.reshard else "HYBRID_SHARD_ZERO2"
-        yield "version", 1
-        yield "sharding_strategy", strategy
-        yield "reshard_after_forward", strategy
-    else:
-        yield "version", 2
-        yield "reshard_after_forward", parallelism.reshard
-    yield "auto_wrap_policy", "TRANSFORMER_BASED_WRAP"
-    yield "state_dict_type", "SHARDED_STATE_DICT"
-    yield "activation_checkpointing", parallelism.recompute == "full"
-    yield "offload_params", job.plan.training.has_cpu_optimizer
+    return {
+        ACCELERATE_OPTIONS["parallelism.fsdp_version"]: 1 if strategy else 2,
+        **({ACCELERATE_OPTIONS["parallelism.zero"]: strategy} if strategy else {}),
+        ACCELERATE_OPTIONS["parallelism.reshard"]: strategy or parallelism.reshard,
+        "fsdp_auto_wrap_policy": "TRANSFORMER_BASED_WRAP",
+        "fsdp_state_dict_type": "SHARDED_STATE_DICT",
+        ACCELERATE_OPTIONS["parallelism.recompute"]: parallelism.recompute == "full",
+        ACCELERATE_OPTIONS["training.offload_parameters"]: job.plan.training.has_cpu_optimizer,
+    }
 
 
 def _is_fsdp1_hybrid(job: ExportJob) -> bool:
@@ -140,21 +141,27 @@ def _is_fsdp1_hybrid(job: ExportJob) -> bool:
     )
 
 
-def mesh_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
-    """Yield the sizes of the device mesh; nothing for pure DDP or FSDP."""
+def mesh_settings(job: ExportJob) -> dict[str, Any]:
+    """Return the contents of `parallelism_config`; empty for pure DDP or FSDP."""
     parallelism = job.plan.parallelism
     # accelerate's shard size does not count the context-parallel ranks.
     dp_shard_size = max(1, parallelism.shard // parallelism.context) if is_sharded(job) else 1
-    if parallelism.tensor * parallelism.context == 1 and dp_shard_size in {1, parallelism.data}:
-        return
-    if _is_fsdp1_hybrid(job):
-        return
-    yield "dp_replicate_size", parallelism.data // dp_shard_size
-    yield "dp_shard_size", dp_shard_size
-    yield "tp_size", parallelism.tensor
-    yield "cp_size", parallelism.context
+    is_flat = parallelism.tensor * parallelism.context == 1 and dp_shard_size in {
+        1,
+        parallelism.data,
+    }
+    if is_flat or _is_fsdp1_hybrid(job):
+        return {}
+    mesh: dict[str, Any] = {
+        "parallelism.data": parallelism.data // dp_shard_size,
+        "parallelism.shard": dp_shard_size,
+        "parallelism.tensor": parallelism.tensor,
+        "parallelism.context": parallelism.context,
+    }
     if parallelism.context > 1:
-        yield "cp_comm_strategy", job.library_value("parallelism.context_method", TORCH_CP_METHODS)
+        key = "parallelism.context_method"
+        mesh[key] = job.library_value(key, TORCH_CP_METHODS)
+    return {ACCELERATE_OPTIONS[key]: value for key, value in mesh.items()}
 
 
 def _trainer_arguments(job: ExportJob) -> Iterator[str]:
@@ -162,12 +169,14 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
     yield from trainer_arguments.common_arguments(job)
     optimizer = job.library_value("training.optimizer", _OPTIMIZERS)
     job.applied_keys.add("training.foreach")
-    yield format_option("optim", optimizer.removesuffix("_fused" * training.foreach))
+    yield format_trainer_option(
+        "training.optimizer", optimizer.removesuffix("_fused" * training.foreach)
+    )
     if training.optimizer == "momentum":
         yield format_option("optim_args", "momentum=0.9")
     # Under FSDP, accelerate checkpoints the layers instead.
     is_checkpointed = parallelism.recompute == "full" and not is_sharded(job)
-    yield format_option("gradient_checkpointing", json.dumps(is_checkpointed))
+    yield format_trainer_option("parallelism.recompute", json.dumps(is_checkpointed))
     if is_sharded(job):
         if parallelism.reduce_each is not False and plan.num_microbatches > 1:
             sync_config = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}

@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from rehearsal.simulator.interop.conventions import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.interop.exporting import trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.launch_script import format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import describe_script
-from rehearsal.simulator.interop.option_names import (
-    DEEPSPEED_COMMENT_KEY,
+from rehearsal.simulator.planning.libraries.families.deepspeed import (
     DEEPSPEED_OPTIMIZERS,
     DEEPSPEED_OPTIONS,
 )
@@ -37,8 +37,8 @@ def render(job: ExportJob) -> str:
         is_checkpointed = json.dumps(parallelism.recompute == "full")
         arguments = (
             *trainer_arguments.common_arguments(job),
-            format_option("gradient_checkpointing", is_checkpointed),
-            *([format_option("optim", optimizer)] if optimizer else []),
+            format_trainer_option("parallelism.recompute", is_checkpointed),
+            *([format_trainer_option("training.optimizer", optimizer)] if optimizer else []),
             *trainer_arguments.model_arguments(job),
         )
         job.add_note(
@@ -84,7 +84,7 @@ def build_config(job: ExportJob) -> dict[str, Any]:
 def _batch_settings(job: ExportJob) -> _Settings:
     for key in ("batch.global", "batch.micro"):
         yield DEEPSPEED_OPTIONS[key], job.get_value(key)
-    yield "gradient_accumulation_steps", job.plan.num_microbatches
+    yield DEEPSPEED_OPTIONS["accumulation_steps"], job.plan.num_microbatches
 
 
 def _precision_settings(job: ExportJob) -> _Settings:
@@ -124,7 +124,7 @@ def _zero_settings(job: ExportJob) -> _Settings:
         yield DEEPSPEED_OPTIONS["synchronization.bucket"], job.bucket_elements
     cpu_offload = {"device": "cpu", "pin_memory": True}
     if job.plan.training.offload_parameters:
-        yield "zero_optimization.offload_param", cpu_offload
+        yield DEEPSPEED_OPTIONS["training.offload_parameters"], cpu_offload
     if job.plan.training.has_cpu_optimizer:
         if not zero_stage:
             job.reject("training.offload", "it needs parallelism.zero >= 1")

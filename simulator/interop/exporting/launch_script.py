@@ -6,9 +6,12 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
+from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.python_source import python_header
-from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 _DEFAULT_MASTER_PORT = 29500  # torchrun's default
 
@@ -20,6 +23,11 @@ def format_option(name: str, *values: object) -> str:
     "--layout 'Et*3|tL'"
     """
     return shlex.join([f"--{name}", *map(str, values)])
+
+
+def format_trainer_option(key: str, *values: object) -> str:
+    """Format the option of Hugging Face's Trainer that `TRAINER_OPTIONS` lists under a key."""
+    return format_option(TRAINER_OPTIONS[key], *values)
 
 
 def build_launch_script(

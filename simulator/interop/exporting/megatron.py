@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.exporting.shape_features import (
     find_unsupported_features,
     is_gpt_oss,
 )
-from rehearsal.simulator.interop.option_names import (
+from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_CP_METHODS,
     MEGATRON_FP8_RECIPES,
     MEGATRON_MOMENT_OPTIONS,
@@ -43,8 +43,8 @@ _EXPORTED_FIELDS = {
 
 
 def _format_key_option(key: str, *values: object) -> str:
-    """Format the Megatron-LM option that corresponds to a plan key."""
-    return format_option(MEGATRON_OPTIONS[key][0], *values)
+    """Format the Megatron-LM option that `MEGATRON_OPTIONS` lists under a key."""
+    return format_option(MEGATRON_OPTIONS[key], *values)
 
 
 def _model_options(job: ExportJob) -> Iterator[str]:
@@ -71,7 +71,7 @@ def _model_options(job: ExportJob) -> Iterator[str]:
     if shape.experts:
         yield from _expert_options(shape.experts, shape.layers)
         if job.plan.training.grouped_gemm != "loop":
-            yield format_option("moe-grouped-gemm")
+            yield _format_key_option("training.grouped_gemm")
         yield format_option("moe-permute-fusion")
 
 
@@ -107,7 +107,7 @@ def _attention_options(shape: TransformerShape) -> Iterator[str]:
     if shape.traits.has_sinks:
         yield format_option("softmax-type", "learnable")
     if shape.attention == "materialized":
-        yield format_option("attention-backend", "unfused")
+        yield _format_key_option("training.attention_kernel", "unfused")
 
 
 def _window_pattern(shape: TransformerShape) -> str:
@@ -141,7 +141,7 @@ def _block_options(shape: TransformerShape) -> Iterator[str]:
         yield format_option("hidden-dropout", 0)
         yield format_option("attention-dropout", 0)
     if not shape.tied:
-        yield format_option("untie-embeddings-and-output-weights")
+        yield _format_key_option("model.tied_embeddings=false")
 
 
 def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
@@ -266,9 +266,9 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
 def _data_parallel_options(job: ExportJob) -> Iterator[str]:
     parallelism = job.plan.parallelism
     if parallelism.zero:
-        yield format_option("use-distributed-optimizer")
+        yield _format_key_option("parallelism.zero=1")
     if parallelism.zero > 1:
-        yield format_option("use-megatron-fsdp")
+        yield _format_key_option("fsdp")
         yield _format_key_option(
             "parallelism.zero", MEGATRON_SHARDING_BY_ZERO_STAGE[parallelism.zero][0]
         )
@@ -291,8 +291,10 @@ def _recompute_options(job: ExportJob) -> Iterator[str]:
             )
     elif num_checkpointed_blocks or parallelism.recompute == "full":
         yield _format_key_option("parallelism.recompute", "full")
-        yield format_option("recompute-method", "block" if num_checkpointed_blocks else "uniform")
-        yield format_option("recompute-num-layers", num_checkpointed_blocks or 1)
+        yield _format_key_option(
+            "recompute_method", "block" if num_checkpointed_blocks else "uniform"
+        )
+        yield _format_key_option("recomputed_layers", num_checkpointed_blocks or 1)
         if parallelism.tensor > 1:
             yield from _boolean_options(job, "parallelism.recompute_divided")
 
@@ -321,7 +323,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
             job.reject("training.optimizer", "it needs parallelism.zero >= 1")
         yield from (format_option(name, "bf16") for name in MEGATRON_MOMENT_OPTIONS)
     if training.offload or training.optimizer == "adam-bf16":
-        yield format_option("use-precision-aware-optimizer")
+        yield _format_key_option("precision_aware_optimizer")
     yield format_option("lr", 0.0001)
     yield format_option("eval-iters", 0)
     yield format_option("eval-interval", job.train_steps)
@@ -341,15 +343,15 @@ def _precision_options(job: ExportJob) -> Iterator[str]:
     if recipes := MEGATRON_FP8_RECIPES.get(training.precision):
         is_delayed = training.scale_group != "none"
         # Block scales keep gradients within the range of E4M3.
-        yield format_option("fp8-format", "hybrid" if training.precision == "fp8" else "e4m3")
-        yield format_option("fp8-recipe", "delayed" if is_delayed else recipes[0])
+        yield _format_key_option("fp8_format", "hybrid" if training.precision == "fp8" else "e4m3")
+        yield _format_key_option("fp8_recipe", "delayed" if is_delayed else recipes[0])
     elif training.precision == "nvfp4":
-        yield format_option("fp4-format", "e2m1")
+        yield _format_key_option("fp4_format", "e2m1")
         yield format_option("fp4-recipe", "nvfp4")
     if training.gradient_precision == "bf16":
-        yield format_option("grad-reduce-in-bf16")
+        yield _format_key_option("training.gradient_precision=bf16")
     elif training.gradient_precision != compute_dtype:
-        yield format_option("accumulate-allreduce-grads-in-fp32")
+        yield _format_key_option("training.gradient_precision=fp32")
 
 
 def _kernel_options(job: ExportJob) -> Iterator[str]:
@@ -361,7 +363,7 @@ def _kernel_options(job: ExportJob) -> Iterator[str]:
         yield _format_key_option("training.fused_accumulation")
     if training.attention_kernel and not materializes_attention_scores(job.model):
         is_fused = training.attention_kernel in {"cudnn", "aiter"}
-        yield format_option("attention-backend", "fused" if is_fused else "flash")
+        yield _format_key_option("training.attention_kernel", "fused" if is_fused else "flash")
     if training.cuda_graph:
         yield _format_key_option("training.cuda_graph", "full_iteration")
         yield format_option("no-check-for-nan-in-loss-and-grad")  # reads back to the host

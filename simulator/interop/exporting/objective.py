@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.launch_script import format_trainer_option
 from rehearsal.simulator.planning.objectives import other_reference_name
 from rehearsal.simulator.planning.plan import Plan
 
@@ -63,4 +63,4 @@ def describe_script(job: ExportJob, supervised_note: tuple[str, ...]) -> tuple[s
 def objective_arguments(job: ExportJob) -> Iterator[str]:
     """Yield the arguments of `DPOConfig` that the plan sets."""
     if job.plan.training.reference_model == "precomputed":
-        yield format_option("precompute_ref_log_probs", "true")
+        yield format_trainer_option("training.reference_model=precomputed", "true")

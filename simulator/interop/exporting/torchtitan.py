@@ -7,12 +7,12 @@ from itertools import accumulate, pairwise
 
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_launch_script, format_option
-from rehearsal.simulator.interop.option_names import (
-    TORCH_CP_METHODS,
+from rehearsal.simulator.interop.torchtitan_models import find_flavor
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
+from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_OPTIONS,
     TORCHTITAN_SCHEDULES,
 )
-from rehearsal.simulator.interop.torchtitan_models import find_flavor
 from rehearsal.simulator.planning.libraries.layout_rules import checkpoint_interval
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 
@@ -103,7 +103,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     # A pipeline splits the local batch into micro-batches itself.
     local_batch_size = plan.batch.micro * (plan.num_microbatches if parallelism.pipeline > 1 else 1)
     yield _format_key_option("batch.global", plan.batch.global_)
-    yield format_option("training.local_batch_size", local_batch_size)
+    yield _format_key_option("local_batch_size", local_batch_size)
     yield _format_key_option("run.steps", job.train_steps)
     yield _format_key_option("training.precision", "float32" if precision == "fp32" else "bfloat16")
     if precision in _QUANTIZATION_RECIPES:
@@ -112,10 +112,11 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         if parallelism.zero != 3:
             job.reject("training.offload", "it needs parallelism.zero = 3")
         yield _format_key_option("training.offload")
-    is_compiled = plan.traits.compiles_blocks
-    yield format_option("compile.enable" if is_compiled else "compile.no_enable")
-    if is_compiled:
-        yield format_option("compile.components", "model,loss")
+    if plan.traits.compiles_blocks:
+        yield _format_key_option("compile")
+        yield _format_key_option("compiled_components", "model,loss")
+    else:
+        yield format_option("compile.no_enable")
 
 
 def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
@@ -126,7 +127,7 @@ def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
         converters.append(f"quantize.grouped_mm.{recipe}")
         yield format_option(f"quantize.grouped_mm.{recipe}.fqns", "experts")
     if converters:
-        yield format_option("model.converters", ",".join(converters))
+        yield _format_key_option("converters", ",".join(converters))
 
 
 def _parallel_degree_options(job: ExportJob) -> Iterator[str]:

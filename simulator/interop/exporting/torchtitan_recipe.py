@@ -5,7 +5,6 @@ The recipe is `templates/train_torchtitan.py.txt`. All that depends on the plan 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 from rehearsal.models.transformer_shape import TransformerShape
@@ -18,7 +17,11 @@ from rehearsal.simulator.interop.exporting.shape_features import (
     find_unsupported_features,
     is_gpt_oss,
 )
-from rehearsal.simulator.interop.option_names import TORCHTITAN_SCHEDULES
+from rehearsal.simulator.planning.libraries.families.torchtitan import (
+    TORCHTITAN_0_4_OPTIONS,
+    TORCHTITAN_OPTIONS,
+    TORCHTITAN_SCHEDULES,
+)
 from rehearsal.simulator.planning.moe_implementation import has_experts
 
 SUPPORTED_KEYS = (
@@ -29,7 +32,7 @@ SUPPORTED_KEYS = (
     "training.foreach",
 )
 """Keys that this format expresses, in addition to the layout."""
-_Settings = Iterator[tuple[str, Any]]
+_Settings = dict[str, Any]
 _DTYPES = {"bf16": "bfloat16", "fp32": "float32"}
 _REMAT_CONFIGS = {
     "elementwise": "DefaultActivationRematConfig",
@@ -54,17 +57,17 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
     if job.plan.model.kernels == "fused-norm":  # what remains if nothing is compiled
         job.applied_keys.add("model.kernels")
     return {
-        "model": dict(_model_settings(job)),
+        "model": _model_settings(job),
         # Only FlexAttention can attend to all-gathered keys.
         "attn_backend": "flex" if context_method == "all-gather" else "varlen",
         "compile": job.plan.model.kernels == "compiled",
-        "converters": dict(_converters(job)),
-        "lora": dict(_lora_settings(job)),
+        "converters": _converters(job),
+        "lora": _lora_settings(job),
         "loss_chunks": job.plan.model.loss_chunks or 1,
-        "training": dict(_training_settings(job)),
-        "adamw": dict(_adamw_settings(job)),
+        "training": _training_settings(job),
+        "adamw": _adamw_settings(job),
         "ema": training.ema,
-        "parallelism": dict(_parallelism_settings(job)),
+        "parallelism": _parallelism_settings(job),
         "context_method": context_method,
         "async_tensor_parallel": parallelism.async_tensor,
         "deepep": parallelism.expert > 1 and parallelism.expert_neighbours > 1,
@@ -76,14 +79,15 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
 
 def _adamw_settings(job: ExportJob) -> _Settings:
     training = job.plan.training
-    yield from {
+    settings: _Settings = {
         "lr": _LEARNING_RATE,
         "fused": not training.foreach,
         "foreach": training.foreach,
-    }.items()
+    }
     if training.optimizer == "adam-bf16":
         job.require("training.foreach", False)
-        yield "moment_dtype", "bfloat16"
+        settings["moment_dtype"] = "bfloat16"
+    return settings
 
 
 def _model_name(shape: TransformerShape) -> str:
@@ -101,13 +105,13 @@ def _model_settings(job: ExportJob) -> _Settings:
     shape = job.model.shape
     if shape is None or shape.family != "llama":
         job.reject_model("it is not a Llama-style transformer")
-        return
+        return {}
     if features := find_unsupported_features(shape, GPT_OSS_FIELDS if is_gpt_oss(shape) else ()):
         job.reject_model(f"torchtitan has no model with its {', '.join(features)}")
     job.require("model.attention", "flash")
     if job.plan.model.mtp_layers and not shape.latent:
         job.reject("model.mtp_layers", "only its DeepSeek model has MTP layers")
-    yield from {
+    return {
         "name": _model_name(shape),
         "n_layers": shape.layers,
         "dim": shape.hidden,
@@ -121,43 +125,51 @@ def _model_settings(job: ExportJob) -> _Settings:
         "qkv_bias": shape.traits.qkv_bias,
         "sliding_window": shape.window,
         "mtp_layers": job.plan.model.mtp_layers or 0,
-        "mla": dict(_mla_settings(shape)),
-        "moe": dict(_moe_settings(shape)),
-    }.items()
+        "mla": _mla_settings(shape),
+        "moe": _moe_settings(shape),
+    }
 
 
 def _mla_settings(shape: TransformerShape) -> _Settings:
-    if latent := shape.latent:
-        yield "q_lora_rank", latent.query_rank
-        yield "kv_lora_rank", latent.kv_rank
-        yield "qk_nope_head_dim", latent.plain_width
-        yield "qk_rope_head_dim", latent.rotary_width
-        yield "v_head_dim", latent.value_width
+    if (latent := shape.latent) is None:
+        return {}
+    return {
+        "q_lora_rank": latent.query_rank,
+        "kv_lora_rank": latent.kv_rank,
+        "qk_nope_head_dim": latent.plain_width,
+        "qk_rope_head_dim": latent.rotary_width,
+        "v_head_dim": latent.value_width,
+    }
 
 
 def _moe_settings(shape: TransformerShape) -> _Settings:
-    if experts := shape.experts:
-        yield "num_experts", experts.experts
-        yield "top_k", experts.top_k
-        yield "hidden_dim", experts.expert_feed_forward
-        yield "shared_hidden_dim", experts.shared_ffn_hidden
-        yield "dense_layers", experts.dense_layers
+    if (experts := shape.experts) is None:
+        return {}
+    return {
+        "num_experts": experts.experts,
+        "top_k": experts.top_k,
+        "hidden_dim": experts.expert_feed_forward,
+        "shared_hidden_dim": experts.shared_ffn_hidden,
+        "dense_layers": experts.dense_layers,
+    }
 
 
 def _converters(job: ExportJob) -> _Settings:
     training = job.plan.training
+    converters: _Settings = {}
     if prefix := _CONVERTER_PREFIXES.get(training.precision):
         if training.quantized != "experts":
             modules = ["attention", "shared_experts", "feed_forward.w13", "feed_forward.w2"]
-            yield f"{prefix}LinearConverter", {"fqns": modules}
+            converters[f"{prefix}LinearConverter"] = {"fqns": modules}
         if training.quantized != "dense" and has_experts(job.model):
-            yield f"{prefix}GroupedLinearConverter", {}
+            converters[f"{prefix}GroupedLinearConverter"] = {}
+    return converters
 
 
 def _lora_settings(job: ExportJob) -> _Settings:
     model, shape = job.plan.model, job.model.shape
     if not model.adapter_rank or shape is None:
-        return
+        return {}
     if shape.experts or shape.latent:
         job.reject("model.adapter_rank", "export LoRA on this model to transformers")
     targets = model.adapter_matrices or "all"
@@ -168,8 +180,13 @@ def _lora_settings(job: ExportJob) -> _Settings:
         modules = _LORA_MODULES.get(str(targets), [])
     if targets != "qkv":
         job.add_note("torchtitan has one adapter for Q, K and V, and one for gate and up.")
-    yield "rank", model.adapter_rank
-    yield "target_modules", modules
+    return {"rank": model.adapter_rank, "target_modules": modules}
+
+
+def _field(key: str) -> str:
+    """Return the name of an option within its section of the config."""
+    names = TORCHTITAN_0_4_OPTIONS if key in TORCHTITAN_0_4_OPTIONS.names else TORCHTITAN_OPTIONS
+    return names[key].partition(".")[2]
 
 
 def _training_settings(job: ExportJob) -> _Settings:
@@ -181,37 +198,45 @@ def _training_settings(job: ExportJob) -> _Settings:
         job.reject("training.cuda_graph", "expert parallelism synchronizes with the host")
     if training.has_cpu_optimizer and plan.parallelism.zero != 3:
         job.reject("training.offload", "it needs parallelism.zero = 3")
-    yield "max_context_length", length
-    yield "num_tokens_per_microbatch_per_dp_rank", plan.batch.micro * length
-    yield "num_tokens_per_train_step", plan.batch.global_ * length
-    yield "steps", job.train_steps
-    yield "dtype", "float32" if training.master_weights else dtype
-    yield "mixed_precision_param", dtype
-    yield "mixed_precision_reduce", _DTYPES.get(training.gradient_precision)
-    yield "enable_cpu_offload", training.has_cpu_optimizer
-    yield "disable_cuda_graphs", not training.cuda_graph
+    return {
+        _field("model.sequence_length"): length,
+        _field("micro_batch_tokens"): plan.batch.micro * length,
+        _field("step_tokens"): plan.batch.global_ * length,
+        _field("run.steps"): job.train_steps,
+        "dtype": "float32" if training.master_weights else dtype,
+        _field("training.precision"): dtype,
+        "mixed_precision_reduce": _DTYPES.get(training.gradient_precision),
+        _field("training.offload"): training.has_cpu_optimizer,
+        _field("training.cuda_graph=false"): not training.cuda_graph,
+    }
 
 
 def _parallelism_settings(job: ExportJob) -> _Settings:
     parallelism = job.plan.parallelism
-    shard_degree = torchtitan.dp_shard_degree(job)
-    yield "data_parallel_replicate_degree", parallelism.data // shard_degree
-    yield "data_parallel_shard_degree", shard_degree
-    for name in ("tensor", "pipeline", "context", "expert"):
-        yield f"{name}_parallel_degree", getattr(parallelism, name)
-    yield "enable_sequence_parallel", parallelism.sequence
-    is_gathered = parallelism.context > 1 and parallelism.context_method == "all-gather"
-    yield "balance_context", is_gathered and parallelism.context_balanced
-    yield "fsdp_reshard_after_forward", torchtitan.reshard_policy(job)
-    has_pipeline = parallelism.pipeline > 1
+    shard_degree, has_pipeline = torchtitan.dp_shard_degree(job), parallelism.pipeline > 1
     if has_pipeline and parallelism.reduce_each:
         job.reject("parallelism.reduce_each", "its pipelines reduce once per step")
+    is_gathered = parallelism.context > 1 and parallelism.context_method == "all-gather"
     # Without sharding, FSDP would all-reduce after every micro-batch, which DDP does not.
     is_deferred = parallelism.reduce_each is False or parallelism.zero == 0
-    yield "fsdp_defer_gradient_reduction", is_deferred and not has_pipeline
+    settings: _Settings = {
+        _field("parallelism.data"): parallelism.data // shard_degree,
+        _field("parallelism.shard"): shard_degree,
+        **{
+            _field(f"parallelism.{name}"): getattr(parallelism, name)
+            for name in ("tensor", "pipeline", "context", "expert", "sequence")
+        },
+        "balance_context": is_gathered and parallelism.context_balanced,
+        _field("parallelism.reshard"): torchtitan.reshard_policy(job),
+        "fsdp_defer_gradient_reduction": is_deferred and not has_pipeline,
+    }
     if has_pipeline:
-        schedule = job.library_value("parallelism.schedule", TORCHTITAN_SCHEDULES)
-        yield "pipeline_parallel_schedule", schedule
-        yield "num_pp_microbatches", job.plan.num_microbatches
         modules = torchtitan.module_names_by_stage(job, head="lm_head")
-        yield "pipeline_parallel_module_fqns_per_model_part", modules
+        settings |= {
+            _field("parallelism.schedule"): job.library_value(
+                "parallelism.schedule", TORCHTITAN_SCHEDULES
+            ),
+            _field("num_microbatches"): job.plan.num_microbatches,
+            "pipeline_parallel_module_fqns_per_model_part": modules,
+        }
+    return settings

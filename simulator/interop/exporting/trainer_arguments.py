@@ -14,7 +14,7 @@ from rehearsal.models.operators import Linear
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize
 from rehearsal.models.transformer import build_transformer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
 from rehearsal.simulator.planning.moe_implementation import has_experts
@@ -89,20 +89,18 @@ def _lora_groups(operator: Linear | ExpertLinear) -> set[str]:
 def common_arguments(job: ExportJob) -> Iterator[str]:
     """Yield the `TrainingArguments` that do not depend on the data-parallel backend."""
     plan, training = job.plan, job.plan.training
-    yield format_option("per_device_train_batch_size", plan.batch.micro)
-    yield format_option("gradient_accumulation_steps", plan.num_microbatches)
-    yield format_option("max_steps", job.train_steps)
+    yield format_trainer_option("batch.micro", plan.batch.micro)
+    yield format_trainer_option("accumulation_steps", plan.num_microbatches)
+    yield format_trainer_option("run.steps", job.train_steps)
     if training.precision != "bf16":  # TRL turns it on by default
         yield format_option("bf16", "false")
     if training.precision != "fp32":
         yield format_option(training.precision, "true")
     if plan.built_cluster.device.is_cpu:
         yield format_option("use_cpu", "true")
-    if option := {"liger": "use_liger_kernel", "compiled": "torch_compile"}.get(
-        plan.model.kernels or ""
-    ):
+    if plan.model.kernels in {"liger", "compiled"}:
         job.applied_keys.add("model.kernels")
-        yield format_option(option, "true")
+        yield format_trainer_option(f"model.kernels={plan.model.kernels}", "true")
 
 
 def model_arguments(job: ExportJob) -> Iterator[str]:
@@ -110,18 +108,18 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     plan, model = job.plan, job.plan.model
     if job.model.shape is None:
         return
-    yield format_option(
-        "model_name_or_path",
+    yield format_trainer_option(
+        "model.name",
         (model.file or "").removesuffix("/config.json") or model.name or "MODEL",
     )
     yield format_option("dtype", weight_dtype(job))
-    yield format_option("max_length", job.model.shape.sequence_length)
+    yield format_trainer_option("model.sequence_length", job.model.shape.sequence_length)
     yield from objective_arguments(job)
     if plan.source.is_written("model.attention") or plan.training.attention_kernel:
         job.applied_keys.add("model.attention")
-        yield format_option("attn_implementation", attention_implementation(job))
-    if option := {"packed": "packing", "none": "padding_free"}.get(plan.batch.padding or ""):
-        yield format_option(option, "true")
+        yield format_trainer_option("training.attention_kernel", attention_implementation(job))
+    if plan.batch.padding in {"packed", "none"}:
+        yield format_trainer_option(f"batch.padding={plan.batch.padding}", "true")
     if job.model.shape.is_classifier:
         model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
@@ -135,27 +133,29 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         )
         job.add_note(f"Load the model with Unsloth's FastModel, use_gradient_checkpointing={mode}.")
     elif plan.training.offload_activations:
-        yield format_option("activation_offloading", "true")
+        yield format_trainer_option("training.offload_activations", "true")
     if has_experts(job.model) and (
         name := EXPERTS_IMPLEMENTATIONS.get(plan.training.grouped_gemm or "")
     ):
         yield format_option("model_init_kwargs", json.dumps({"experts_implementation": name}))
     if model.adapter_rank:
-        yield format_option("use_peft", "true")
-        yield format_option("lora_r", model.adapter_rank)
-        yield format_option("lora_target_modules", *lora_targets(job))
+        yield format_trainer_option("lora", "true")
+        yield format_trainer_option("model.adapter_rank", model.adapter_rank)
+        yield format_trainer_option("model.adapter_matrices", *lora_targets(job))
         if task_type := PEFT_TASK_TYPES.get(job.model.shape.task):
-            yield format_option("lora_task_type", task_type)
+            yield format_trainer_option("model.task", task_type)
         yield from _quantization_arguments(job)
 
 
 def _quantization_arguments(job: ExportJob) -> Iterator[str]:
     dequantize = find_dequantization(job)
     if dequantize and dequantize.format == "int8":
-        yield format_option("load_in_8bit", "true")
+        yield format_trainer_option("model.quantization=int8", "true")
     elif dequantize and dequantize.format in BLOCKWISE_4_BIT:
-        yield format_option("load_in_4bit", "true")
-        yield format_option("bnb_4bit_quant_type", dequantize.format)
-        yield format_option("use_bnb_nested_quant", json.dumps(dequantize.is_double_quantized))
+        yield format_trainer_option("model.quantization=nf4", "true")
+        yield format_trainer_option("4_bit_format", dequantize.format)
+        yield format_trainer_option(
+            "model.double_quantization", json.dumps(dequantize.is_double_quantized)
+        )
         if job.plan.parallelism.zero > 1:  # only floating-point parameters can be sharded
             yield format_option("bnb_4bit_quant_storage", weight_dtype(job))

@@ -17,6 +17,9 @@ from rehearsal.simulator.interop.exporting.transformers_config import (
     build_transformers_config,
     get_class_suffix,
 )
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    ACCELERATE_OPTIONS,
+)
 from rehearsal.simulator.planning.moe_implementation import has_experts, resolve_grouped_gemm
 
 SUPPORTED_KEYS = (
@@ -210,7 +213,10 @@ def _parallel_settings(job: ExportJob) -> _Settings:
     ddp = {"bucket_cap_mb": accelerate.bucket_megabytes(job), "find_unused_parameters": False}
     yield "ddp", ddp if parallelism.data > 1 and not is_sharded else {}
     yield "fsdp", dict(_fsdp_settings(job)) if is_sharded else {}
-    mesh = dict(accelerate.mesh_settings(job))
+    mesh = {
+        name.removeprefix("parallelism_config_"): value
+        for name, value in accelerate.mesh_settings(job).items()
+    }
     yield "cp_comm_strategy", mesh.pop("cp_comm_strategy", None)
     yield "mesh", mesh
     yield "sync_each_batch", is_sharded and parallelism.reduce_each is not False
@@ -219,12 +225,13 @@ def _parallel_settings(job: ExportJob) -> _Settings:
 
 def _fsdp_settings(job: ExportJob) -> _Settings:
     """Yield the arguments of accelerate's `FullyShardedDataParallelPlugin`."""
-    settings, training = dict(accelerate.fsdp_settings(job)), job.plan.training
-    yield "fsdp_version", settings["version"]
-    yield "reshard_after_forward", settings["reshard_after_forward"]
+    settings, training = accelerate.fsdp_settings(job), job.plan.training
+    version = settings[ACCELERATE_OPTIONS["parallelism.fsdp_version"]]
+    yield "fsdp_version", version
+    yield "reshard_after_forward", settings[ACCELERATE_OPTIONS["parallelism.reshard"]]
     yield "auto_wrap_policy", "transformer_based_wrap"
-    yield "cpu_offload", settings["offload_params"]
-    if settings["version"] == 1:
+    yield "cpu_offload", training.has_cpu_optimizer
+    if version == 1:
         yield "use_orig_params", True
     if dict(_precision_settings(job))["mixed_precision"] != "no":
         dtype = _DTYPES[training.precision]
@@ -232,7 +239,7 @@ def _fsdp_settings(job: ExportJob) -> _Settings:
             "param_dtype": dtype,
             "reduce_dtype": _DTYPES.get(training.gradient_precision, dtype),
         }
-        if settings["version"] == 1:
+        if version == 1:
             policy["buffer_dtype"] = dtype
         job.applied_keys.add("training.gradient_precision")
         yield "mixed_precision_policy", policy

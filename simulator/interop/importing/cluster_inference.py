@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, gcd
 from typing import NamedTuple
 
+from rehearsal.simulator.interop.conventions import NCCL_DISABLE_VARIABLES
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
-from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, guess_network
 from rehearsal.simulator.planning.tables.imported import Transport
 from rehearsal.topologies import catalogue

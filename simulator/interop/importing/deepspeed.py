@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from math import gcd
 from typing import Any
 
+from rehearsal.simulator.interop.conventions import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.interop.importing.cluster_inference import (
     DEFAULT_GPUS_PER_NODE,
     ClusterSize,
@@ -22,15 +23,14 @@ from rehearsal.simulator.interop.importing.plan_builder import (
 )
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
-from rehearsal.simulator.interop.option_names import (
-    DEEPSPEED_COMMENT_KEY,
+from rehearsal.simulator.planning.libraries.families.deepspeed import (
     DEEPSPEED_OPTIMIZERS,
     DEEPSPEED_OPTIONS,
-    to_plan_value,
 )
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
 _BATCH_KEYS = (DEEPSPEED_OPTIONS["batch.global"], DEEPSPEED_OPTIONS["batch.micro"])
-_ACCUMULATION_KEY = "gradient_accumulation_steps"
+_ACCUMULATION_KEY = DEEPSPEED_OPTIONS["accumulation_steps"]
 
 _ONE_BIT_OPTIMIZERS = {"onebitadam", "onebitlamb", "zerooneadam"}
 _MODEL_BY_FILE_NAME = {
@@ -202,7 +202,7 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
     if stage is None or stage not in range(4):
         stage = builder.get_int("parallelism.zero", 0)
         reason = f"not a ZeRO stage (0 to 3); stage {stage} is assumed"
-        builder.warn(f"zero_optimization.stage = {abbreviate(raw_stage)}", reason)
+        builder.warn(f"{DEEPSPEED_OPTIONS['parallelism.zero']} = {abbreviate(raw_stage)}", reason)
     if stage or "parallelism.zero" not in builder.notes:  # keep the BF16 optimizer's stage
         builder.set("parallelism.zero", stage)
     used_keys |= _read_offload(zero_config, stage, builder)
@@ -225,20 +225,21 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
 def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuilder) -> set[str]:
     """Read optimizer and ZeRO-3 parameter offloading; return the config keys used."""
     used_keys = set()
-    offloads = [("training.offload", "offload_optimizer", "cpu_offload")]
+    legacy_names = {"training.offload": "cpu_offload"}
     if stage == 3:
-        offloads.append(("training.offload_parameters", "offload_param", "cpu_offload_params"))
-    for key, name, legacy_name in offloads:
-        offload_config = _get_section(zero_config, name)
+        legacy_names["training.offload_parameters"] = "cpu_offload_params"
+    for key, legacy_name in legacy_names.items():
+        option = DEEPSPEED_OPTIONS[key]
+        offload_config = _get_section(zero_config, option.partition(".")[2])
         device = str(offload_config.get("device")).lower()
-        setting_text = f"zero_optimization.{name} = {abbreviate(offload_config)}"
+        setting_text = f"{option} = {abbreviate(offload_config)}"
         if device in {"cpu", "nvme"} or parse_bool(zero_config.get(legacy_name)):
             builder.set(key, True)
         if device == "nvme" or offload_config.get("ratio", 1) != 1:
             builder.warn(setting_text, "modelled as full offload to host RAM")
         elif device not in {"cpu", "none"}:
             builder.warn(setting_text, "not a device (cpu, nvme or none), so nothing is offloaded")
-        used_keys |= {f"zero_optimization.{name}", f"zero_optimization.{legacy_name}"}
+        used_keys |= {option, f"zero_optimization.{legacy_name}"}
     values = builder.values
     if values.get("training.offload_parameters") and not values.get("training.offload"):
         builder.warn("offload_param", "modelled with the optimizer offloaded too")

@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 import yaml
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.conventions import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     flatten_sections,
     looks_like_training,
@@ -34,7 +35,6 @@ from rehearsal.simulator.interop.importing.wandb_config import (
 from rehearsal.simulator.interop.logs.lines import read_log_head
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.logs.reader import parse_log
-from rehearsal.simulator.interop.option_names import DEEPSPEED_COMMENT_KEY
 from rehearsal.simulator.planning.text.file_reader import file_error, file_issue, read_text
 from rehearsal.topologies.long_numbers import find_long_number
 

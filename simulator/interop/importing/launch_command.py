@@ -26,11 +26,13 @@ from rehearsal.simulator.interop.importing.shell.interpreter import (
 )
 from rehearsal.simulator.interop.importing.slurm import SlurmAllocation, parse_sbatch_header
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 from rehearsal.simulator.planning.text.file_reader import file_error
 
 MEGATRON_MARKER_OPTIONS = (
-    *("num-layers", "encoder-num-layers", "hidden-size", "num-attention-heads"),
-    "tensor-model-parallel-size",
+    *(MEGATRON_OPTIONS[f"model.{name}"] for name in ("layers", "hidden", "heads")),
+    MEGATRON_OPTIONS["parallelism.tensor"],
+    "encoder-num-layers",
 )
 TRAINER_MARKER_OPTIONS = (
     *("per-device-train-batch-size", "model-name-or-path", "finetuning-type"),

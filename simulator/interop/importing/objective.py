@@ -20,6 +20,9 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENCE, PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 _OBJECTIVE, _REFERENCE = "training.objective", "training.reference_model"
 _METHOD_OPTIONS = ("stage", "rl", "rlhf_type")
@@ -41,6 +44,7 @@ _TEACHER_OPTIONS = (
     "teacher_model._component_",
 )
 _REFERENCE_OPTIONS = ("ref_model_name_or_path", "ref_model", "ref_pretrain")
+_PRECOMPUTE_OPTION = TRAINER_OPTIONS["training.reference_model=precomputed"]
 _BETA_OPTIONS = ("beta", "pref_beta", "rl_beta", "dpo_beta")
 _LOSS_OPTIONS = ("pref_loss", "loss_type", "dpo_loss_type")
 _CONVERGENCE_OPTIONS = (
@@ -97,7 +101,7 @@ def _iter_implied_methods(
         ("distillation", (*_TEACHER_OPTIONS, "kd_trainer", "kd_loss._component_")),
         ("kto", ("desirable_weight", "undesirable_weight")),
         ("simpo", ("simpo_gamma", "cpo_alpha")),
-        ("dpo", ("precompute_ref_log_probs", *_REFERENCE_OPTIONS)),
+        ("dpo", (_PRECOMPUTE_OPTION, *_REFERENCE_OPTIONS)),
     ):
         if any(values.get(option) not in (None, False) for option in options):
             yield TrainingMethod(name, settings.describe(*options))
@@ -181,7 +185,7 @@ def _read_preference_method(
 
 
 def _read_reference(settings: TrackedSettings, files: JobFiles, builder: PlanBuilder) -> None:
-    is_precomputed = settings.get_bool("precompute_ref_log_probs")
+    is_precomputed = settings.get_bool(_PRECOMPUTE_OPTION)
     is_free, is_copy = map(settings.get_bool, ("reference_free", "rl_adapter_ref_model"))
     name = settings.get_raw(*_REFERENCE_OPTIONS)
     if _REFERENCE in builder.values:

@@ -4,14 +4,25 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    STEP_OPTIONS,
+)
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 _OPTIONS_BY_PADDING = {
     # Axolotl; TRL, LLaMA-Factory, ms-swift and torchtune; LLaMA-Factory.
-    "packed": ("sample_packing", "packing", "neat_packing"),
+    "packed": ("sample_packing", TRAINER_OPTIONS["batch.padding=packed"], "neat_packing"),
     # TRL and ms-swift; Axolotl; OpenRLHF; verl. They concatenate the samples of one micro-batch.
-    "none": ("padding_free", "batch_flattening", "packing_samples", "use_remove_padding"),
+    "none": (
+        TRAINER_OPTIONS["batch.padding=none"],
+        "batch_flattening",
+        "packing_samples",
+        "use_remove_padding",
+    ),
     "max-length": ("pad_to_sequence_len", "pad_to_max_length"),
 }
 """The switches that select each value of `batch.padding`. The first value that is on wins."""
@@ -44,7 +55,7 @@ def read_packing(settings: TrackedSettings, builder: PlanBuilder) -> None:
 
 def _read_epochs(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Set `run.epochs` if the user gave the data set's size, which no config states."""
-    if "run.dataset" not in builder.values or settings.get_int("max_steps", "max_train_steps"):
+    if "run.dataset" not in builder.values or settings.get_int(*STEP_OPTIONS):
         return
     if not any(f"run.{name}" in builder.values for name in ("tokens", "samples", "steps")):
         with suppress(ValueError):

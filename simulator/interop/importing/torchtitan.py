@@ -33,18 +33,18 @@ from rehearsal.simulator.interop.importing.torchtitan_recipe import (
 )
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
-from rehearsal.simulator.interop.option_names import (
-    TORCH_CP_METHODS,
-    TORCHTITAN_OPTIONS,
-    TORCHTITAN_SCHEDULES,
-    to_plan_value,
-)
 from rehearsal.simulator.interop.torchtitan_models import (
     CATALOGUE_FLAVORS,
     CUSTOM_FLAVORS,
     DEBUG_MODEL,
     DEBUG_MOE_MODEL,
 )
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
+from rehearsal.simulator.planning.libraries.families.torchtitan import (
+    TORCHTITAN_OPTIONS,
+    TORCHTITAN_SCHEDULES,
+)
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
@@ -146,8 +146,8 @@ class _TorchtitanSettings:
                 return self.get_by_path(key, default)
         return default
 
-    def get_for_plan_key(self, key: str, default: Any) -> Any:
-        """Return the torchtitan option that corresponds to a plan key, or `default`."""
+    def get_option(self, key: str, default: Any) -> Any:
+        """Return the option that `TORCHTITAN_OPTIONS` lists under a key, or `default`."""
         return self.get_by_name(TORCHTITAN_OPTIONS[key].partition(".")[2], default)
 
     def get_by_path(self, key: str, default: Any) -> Any:
@@ -188,14 +188,14 @@ def read_torchtitan(
     name = settings.get_by_path("model.name", "llama3")
     flavor = settings.get_by_path("model.flavor", "debugmodel")
     num_layers = count_layers(tables) if is_recipe else _read_model_flavor(name, flavor, builder)
-    builder.set("model.sequence_length", settings.get_for_plan_key("model.sequence_length", 2048))
+    builder.set("model.sequence_length", settings.get_option("model.sequence_length", 2048))
     _read_library(settings, builder)
     _read_parallel_degrees(settings, builder)
     _read_schedule(settings, builder, num_layers)
     if not is_recipe:
         _read_recomputation(settings, builder)
     _read_batch(settings, builder, stated_size)
-    num_steps = settings.get_for_plan_key("run.steps", 0)
+    num_steps = settings.get_option("run.steps", 0)
     builder.set("run.steps", num_steps if num_steps > 0 else None)
     for key, value in settings.values.items():
         if key in settings.unreadable:
@@ -213,9 +213,12 @@ def read_torchtitan(
 
 
 def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
-    compiled_components = settings.get_by_path("compile.components", ["model", "loss"])
+    compiled_components = settings.get_by_path(
+        TORCHTITAN_OPTIONS["compiled_components"], ["model", "loss"]
+    )
     is_compiled = (
-        settings.get_by_path("compile.enable", default=False) and "model" in compiled_components
+        settings.get_by_path(TORCHTITAN_OPTIONS["compile"], default=False)
+        and "model" in compiled_components
     )
     is_compiled = settings.get_by_name("compile", default=False) or is_compiled
     builder.set_default(
@@ -230,12 +233,12 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
         builder.warn(f"optimizer.name = {abbreviate(optimizer)}", reason)
     elif settings.get_by_path("optimizer.implementation", "fused") == "fused_opt_states_bf16":
         builder.set("training.optimizer", "adam-bf16")
-    if settings.get_for_plan_key("training.offload", default=False):
+    if settings.get_option("training.offload", default=False):
         builder.set("training.offload_parameters", True)
 
 
 def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
-    converters = [str(name) for name in settings.get_by_path("model.converters", [])]
+    converters = [str(name) for name in settings.get_by_path(TORCHTITAN_OPTIONS["converters"], [])]
     if settings.get_by_path("float8.enable_float8_linear", default=False):
         converters.append("float8")
     quantized_gemm_kinds = set()
@@ -250,7 +253,7 @@ def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None
     elif quantized_gemm_kinds == {"dense"} and _has_experts(builder):
         builder.set("training.quantized", "dense")
     if (
-        settings.get_for_plan_key("training.precision", "bfloat16") == "float32"
+        settings.get_option("training.precision", "bfloat16") == "float32"
         and not quantized_gemm_kinds
     ):
         builder.set("training.precision", "fp32")
@@ -269,25 +272,23 @@ def _has_experts(builder: PlanBuilder) -> bool:
 
 def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     for dimension in ("tensor", "pipeline", "context", "expert"):
-        builder.set_parallel_size(
-            dimension, settings.get_for_plan_key(f"parallelism.{dimension}", 1)
-        )
+        builder.set_parallel_size(dimension, settings.get_option(f"parallelism.{dimension}", 1))
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
-    if settings.get_for_plan_key("parallelism.expert_tensor", 1) == 1 and has_ep_and_tp:
+    if settings.get_option("parallelism.expert_tensor", 1) == 1 and has_ep_and_tp:
         builder.set("parallelism.expert_tensor", 1)
-    has_async_tp = settings.get_for_plan_key("parallelism.async_tensor", default=False)
+    has_async_tp = settings.get_option("parallelism.async_tensor", default=False)
     if has_async_tp and builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.async_tensor", True)
-    if settings.get_for_plan_key("parallelism.reshard", "default") == "never":
+    if settings.get_option("parallelism.reshard", "default") == "never":
         builder.set("parallelism.reshard", False)
-    rotation = settings.get_for_plan_key("parallelism.context_method", "allgather")
+    rotation = settings.get_option("parallelism.context_method", "allgather")
     method = to_plan_value(TORCH_CP_METHODS, rotation)
     if method == "all-gather" and builder.get_int("parallelism.context") > 1:
         builder.set("parallelism.context_method", "all-gather")
 
 
 def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:
-    name = settings.get_for_plan_key("parallelism.schedule", "1F1B")
+    name = settings.get_option("parallelism.schedule", "1F1B")
     if builder.get_int("parallelism.pipeline") == 1:
         return
     schedule = to_plan_value(TORCHTITAN_SCHEDULES, name)
@@ -325,11 +326,11 @@ def _read_batch(
 ) -> None:
     """Read the batch sizes and DP degrees, and infer the number of GPUs."""
     local_batch_size = max(
-        1, settings.get_by_name("batch_size", 0) or settings.get_by_name("local_batch_size", 8)
+        1, settings.get_by_name("batch_size", 0) or settings.get_option("local_batch_size", 8)
     )
-    dp_replicate = max(1, settings.get_for_plan_key("parallelism.data", 1))
+    dp_replicate = max(1, settings.get_option("parallelism.data", 1))
     # -1 means that FSDP takes all remaining GPUs.
-    dp_shard = settings.get_for_plan_key("parallelism.shard", -1)
+    dp_shard = settings.get_option("parallelism.shard", -1)
     dp_shard = settings.get_by_name("data_parallel_degree", dp_shard)
     gpus_per_replica = builder.gpus_per_replica
     gpu_count_match = _GPU_COUNT_PATTERN.search(builder.source_text)
@@ -353,7 +354,7 @@ def _read_batch(
     elif dp_replicate > 1:
         builder.set("parallelism.shard", shard_size)
     builder.set("batch.micro", _read_micro_batch_size(settings, builder, local_batch_size))
-    stated_global_batch = settings.get_for_plan_key("batch.global", -1)
+    stated_global_batch = settings.get_option("batch.global", -1)
     accumulation_steps = max(1, settings.get_by_name("gradient_accumulation_steps", 1))  # in forks
     if stated_global_batch > 0:
         builder.set("batch.global", stated_global_batch)
@@ -371,7 +372,7 @@ def _read_micro_batch_size(
     """Return the micro-batch size; only a pipeline splits the local batch."""
     if builder.get_int("parallelism.pipeline") <= 1:
         return local_size
-    stated_size: int = settings.get_for_plan_key("batch.micro", 1)
+    stated_size: int = settings.get_option("batch.micro", 1)
     num_microbatches: int = settings.get_by_name("pipeline_parallel_microbatches", 0)
     return max(1, local_size // num_microbatches if num_microbatches else stated_size)
 

@@ -12,6 +12,10 @@ from rehearsal.models.hf_model_ids import catalogue_shapes
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.planning.libraries.families.torchtitan import (
+    TORCHTITAN_0_4_OPTIONS,
+    TORCHTITAN_OPTIONS,
+)
 
 _DENSE_KEYS = {
     "heads": "attention.n_heads",
@@ -24,7 +28,7 @@ _DENSE_KEYS = {
 
 def is_recipe_config(config: Mapping[str, Any]) -> bool:
     """Return whether a printed config is that of a Python recipe."""
-    return "training.num_tokens_per_microbatch_per_dp_rank" in dict(flatten_config(config))
+    return TORCHTITAN_0_4_OPTIONS["micro_batch_tokens"] in dict(flatten_config(config))
 
 
 def read_recipe_config(config: Mapping[str, Any], builder: PlanBuilder) -> dict[str, Any]:
@@ -32,33 +36,34 @@ def read_recipe_config(config: Mapping[str, Any], builder: PlanBuilder) -> dict[
     values = {key: value for key, value in flatten_config(config) if value is not None}
     builder.set("training.library", "torchtitan-0.4")
     _read_model(values, builder)
-    length = max(1, parse_int(values.get("training.max_context_length")) or 1)
+    length = max(1, parse_int(values.get(TORCHTITAN_0_4_OPTIONS["model.sequence_length"])) or 1)
     micro_tokens, step_tokens = (
-        parse_int(values.get(f"training.num_tokens_per_{unit}")) or 0
-        for unit in ("microbatch_per_dp_rank", "train_step")
+        parse_int(values.get(TORCHTITAN_0_4_OPTIONS[label])) or 0
+        for label in ("micro_batch_tokens", "step_tokens")
     )
     if micro_tokens % length:
         builder.warn(f"micro-batches of {micro_tokens} tokens", "rounded to whole sequences")
     micro_batch_size = max(1, micro_tokens // length)
-    has_pipeline = (parse_int(values.get("parallelism.pipeline_parallel_degree")) or 1) > 1
-    num_microbatches = parse_int(values.get("parallelism.num_pp_microbatches")) or 1
+    has_pipeline = (parse_int(values.get(TORCHTITAN_OPTIONS["parallelism.pipeline"])) or 1) > 1
+    num_microbatches = parse_int(values.get(TORCHTITAN_0_4_OPTIONS["num_microbatches"])) or 1
     saved_regions = values.get("activation_remat.save_regions")
     if saved_regions is None:
         builder.set("parallelism.recompute", "none")
     else:
         builder.set("parallelism.recompute", "elementwise" if saved_regions else "full")
     builder.set("model.loss_chunks", parse_int(values.get("loss.num_chunks")) or 1)
-    if parse_bool(values.get("training.disable_cuda_graphs")):
+    if parse_bool(values.get(TORCHTITAN_0_4_OPTIONS["training.cuda_graph=false"])):
         builder.set("training.cuda_graph", False)
-    if parse_bool(values.get("parallelism.enable_sequence_parallel")) is False:
+    if parse_bool(values.get(TORCHTITAN_0_4_OPTIONS["parallelism.sequence"])) is False:
         builder.set("parallelism.sequence", False)
     reason = "FP8, LoRA and the optimizer's type would not show"
     builder.warn("torchtitan 0.4 prints no class names", reason)
     return {key: value for key, value in values.items() if not key.startswith("model.")} | {
-        "training.seq_len": length,
-        "training.local_batch_size": micro_batch_size * (num_microbatches if has_pipeline else 1),
-        "training.global_batch_size": step_tokens // length,
-        "parallelism.pipeline_parallel_microbatch_size": micro_batch_size,
+        TORCHTITAN_OPTIONS["model.sequence_length"]: length,
+        TORCHTITAN_OPTIONS["local_batch_size"]: micro_batch_size
+        * (num_microbatches if has_pipeline else 1),
+        TORCHTITAN_OPTIONS["batch.global"]: step_tokens // length,
+        TORCHTITAN_OPTIONS["batch.micro"]: micro_batch_size,
     }
 
 

@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.libraries.memory_options import (
     LAYOUT_ONLY,
     MemoryOptions,
 )
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.traits import Traits
 
 
@@ -30,6 +31,7 @@ class Library:
             sections.
         overrides: Values that replace even those that the plan sets.
         support: The parallel layouts that it can launch.
+        option_names: The names of its options, for each of its config files and command lines.
         memory_options: Its options that save GPU memory, or a function that selects them.
         export_formats: The formats of `simulate export` that launch it; the first is the default.
         trainer_library: The library that an export runs instead, if that has other kernels.
@@ -43,6 +45,7 @@ class Library:
     overrides: LibraryDefaults = field(default_factory=dict)
     traits: Traits = field(default_factory=Traits)
     support: LibrarySupport
+    option_names: tuple[OptionNames, ...] = ()
     memory_options: MemoryOptions | Callable[[PlanSections], MemoryOptions] = LAYOUT_ONLY
     export_formats: tuple[str, ...] = ()
     trainer_library: str | None = None

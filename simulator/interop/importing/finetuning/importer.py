@@ -32,8 +32,10 @@ from rehearsal.simulator.interop.importing.finetuning.sharding import (
 )
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     ACCUMULATION_OPTION,
+    CHECKPOINTING_OPTIONS,
     GLOBAL_BATCH_OPTIONS,
     MICRO_BATCH_OPTIONS,
+    STEP_OPTIONS,
     flatten_sections,
     note_spellings,
     translate_spellings,
@@ -65,6 +67,10 @@ from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool, parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    ACCELERATE_OPTIONS,
+    TRAINER_OPTIONS,
+)
 
 _DTYPES = {
     **dict.fromkeys(("bf16", "bfloat16"), "bf16"),
@@ -102,7 +108,7 @@ def _merge_settings(files: JobFiles, launch: LaunchCommand | None) -> dict[str, 
         accelerate_values = _flatten_config(accelerate_config.content)
         values = {key: value for key, value in accelerate_values.items() if value != "auto"}
         # Leftover FSDP keys have no effect under another backend, and must not select FSDP.
-        if str(values.get("distributed_type")).upper() != "FSDP":
+        if str(values.get(ACCELERATE_OPTIONS["backend"])).upper() != "FSDP":
             values = {key: value for key, value in values.items() if not key.startswith("fsdp_")}
     config = files.get("fine-tuning")
     content = config.content if config else {}
@@ -169,7 +175,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         _guess_global_batch(launch, builder)
     _check_printed_job(files, builder)
     note_spellings(renamed, builder)
-    builder.set("run.steps", settings.get_int("max_steps", "max_train_steps"))
+    builder.set("run.steps", settings.get_int(*STEP_OPTIONS))
     if is_grpo:
         read_grpo_rollout(settings, launch, builder)
     settings.report_unused(builder, report_unused_setting)
@@ -305,30 +311,31 @@ def _read_precision(
 
 
 def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
-    name = settings.get_text("optim", "optimizer")
+    options = (TRAINER_OPTIONS["training.optimizer"], "optimizer")
+    name = settings.get_text(*options)
     if not name:
         return
     optimizer = match_first(_OPTIMIZERS, name)
     if optimizer is None:
         reason = "unsupported optimizer, modelled as Adam"
-        builder.warn(settings.describe("optim", "optimizer"), reason)
+        builder.warn(settings.describe(*options), reason)
     builder.set("training.optimizer", optimizer)
     if "cpuoffload" in name:
         builder.set("training.offload", True)
     if "paged" in name:
         reason = "paging is not modelled; the optimizer state stays on the GPU"
-        builder.ignore(settings.describe("optim", "optimizer"), reason)
+        builder.ignore(settings.describe(*options), reason)
 
 
 def _read_checkpointing(
     settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder
 ) -> None:
-    mode = settings.get_text("gradient_checkpointing", "activation_checkpointing")
-    offload = settings.get_text("activation_offloading")
+    mode = settings.get_text(*CHECKPOINTING_OPTIONS)
+    offload = settings.get_text(TRAINER_OPTIONS["training.offload_activations"])
     is_checkpointing_enabled = (parse_bool(mode) is not False) if mode else tool.has_checkpointing
     if settings.get_bool("disable_gradient_checkpointing"):
         is_checkpointing_enabled = False
-    if settings.get_bool("fsdp_activation_checkpointing"):
+    if settings.get_bool(ACCELERATE_OPTIONS["parallelism.recompute"]):
         is_checkpointing_enabled = True
     if is_checkpointing_enabled is not None:
         builder.set("parallelism.recompute", "full" if is_checkpointing_enabled else "none")
@@ -343,9 +350,9 @@ def _infer_cluster(
 ) -> None:
     """Set the node and GPU counts from the launcher, or guess them from the parallel sizes."""
     gpus_per_replica = builder.gpus_per_replica
-    dp_shard_size = settings.get_int("dp_shard_size", "parallelism_config_dp_shard_size")
+    dp_shard_size = settings.get_int("dp_shard_size", ACCELERATE_OPTIONS["parallelism.shard"])
     dp_replicate_size = settings.get_int(
-        "dp_replicate_size", "parallelism_config_dp_replicate_size"
+        "dp_replicate_size", ACCELERATE_OPTIONS["parallelism.data"]
     )
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica

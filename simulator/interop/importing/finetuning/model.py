@@ -17,6 +17,8 @@ from rehearsal.simulator.interop.importing.finetuning.printed_model import (
 )
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LENGTH_OPTIONS,
+    LORA_RANK_OPTIONS,
+    LORA_TARGET_OPTIONS,
     MODEL_NAME_OPTIONS,
 )
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
@@ -30,12 +32,11 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate, strip_unknown
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 _METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
-_LORA_TARGET_OPTIONS = (
-    *("lora_target_modules", "target_modules", "lora_target", "lora_targets"),
-    *("lora_modules", "trainable"),
-)
 _GPT2_MODULE_NAMES = {
     **dict.fromkeys(("query_key_value", "qkv_proj"), "c_attn"),
     **dict.fromkeys(("dense_h_to_4h", "fc_in", "fc1"), "c_fc"),
@@ -147,9 +148,11 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
 
 def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
     method = settings.get_text(*_METHOD_OPTIONS, "peft_type", "peft_method")
-    lora_flag = settings.get_bool("use_peft", "use_lora", "lora_enable", "use_peft_lora", "lora")
-    rank = settings.get_int("lora_r", "lora_rank", "lora_dim")
-    targets = settings.get_list(*_LORA_TARGET_OPTIONS)
+    lora_flag = settings.get_bool(
+        TRAINER_OPTIONS["lora"], "use_lora", "lora_enable", "use_peft_lora", "lora"
+    )
+    rank = settings.get_int(*LORA_RANK_OPTIONS)
+    targets = settings.get_list(*LORA_TARGET_OPTIONS, "lora_targets", "lora_modules", "trainable")
     targets_all_linear = settings.get_bool("lora_target_linear")
     quantization = _read_quantization(settings, tool, builder, is_qlora=method == "qlora")
     if method not in {"", "lora", "qlora", "full"}:
@@ -177,7 +180,7 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
         builder.guess("model.quantization", "nf4", remark)
     double_quant_flag = settings.get_bool(
         *("bnb_4bit_use_double_quant", "double_quantization", "double_quant"),
-        *("use_bnb_nested_quant", "use_nested_quant"),
+        *(TRAINER_OPTIONS["model.double_quantization"], "use_nested_quant"),
     )
     if quantization in {"nf4", "fp4"}:
         if double_quant_flag is None:
@@ -211,13 +214,18 @@ def _read_quantization(
     names = ("quantization_bit", "quant_bits", "bits", "load_in_kbits")
     bits = settings.get_int(*names)
     load_in_4bit = settings.get_bool(
-        "load_in_4bit", "use_4bit_quantization", "use_4bit", "use_qlora"
+        TRAINER_OPTIONS["model.quantization=nf4"], "use_4bit_quantization", "use_4bit", "use_qlora"
     )
-    quant_type = settings.get_text("bnb_4bit_quant_type", "quantization_type", "quant_type")
+    quant_type = settings.get_text(
+        TRAINER_OPTIONS["4_bit_format"], "quantization_type", "quant_type"
+    )
     method = settings.get_text("quantization_method", "quant_method")
     if settings.get_bool("gptq") or settings.get_bool("q_lora"):
         return "int4"
-    if settings.get_bool("load_in_8bit", "use_8bit_quantization") or bits == 8:
+    if (
+        settings.get_bool(TRAINER_OPTIONS["model.quantization=int8"], "use_8bit_quantization")
+        or bits == 8
+    ):
         return "int8"
     if load_in_4bit or bits == 4 or (is_qlora and load_in_4bit is None):
         if method in {"", "bnb", "bitsandbytes"} or tool is TORCHTUNE:
@@ -250,18 +258,25 @@ def _read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
     liger_kernels = ("rope", "rms_norm", "glu_activation", "swiglu", "layer_norm")
     liger_flags = [settings.get_bool(f"liger_{liger_kernel}") for liger_kernel in liger_kernels]
     has_fused_loss = settings.get_bool("liger_fused_linear_cross_entropy")
-    if settings.get_bool("use_liger_kernel", "enable_liger_kernel", "use_liger"):
+    if settings.get_bool(
+        TRAINER_OPTIONS["model.kernels=liger"], "enable_liger_kernel", "use_liger"
+    ):
         builder.set("model.kernels", "liger")
     elif any(liger_flags) or has_fused_loss:
         builder.set("model.kernels", "liger")
         builder.set("model.fused_loss", None if has_fused_loss else False)
-    elif parse_bool(settings.get_raw("torch_compile", "compile")):
+    elif parse_bool(settings.get_raw(TRAINER_OPTIONS["model.kernels=compiled"], "compile")):
         builder.set("model.kernels", "compiled")
     loss = settings.get_text("loss._component_")
     if "chunked" in loss or "linearcrossentropy" in loss:
         builder.set("model.loss_chunks", settings.get_int("loss.num_output_chunks") or 8)
     kernel = settings.get_text(
-        *("attn_implementation", "attn_impl", "flash_attn", "flash_attention"),
+        *(
+            TRAINER_OPTIONS["training.attention_kernel"],
+            "attn_impl",
+            "flash_attn",
+            "flash_attention",
+        ),
         *("use_flash_attn", "use_flash_attention_2"),
     )
     if kernel in {"", "false"} and settings.get_text("xformers_attention") == "true":

@@ -10,6 +10,10 @@ from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, guess_catalogue_name
 from rehearsal.models.huggingface.config_parser import build_from_config
 from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    LORA_RANK_OPTIONS,
+    LORA_TARGET_OPTIONS,
+)
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
@@ -111,12 +115,10 @@ def guess_lora_from_count(
     if count >= _MIN_TRAINABLE_FRACTION * num_parameters:
         values.setdefault("use_lora", False)
         return
-    if settings.get_int("lora_r", "lora_rank", "lora_dim"):
+    if settings.get_int(*LORA_RANK_OPTIONS):
         return
     widths = _count_lora_parameters_per_rank(shape)
-    stated_targets = tuple(
-        settings.get_list("lora_target_modules", "target_modules", "lora_target")
-    )
+    stated_targets = tuple(settings.get_list(*LORA_TARGET_OPTIONS))
     has_targets = bool(stated_targets) and widths.keys() >= set(stated_targets)
     remark = f"it gives the {count:,} trainable parameters that the job printed"
     solutions = [

@@ -8,7 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
-from rehearsal.simulator.interop.importing.finetuning.spellings import DEEPSPEED_OPTIONS
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    DEEPSPEED_FILE_OPTIONS,
+    ZERO_STAGE_OPTIONS,
+)
 from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
     AXOLOTL,
     SWIFT,
@@ -20,7 +23,11 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
-from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS, to_plan_value
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    ACCELERATE_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
 _FSDP_STRATEGIES = {
     "1": "full_shard",
@@ -36,15 +43,17 @@ _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 
 def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Fill in the tensor, context and expert parallel sizes of a fine-tuning job."""
-    tp_size = settings.get_int("tensor_parallel_size", "tp_size", "parallelism_config_tp_size")
+    tp_size = settings.get_int(
+        "tensor_parallel_size", "tp_size", ACCELERATE_OPTIONS["parallelism.tensor"]
+    )
     ring_cp_size = settings.get_int(
         *("context_parallel_size", "sequence_parallel_degree"),
-        *("cp_size", "parallelism_config_cp_size"),
+        *("cp_size", ACCELERATE_OPTIONS["parallelism.context"]),
     )
     ulysses_size = settings.get_int(
         "sequence_parallel_size", "sp_size", "parallelism_config_sp_size"
     )
-    method = settings.get_text("parallelism_config_cp_comm_strategy")
+    method = settings.get_text(ACCELERATE_OPTIONS["parallelism.context_method"])
     builder.set_parallel_size("expert", settings.get_int("expert_parallel_size", "ep_size"))
     builder.set_parallel_size("tensor", tp_size)
     if ulysses_size and ulysses_size > 1:
@@ -59,14 +68,14 @@ def read_data_parallel_backend(
     settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
 ) -> bool:
     """Import the DDP, FSDP or DeepSpeed setup; return whether it is hybrid sharded (HSDP)."""
-    distributed_type = settings.get_text("distributed_type")
+    distributed_type = settings.get_text(ACCELERATE_OPTIONS["backend"])
     if distributed_type not in {"", "no", "false", "multi_gpu", "fsdp", "deepspeed"}:
-        builder.warn(settings.describe("distributed_type"), "modelled as DDP on GPUs")
+        builder.warn(settings.describe(ACCELERATE_OPTIONS["backend"]), "modelled as DDP on GPUs")
     if _read_deepspeed(settings, tool, files, builder, is_selected=distributed_type == "deepspeed"):
         return False
     fsdp_options = settings.get_list("fsdp")
-    strategy_names = settings.get_list("fsdp_sharding_strategy")
-    reshard = settings.get_text("fsdp_reshard_after_forward")
+    strategy_names = settings.get_list(ACCELERATE_OPTIONS["parallelism.zero"])
+    reshard = settings.get_text(ACCELERATE_OPTIONS["parallelism.reshard"])
     is_fsdp = (
         bool(fsdp_options and fsdp_options != ["false"])
         or distributed_type == "fsdp"
@@ -85,7 +94,9 @@ def read_data_parallel_backend(
     is_zero_2 = strategy in {"shard_grad_op", "hybrid_shard_zero2"}
     builder.set("parallelism.zero", 2 if is_zero_2 else 3)
     # An accelerate config without a version gets FSDP1.
-    version = settings.get_int("fsdp_version") or (1 if distributed_type == "fsdp" else 2)
+    version = settings.get_int(ACCELERATE_OPTIONS["parallelism.fsdp_version"]) or (
+        1 if distributed_type == "fsdp" else 2
+    )
     if version == 1 and not is_zero_2:
         builder.set("parallelism.fsdp_version", 1)
     if reshard == "false" and not is_zero_2:
@@ -93,7 +104,10 @@ def read_data_parallel_backend(
     if tool is TORCHTUNE and builder.values.get("training.precision") == "bf16":
         builder.set("training.master_weights", False)
         builder.set("training.parameter_precision", "bf16")
-    if settings.get_bool("fsdp_offload_params") or "offload" in fsdp_options:
+    if (
+        settings.get_bool(ACCELERATE_OPTIONS["training.offload_parameters"])
+        or "offload" in fsdp_options
+    ):
         key = "training.offload" if is_zero_2 else "training.offload_parameters"
         builder.set(key, True)
     return strategy.startswith("hybrid")
@@ -120,7 +134,7 @@ def _read_ddp(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuil
 
 def find_deepspeed_config(settings: TrackedSettings, files: JobFiles) -> InputFile | None:
     """Return the job's DeepSpeed config, from a file or inline."""
-    values = [settings.get_raw(name) for name in DEEPSPEED_OPTIONS]
+    values = [settings.get_raw(name) for name in DEEPSPEED_FILE_OPTIONS]
     for value in () if files.printed.deepspeed else values:
         if isinstance(value, Mapping):
             return InputFile("deepspeed", Path("deepspeed"), "", value)
@@ -138,10 +152,10 @@ def _read_deepspeed(
 ) -> bool:
     """Import the ZeRO stage and CPU offloading; return whether the job uses DeepSpeed."""
     config = find_deepspeed_config(settings, files)
-    values = (settings.get_raw(name) for name in DEEPSPEED_OPTIONS)
+    values = (settings.get_raw(name) for name in DEEPSPEED_FILE_OPTIONS)
     # A bare `--deepspeed` flag is a boolean, not the name of a config.
     name = next((value for value in values if parse_bool(value) is None and value), None)
-    stage = settings.get_raw("zero_stage", "deepspeed_stage")
+    stage = settings.get_raw(*ZERO_STAGE_OPTIONS)
     is_used = is_selected or settings.get_bool("use_deepspeed") or stage is not None
     if not (config or name or is_used):
         return False

@@ -1,4 +1,8 @@
-"""Recognize the options of custom training scripts by their likely names."""
+"""Recognize the options of custom training scripts by their likely names.
+
+Such scripts borrow names from every tool, so each tuple lists the records' names along with common
+ones that belong to no library. The first name that a job sets wins.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +13,37 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 MODEL_NAME_OPTIONS = (
-    *("model_name_or_path", "base_model", "model_id_or_path", "model_path", "model_id"),
+    *(TRAINER_OPTIONS["model.name"], "base_model", "model_id_or_path", "model_path", "model_id"),
     *("pretrained_model_name_or_path", "model", "model_name", "config_name"),
 )
 LENGTH_OPTIONS = (
     *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
-    *("model_max_length", "max_length", "seq_length", "seq_len", "max_len", "pack_length"),
+    *(
+        "model_max_length",
+        TRAINER_OPTIONS["model.sequence_length"],
+        "seq_length",
+        "seq_len",
+        "max_len",
+        "pack_length",
+    ),
 )
 MICRO_BATCH_OPTIONS = (
-    *("per_device_train_batch_size", "micro_batch_size", "per_gpu_train_batch_size"),
+    *(TRAINER_OPTIONS["batch.micro"], "micro_batch_size", "per_gpu_train_batch_size"),
     "micro_train_batch_size",
 )
 GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
-ACCUMULATION_OPTION = "gradient_accumulation_steps"
-DEEPSPEED_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
+ACCUMULATION_OPTION = TRAINER_OPTIONS["accumulation_steps"]
+STEP_OPTIONS = (TRAINER_OPTIONS["run.steps"], "max_train_steps")
+CHECKPOINTING_OPTIONS = (TRAINER_OPTIONS["parallelism.recompute"], "activation_checkpointing")
+LORA_RANK_OPTIONS = (TRAINER_OPTIONS["model.adapter_rank"], "lora_rank", "lora_dim")
+LORA_TARGET_OPTIONS = (TRAINER_OPTIONS["model.adapter_matrices"], "target_modules", "lora_target")
+ZERO_STAGE_OPTIONS = ("zero_stage", "deepspeed_stage")
+DEEPSPEED_FILE_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
 
 
 class _Spelling(NamedTuple):
@@ -74,37 +93,45 @@ _SPELLINGS = (
         r"|(gradient|grad)_acc(u|um)?(_steps?)?|acc_steps?|gas",
     ),
     _Spelling(
-        ("gradient_checkpointing", "activation_checkpointing"),
+        CHECKPOINTING_OPTIONS,
         "parallelism.recompute",
         r"((use|enable)_)?(gradient|grad|activation)_(checkpoint(ing)?|ckpt)(_enabled?)?",
     ),
     _Spelling(
-        DEEPSPEED_OPTIONS,
+        DEEPSPEED_FILE_OPTIONS,
         "parallelism.zero",
         r"(ds|deepspeed)_((config|cfg)_)?(file|path|json|cfg)",
     ),
     _Spelling(
-        ("zero_stage", "deepspeed_stage"),
+        ZERO_STAGE_OPTIONS,
         "parallelism.zero",
         r"(ds|(ds|deepspeed)_zero)_stage|zero",
     ),
     _Spelling(("bf16",), "training.precision", r"(use|enable)_(bf16|bfloat16)"),
     _Spelling(("fp16",), "training.precision", r"(use|enable)_(fp16|float16)"),
     _Spelling(("mixed_precision",), "training.precision", r"((model|train)_)?precision|amp_dtype"),
-    _Spelling(("lora_r", "lora_rank", "lora_dim"), "model.adapter_rank", r"peft_(lora_)?r(ank)?"),
+    _Spelling(LORA_RANK_OPTIONS, "model.adapter_rank", r"peft_(lora_)?r(ank)?"),
     _Spelling(
-        ("use_lora", "use_peft"),
+        ("use_lora", TRAINER_OPTIONS["lora"]),
         "model.adapter_rank",
         r"(enable|do|with|apply|is)_lora|peft|low_rank_training",
     ),
     _Spelling(
-        ("lora_target_modules", "target_modules"),
+        LORA_TARGET_OPTIONS[:2],
         "model.adapter_matrices",
         r"lora_(trainable|target_module|module_names?)|peft_lora_target_modules",
     ),
     _Spelling(("quantization_bit", "bits"), "model.quantization", r"load_(in_)?bits?"),
-    _Spelling(("load_in_4bit",), "model.quantization", r"qlora|(use_)?int4|load_4bit"),
-    _Spelling(("load_in_8bit",), "model.quantization", r"use_8bit|(use_)?int8|load_8bit"),
+    _Spelling(
+        (TRAINER_OPTIONS["model.quantization=nf4"],),
+        "model.quantization",
+        r"qlora|(use_)?int4|load_4bit",
+    ),
+    _Spelling(
+        (TRAINER_OPTIONS["model.quantization=int8"],),
+        "model.quantization",
+        r"use_8bit|(use_)?int8|load_8bit",
+    ),
 )
 _AMBIGUOUS_BATCH = re.compile(rf"(train(ing)?_)?{_BATCH}|batch_size_training|train_batch")
 _TRAINING_OPTIONS = (

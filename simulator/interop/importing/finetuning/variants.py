@@ -14,6 +14,9 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import match_first
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+)
 
 _HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
     r"seq_cls|sequenceclassification|run_(glue|xnli|classification)": (
@@ -36,7 +39,7 @@ def read_variants(
     has_ema = settings.get_bool("use_ema", "model_ema", "ema")
     if has_ema and not settings.get_bool("offload_ema", "model_ema_force_cpu"):
         builder.set("training.ema", True)
-    if "anyprecision" in settings.get_text("optim"):
+    if "anyprecision" in settings.get_text(TRAINER_OPTIONS["training.optimizer"]):
         moments = re.findall(r"(?:momentum|variance)_dtype=(\w+)", settings.get_text("optim_args"))
         if moments == ["bfloat16"] * 2:
             builder.set("training.optimizer", "adam-bf16")
@@ -45,7 +48,10 @@ def read_variants(
 def _read_classifier(
     settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> None:
-    names = [settings.get_text("lora_task_type", "task_type"), settings.values.get("model_type")]
+    names = [
+        settings.get_text(TRAINER_OPTIONS["model.task"], "task_type"),
+        settings.values.get("model_type"),
+    ]
     names += [*launch.options.programs, *launch.words[:3]] if launch else []
     text = " ".join(map(str, names)).lower()
     task, fixed_labels = match_first(_HEAD_BY_PATTERN, text) or (None, None)

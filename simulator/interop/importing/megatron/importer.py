@@ -14,13 +14,13 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_parallelism,
 )
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.option_names import (
+from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
-    to_plan_value,
 )
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
 # Options that Megatron-LM has removed, or that only forks of old versions have.
 _LEGACY_OPTIONS = (
@@ -33,15 +33,15 @@ _KERNEL_BY_BACKEND = {"flash": "flash-2", "fused": "cudnn"}
 
 def _read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the plan's batch sizes and run length from Megatron-LM's options."""
-    micro_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.micro"])
+    micro_batch_size = options.get_int(*MEGATRON_OPTIONS.accepted("batch.micro"))
     builder.set("batch.micro", micro_batch_size)
     builder.guess("batch.micro", 1, "--micro-batch-size has no known value")
-    global_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.global"])
+    global_batch_size = options.get_int(*MEGATRON_OPTIONS.accepted("batch.global"))
     builder.set("batch.global", global_batch_size)
     for option, key in (
         ("train-tokens", "tokens"),
         ("train-samples", "samples"),
-        (*MEGATRON_OPTIONS["run.steps"], "steps"),
+        (*MEGATRON_OPTIONS.accepted("run.steps"), "steps"),
     ):
         run_length = options.get_int(option)
         if run_length and not any(name.startswith("run.") for name in builder.values):
@@ -59,18 +59,19 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
     _read_optimizer(options, builder)
-    if options.has(*MEGATRON_OPTIONS["training.offload"]):
+    if options.has(*MEGATRON_OPTIONS.accepted("training.offload")):
         builder.set("training.offload", True)
-    if options.has(*MEGATRON_OPTIONS["training.cuda_graph"]) and (
-        options.get_text("cuda-graph-impl") != "none" or options.has("enable-cuda-graph")
+    graph_option, old_graph_flag = MEGATRON_OPTIONS.accepted("training.cuda_graph")
+    if options.has(graph_option, old_graph_flag) and (
+        options.get_text(graph_option) != "none" or options.has(old_graph_flag)
     ):
         builder.set("training.cuda_graph", True)
-    if not is_legacy and options.has(*MEGATRON_OPTIONS["training.fused_accumulation"]):
+    if not is_legacy and options.has(*MEGATRON_OPTIONS.accepted("training.fused_accumulation")):
         builder.set("training.fused_accumulation", False)
     if options.get_text("cross-entropy-fusion-impl") == "te":
         builder.set("model.fused_loss", True)
-    backend = options.get_text("attention-backend")
-    if options.has("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"):
+    backend = options.get_text(MEGATRON_OPTIONS["training.attention_kernel"])
+    if options.has(*MEGATRON_OPTIONS.accepted("model.attention=flash")):
         builder.set("model.attention", "flash")
     elif not is_legacy:
         # Otherwise the library's default applies, which depends on the GPU.
@@ -78,23 +79,29 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     elif builder.values.get("model.family") == "llama":
         builder.set("model.attention", "materialized")
     builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
-    if not options.has("moe-grouped-gemm") and "model.experts" in builder.values:
+    if (
+        not options.has(MEGATRON_OPTIONS["training.grouped_gemm"])
+        and "model.experts" in builder.values
+    ):
         note = "without --moe-grouped-gemm, the experts run one after another"
         builder.set("training.grouped_gemm", "loop", note)
     _read_gradient_sync(options, builder, is_legacy=is_legacy)
 
 
 def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
-    name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
+    name = (options.get_text(*MEGATRON_OPTIONS.accepted("training.optimizer")) or "adam").lower()
     optimizer = to_plan_value(MEGATRON_OPTIMIZERS, name)
     if optimizer is None:
-        builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
-    if optimizer == "adam" and options.has("use-precision-aware-optimizer"):
+        builder.warn(
+            options.describe(MEGATRON_OPTIONS["training.optimizer"]),
+            "unsupported optimizer, modelled as Adam",
+        )
+    if optimizer == "adam" and options.has(MEGATRON_OPTIONS["precision_aware_optimizer"]):
         moment_dtypes = {options.get_text(name) or "fp32" for name in MEGATRON_MOMENT_OPTIONS}
         if moment_dtypes <= {"bf16", "fp16"}:
             optimizer = "adam-bf16"
         elif moment_dtypes != {"fp32"}:
-            line = options.describe("use-precision-aware-optimizer")
+            line = options.describe(MEGATRON_OPTIONS["precision_aware_optimizer"])
             builder.warn(line, "moments of two dtypes, or in fp8, are modelled as fp32 moments")
     builder.set("training.optimizer", optimizer or "adam")
 
@@ -104,22 +111,27 @@ def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.has("fp16"):
         precision = "fp16"
     accumulates_in_fp32 = options.has(
-        "accumulate-allreduce-grads-in-fp32", "accumulate-all-reduce-grads-in-fp32"
+        *MEGATRON_OPTIONS.accepted("training.gradient_precision=fp32")
     )
     gradient_dtype = precision if precision == "fp16" and not accumulates_in_fp32 else "fp32"
-    if options.has("grad-reduce-in-bf16"):
+    if options.has(MEGATRON_OPTIONS["training.gradient_precision=bf16"]):
         gradient_dtype = "bf16"
     main_grads_dtype = options.get_text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
     if main_grads_dtype in {"fp32", "bf16", "fp16"}:
         gradient_dtype = main_grads_dtype
     # Mark their values as read; only the presence of these options matters.
-    options.get_raw("fp8-format", "fp4-format")
-    if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
-        recipe = to_plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "delayed")
+    options.get_raw(MEGATRON_OPTIONS["fp8_format"], MEGATRON_OPTIONS["fp4_format"])
+    if options.has(*MEGATRON_OPTIONS.accepted("fp8_format")):
+        recipe = to_plan_value(
+            MEGATRON_FP8_RECIPES, options.get_text(MEGATRON_OPTIONS["fp8_recipe"]) or "delayed"
+        )
         if recipe is None:
-            builder.warn(options.describe("fp8-recipe"), "modelled with one scale per tensor")
+            builder.warn(
+                options.describe(MEGATRON_OPTIONS["fp8_recipe"]),
+                "modelled with one scale per tensor",
+            )
         precision = recipe or "fp8"
-    if options.has("fp4-format"):
+    if options.has(MEGATRON_OPTIONS["fp4_format"]):
         precision = "nvfp4"
     if precision == "fp32" and not options.has_defaults:
         builder.guess("training.precision", precision, "neither --bf16 nor --fp16 is set")
@@ -130,11 +142,11 @@ def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
 
 def _read_gradient_sync(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
     is_overlapped = (
-        options.has(*MEGATRON_OPTIONS["synchronization.overlap"])
+        options.has(*MEGATRON_OPTIONS.accepted("synchronization.overlap"))
         or options.get_text("DDP-impl") == "torch"
     )
     builder.set("synchronization.overlap", is_overlapped)
-    if bucket_numel := options.get_int(*MEGATRON_OPTIONS["synchronization.bucket"]):
+    if bucket_numel := options.get_int(*MEGATRON_OPTIONS.accepted("synchronization.bucket")):
         builder.set_bucket(bucket_numel)
     if is_legacy and options.has("deepspeed") and builder.get_int("parallelism.zero", 0) == 1:
         builder.set("training.gradient_copies", True)

@@ -12,7 +12,7 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     PlanBuilder,
 )
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_int
-from rehearsal.simulator.interop.option_names import MEGATRON_OPTIONS
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 
 _VOCAB_SIZE_BY_TOKENIZER = {
     "bertwordpiecelowercase": 30522,
@@ -56,7 +56,9 @@ def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the plan's `[model]` section from Megatron-LM's options."""
     _read_sequence_length(options, builder)
     builder.set("model.adapter_rank", options.get_int("lora-r", "lora-rank"))
-    builder.set("model.mtp_layers", options.get_int(*MEGATRON_OPTIONS["model.mtp_layers"]) or None)
+    builder.set(
+        "model.mtp_layers", options.get_int(*MEGATRON_OPTIONS.accepted("model.mtp_layers")) or None
+    )
     # If the user named a model, read the options into a copy, so that none is reported as unused.
     _read_architecture(options, builder.copy_without() if builder.has_user_model else builder)
 
@@ -64,7 +66,7 @@ def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
 def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     program = " ".join(options.programs)
     is_gated = options.has("swiglu", "geglu", "quick-geglu", "glu-activation")
-    num_experts = options.get_max_int(*MEGATRON_OPTIONS["model.experts"])
+    num_experts = options.get_max_int(*MEGATRON_OPTIONS.accepted("model.experts"))
     num_experts = num_experts or options.get_int("moe-num-experts")
     is_bert = "bert" in program or options.get_raw("tokenizer-type").startswith("Bert")
     family = "bert" if is_bert and "t5" not in program else "gpt"
@@ -72,7 +74,7 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     if is_gated or (num_experts or 1) > 1:
         family = "llama"
     builder.set("model.family", family)
-    is_tied = not options.has("untie-embeddings-and-output-weights")
+    is_tied = not options.has(MEGATRON_OPTIONS["model.tied_embeddings=false"])
     # Set the key only if it differs from the family's default: llama is untied.
     if is_tied == (family == "llama"):
         builder.set("model.tied_embeddings", is_tied)
@@ -99,7 +101,7 @@ def _check_architecture(options: CommandOptions, builder: PlanBuilder, program: 
     """Report an error if Megatron-LM's options describe an unsupported or incomplete model."""
     keys = ("model.layers", "model.hidden", "model.heads")
     missing_options = [
-        options.describe(MEGATRON_OPTIONS[key][0]) for key in keys if key not in builder.values
+        options.describe(MEGATRON_OPTIONS[key]) for key in keys if key not in builder.values
     ]
     pattern = next((name for name in _HYBRID_PATTERN_OPTIONS if "M" in options.get_raw(name)), None)
     unsupported_option = pattern or next(filter(options.mentions, _IMAGE_OPTIONS), None)
@@ -116,7 +118,7 @@ def _check_architecture(options: CommandOptions, builder: PlanBuilder, program: 
 
 
 def _read_sequence_length(options: CommandOptions, builder: PlanBuilder) -> None:
-    seq_len = options.get_int(*MEGATRON_OPTIONS["model.sequence_length"])
+    seq_len = options.get_int(*MEGATRON_OPTIONS.accepted("model.sequence_length"))
     decoder_seq_len = options.get_int("decoder-seq-length")
     if decoder_seq_len and seq_len and decoder_seq_len != seq_len:
         reason = "all layers use the encoder's sequence length"
@@ -128,7 +130,7 @@ def _read_sequence_length(options: CommandOptions, builder: PlanBuilder) -> None
 
 
 def _read_num_layers(options: CommandOptions, builder: PlanBuilder) -> None:
-    stated_layers = options.get_int(*MEGATRON_OPTIONS["model.layers"])
+    stated_layers = options.get_int(*MEGATRON_OPTIONS.accepted("model.layers"))
     encoder_layers = options.get_int("encoder-num-layers")
     decoder_layers = options.get_int("decoder-num-layers")
     num_layers = stated_layers or encoder_layers or 0
@@ -140,8 +142,8 @@ def _read_num_layers(options: CommandOptions, builder: PlanBuilder) -> None:
 def _read_dimensions(
     options: CommandOptions, builder: PlanBuilder, family: str, *, is_gated: bool
 ) -> None:
-    hidden_size = options.get_int(*MEGATRON_OPTIONS["model.hidden"]) or 0
-    ffn_hidden_size = options.get_int(*MEGATRON_OPTIONS["model.feed_forward"])
+    hidden_size = options.get_int(*MEGATRON_OPTIONS.accepted("model.hidden")) or 0
+    ffn_hidden_size = options.get_int(*MEGATRON_OPTIONS.accepted("model.feed_forward"))
     builder.set("model.hidden", hidden_size or None)
     if ffn_hidden_size is None and not is_gated and family == "llama":
         ffn_hidden_size = 4 * hidden_size
@@ -168,21 +170,21 @@ def _gated_ffn_size(ffn_hidden_size: int) -> int:
 
 
 def _read_heads(options: CommandOptions, builder: PlanBuilder) -> None:
-    num_heads = options.get_int(*MEGATRON_OPTIONS["model.heads"])
+    num_heads = options.get_int(*MEGATRON_OPTIONS.accepted("model.heads"))
     builder.set("model.heads", num_heads)
     if options.has("group-query-attention"):
-        builder.set("model.kv_heads", options.get_int(*MEGATRON_OPTIONS["model.kv_heads"]))
+        builder.set("model.kv_heads", options.get_int(*MEGATRON_OPTIONS.accepted("model.kv_heads")))
     fork_options = ("num-key-value-heads", "num-kv-heads", "num-attention-heads-kv", "kv-head-num")
     builder.set("model.kv_heads", options.get_int(*fork_options))
     if options.get_text("attention-head-type") == "multiquery":
         builder.set("model.kv_heads", 1)
-    head_dim = options.get_int(*MEGATRON_OPTIONS["model.head_width"])
+    head_dim = options.get_int(*MEGATRON_OPTIONS.accepted("model.head_width"))
     hidden_size = builder.get_int("model.hidden", 0)
-    if options.has("multi-latent-attention", "kv-lora-rank"):
+    if options.has("multi-latent-attention", MEGATRON_OPTIONS["model.kv_rank"]):
         # MLA has no grouped KV heads, even if the script sets them.
         builder.values.pop("model.kv_heads", None)
         for key, default in _MLA_DEFAULTS.items():
-            builder.set(key, options.get_int(*MEGATRON_OPTIONS[key]) or default)
+            builder.set(key, options.get_int(*MEGATRON_OPTIONS.accepted(key)) or default)
     elif head_dim and num_heads and head_dim * num_heads != hidden_size:
         builder.set("model.head_width", head_dim)
 
@@ -191,32 +193,32 @@ def _read_experts(
     options: CommandOptions, builder: PlanBuilder, num_experts: int, *, is_gated: bool
 ) -> None:
     builder.set("model.experts", num_experts)
-    top_k = options.get_int(*MEGATRON_OPTIONS["model.top_k"], "moe-top-k")
+    top_k = options.get_int(*MEGATRON_OPTIONS.accepted("model.top_k"), "moe-top-k")
     # DeepSpeed defaults to top-1 routing, Megatron-Core to top-2.
     default_top_k = 1 if options.has("deepspeed", "moe-expert-parallel-size") else 2
     builder.set("model.top_k", min(top_k, num_experts) if top_k else None)
     if options.has("moe-num-experts"):
         builder.guess("model.top_k", 1, "the default of this fork is not known")
     builder.set_default("model.top_k", min(default_top_k, num_experts), "the library's default")
-    expert_hidden_size = options.get_int(*MEGATRON_OPTIONS["model.expert_feed_forward"])
+    expert_hidden_size = options.get_int(*MEGATRON_OPTIONS.accepted("model.expert_feed_forward"))
     if expert_hidden_size:
         ffn_hidden_size = expert_hidden_size if is_gated else _gated_ffn_size(expert_hidden_size)
         builder.set("model.expert_feed_forward", ffn_hidden_size)
     ffn_hidden_size = expert_hidden_size or builder.get_int("model.feed_forward", 1)
-    shared_hidden_size = options.get_int(*MEGATRON_OPTIONS["model.shared_experts"])
+    shared_hidden_size = options.get_int(*MEGATRON_OPTIONS.accepted("model.shared_experts"))
     if shared_hidden_size:
         is_exact = shared_hidden_size % ffn_hidden_size == 0
         note = "" if is_exact else f"total shared-expert FFN size {shared_hidden_size}"
         num_shared_experts = max(1, round(shared_hidden_size / ffn_hidden_size))
         builder.set("model.shared_experts", num_shared_experts, note)
-    capacity_factor = options.get_float(*MEGATRON_OPTIONS["model.capacity_factor"])
+    capacity_factor = options.get_float(*MEGATRON_OPTIONS.accepted("model.capacity_factor"))
     if capacity_factor and capacity_factor > 0:
         builder.set("model.capacity_factor", capacity_factor)
-    pattern = options.get_text(*MEGATRON_OPTIONS["model.dense_layers"])
+    pattern = options.get_text(*MEGATRON_OPTIONS.accepted("model.dense_layers"))
     if pattern is None and default_top_k == 1:
         _read_dense_layers("2", "DeepSpeed's default --expert-interval 2", builder)
     elif pattern is not None:
-        name = "expert-interval" if options.has("expert-interval") else "moe-layer-freq"
+        name = next(filter(options.has, reversed(MEGATRON_OPTIONS.accepted("model.dense_layers"))))
         _read_dense_layers(pattern, options.describe(name), builder)
 
 
@@ -255,7 +257,7 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
     if padded_size:
         builder.set("model.vocabulary", padded_size)
         return
-    vocab_size, note = options.get_int(*MEGATRON_OPTIONS["model.vocabulary"]), ""
+    vocab_size, note = options.get_int(*MEGATRON_OPTIONS.accepted("model.vocabulary")), ""
     type_options = ("patch-tokenizer-type", "tokenizer-type")
     tokenizer_type = (options.get_text(*type_options) or "").lower()
     file_options = ("tokenizer-model", "tokenizer-name-or-path", "vocab-file")

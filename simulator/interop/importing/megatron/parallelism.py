@@ -12,25 +12,27 @@ from rehearsal.simulator.interop.importing.stage_partition import (
     partition_blocks,
     set_end_stages,
 )
-from rehearsal.simulator.interop.option_names import (
+from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_CP_METHODS,
     MEGATRON_OPTIONS,
     MEGATRON_SHARDING_BY_ZERO_STAGE,
-    to_plan_value,
 )
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
 
 def read_parallel_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the TP, PP, CP and EP sizes."""
     for name in ("tensor", "pipeline", "context", "expert"):
-        builder.set_parallel_size(name, options.get_int(*MEGATRON_OPTIONS[f"parallelism.{name}"]))
+        builder.set_parallel_size(
+            name, options.get_int(*MEGATRON_OPTIONS.accepted(f"parallelism.{name}"))
+        )
     if options.has("no-pipeline-parallel"):
         builder.values.pop("parallelism.pipeline", None)
     ulysses_size = options.get_int("ds-sequence-parallel-size")
     if ulysses_size and ulysses_size > 1:
         builder.set("parallelism.context", ulysses_size)
         builder.set("parallelism.context_method", "ulysses")
-    etp_size = options.get_int(*MEGATRON_OPTIONS["parallelism.expert_tensor"])
+    etp_size = options.get_int(*MEGATRON_OPTIONS.accepted("parallelism.expert_tensor"))
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
     if etp_size == 1 and has_ep_and_tp:
         builder.set("parallelism.expert_tensor", 1)
@@ -42,30 +44,31 @@ def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
     _read_zero_stage(options, builder)
     _read_recomputation(options, builder)
     has_tp = builder.get_int("parallelism.tensor") > 1
-    if has_tp and options.has(*MEGATRON_OPTIONS["parallelism.sequence"]):
+    if has_tp and options.has(*MEGATRON_OPTIONS.accepted("parallelism.sequence")):
         builder.set("parallelism.sequence", True)
-        if options.has(*MEGATRON_OPTIONS["parallelism.async_tensor"]):
+        if options.has(*MEGATRON_OPTIONS.accepted("parallelism.async_tensor")):
             builder.set("parallelism.async_tensor", True)
     if builder.get_int("parallelism.context") > 1:
-        comm_type = options.get_text(*MEGATRON_OPTIONS["parallelism.context_method"])
+        option = MEGATRON_OPTIONS["parallelism.context_method"]
+        comm_type = options.get_text(option)
         method = to_plan_value(MEGATRON_CP_METHODS, comm_type or "p2p")
-        if method is None or len(set(options.get_list("cp-comm-type"))) > 1:
-            builder.warn(options.describe("cp-comm-type"), "modelled as ring attention")
+        if method is None or len(set(options.get_list(option))) > 1:
+            builder.warn(options.describe(option), "modelled as ring attention")
         elif method != "ring":
             builder.set("parallelism.context_method", method)
     can_overlap_passes = builder.get_int("parallelism.pipeline") == 1 or (
         builder.get_int("parallelism.virtual_stages") > 1
     )
-    if can_overlap_passes and options.has(*MEGATRON_OPTIONS["parallelism.overlap_passes"]):
+    if can_overlap_passes and options.has(*MEGATRON_OPTIONS.accepted("parallelism.overlap_passes")):
         builder.set("parallelism.overlap_passes", True)
-    if options.has(*MEGATRON_OPTIONS["parallelism.order"]):
+    if options.has(*MEGATRON_OPTIONS.accepted("parallelism.order")):
         builder.set("parallelism.order", "tensor-pipeline-data")
 
 
 def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.get_int("model.layers")
     layers_per_virtual_stage = options.get_int("num-layers-per-virtual-pipeline-stage")
-    num_virtual_stages = options.get_int(*MEGATRON_OPTIONS["parallelism.virtual_stages"])
+    num_virtual_stages = options.get_int(*MEGATRON_OPTIONS.accepted("parallelism.virtual_stages"))
     counts_embedding_and_loss = tuple(
         options.has(f"account-for-{component}-in-pipeline-split")
         for component in ("embedding", "loss")
@@ -83,7 +86,7 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     elif layers_per_virtual_stage and not num_virtual_stages:
         reason = "does not divide the layers, so the schedule is not interleaved"
         builder.warn(options.describe("num-layers-per-virtual-pipeline-stage"), reason)
-    layout = options.get_text(*MEGATRON_OPTIONS["parallelism.stages"])
+    layout = options.get_text(*MEGATRON_OPTIONS.accepted("parallelism.stages"))
     layers_per_stage = _parse_pipeline_layout(layout or "")
     if (
         layers_per_stage
@@ -94,11 +97,11 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("parallelism.stages", layers_per_stage)
     elif layout:
         reason = "the layout does not match the model; layers are split evenly"
-        builder.warn(options.describe(*MEGATRON_OPTIONS["parallelism.stages"]), reason)
+        builder.warn(options.describe(*MEGATRON_OPTIONS.accepted("parallelism.stages")), reason)
     if num_virtual_stages and num_virtual_stages > 1:
         builder.set("parallelism.schedule", "interleaved")
         builder.set("parallelism.virtual_stages", num_virtual_stages)
-        if options.has(*MEGATRON_OPTIONS["parallelism.overlap_sends"]):
+        if options.has(*MEGATRON_OPTIONS.accepted("parallelism.overlap_sends")):
             builder.set("parallelism.overlap_sends", False)
     first_rank_layers = options.get_int("decoder-first-pipeline-num-layers")
     last_rank_layers = options.get_int("decoder-last-pipeline-num-layers")
@@ -137,14 +140,16 @@ def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     )
     num_replicas = builder.num_gpus // (tp_size * pp_size)
     if builder.get_int("parallelism.zero", 0):
-        num_optimizer_instances = options.get_int(*MEGATRON_OPTIONS["parallelism.shard"]) or 1
+        num_optimizer_instances = (
+            options.get_int(*MEGATRON_OPTIONS.accepted("parallelism.shard")) or 1
+        )
         if num_optimizer_instances > 1 and num_replicas % num_optimizer_instances == 0:
             builder.set("parallelism.shard", num_replicas // num_optimizer_instances)
         elif num_optimizer_instances > 1:
-            line = options.describe(*MEGATRON_OPTIONS["parallelism.shard"])
+            line = options.describe(*MEGATRON_OPTIONS.accepted("parallelism.shard"))
             builder.warn(line, "does not divide the data-parallel size, so it is ignored")
     ep_ranks_per_node = gcd(builder.get_int("parallelism.expert"), gpus_per_node)
-    has_deepep = options.has(*MEGATRON_OPTIONS["parallelism.expert_neighbours"])
+    has_deepep = options.has(*MEGATRON_OPTIONS.accepted("parallelism.expert_neighbours"))
     if has_deepep and builder.get_int("parallelism.expert") > 1:
         builder.set("training.moe_dispatcher", "deepep")
     if has_deepep and ep_ranks_per_node > 1:
@@ -155,12 +160,12 @@ def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
 def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
     """Read the ZeRO stage of the distributed optimizer, FSDP or DeepSpeed."""
     stage = options.get_int("zero-stage") if options.has("deepspeed") else None
-    if options.has("use-distributed-optimizer"):
+    if options.has(MEGATRON_OPTIONS["parallelism.zero=1"]):
         stage = 1
     if options.has("use-torch-fsdp2"):
         stage = 3
-    elif options.has("use-megatron-fsdp", "use-custom-fsdp"):
-        strategy = options.get_text(*MEGATRON_OPTIONS["parallelism.zero"])
+    elif options.has(*MEGATRON_OPTIONS.accepted("fsdp")):
+        strategy = options.get_text(*MEGATRON_OPTIONS.accepted("parallelism.zero"))
         strategy_stage = to_plan_value(MEGATRON_SHARDING_BY_ZERO_STAGE, strategy or "")
         stage = 3 if strategy_stage is None else strategy_stage
     if not stage and options.has("deepspeed") and options.has("bf16"):
@@ -169,18 +174,18 @@ def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
         return
     if stage:
         builder.set("parallelism.zero", min(stage, 3))
-    if stage in {1, 2} and options.has(*MEGATRON_OPTIONS["parallelism.overlap_gather"]):
+    if stage in {1, 2} and options.has(*MEGATRON_OPTIONS.accepted("parallelism.overlap_gather")):
         builder.set("parallelism.overlap_gather", True)
 
 
 def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
-    granularity = options.get_text(*MEGATRON_OPTIONS["parallelism.recompute"])
-    method = options.get_text("recompute-method", "activations-checkpoint-method")
-    num_blocks = options.get_int("recompute-num-layers", "activations-checkpoint-num-layers")
+    granularity = options.get_text(*MEGATRON_OPTIONS.accepted("parallelism.recompute"))
+    method = options.get_text(*MEGATRON_OPTIONS.accepted("recompute_method"))
+    num_blocks = options.get_int(*MEGATRON_OPTIONS.accepted("recomputed_layers"))
     num_blocks = num_blocks or options.get_int("checkpoint-num-layers")
     if options.has("recompute-activations"):
         granularity = "selective"
-    if options.has("checkpoint-activations") or (method and not granularity):
+    if options.has(MEGATRON_OPTIONS["parallelism.recompute=full"]) or (method and not granularity):
         granularity = "full"
     recomputes_moe = options.has("moe-layer-recompute") and granularity != "full"
     recomputes_moe = recomputes_moe and "model.experts" in builder.values
@@ -194,13 +199,13 @@ def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
         return
     builder.set("parallelism.recompute", granularity)
     if granularity == "selective":
-        modules = options.get_list("recompute-modules")
+        modules = options.get_list(MEGATRON_OPTIONS["parallelism.recompute_modules"])
         if recomputes_moe and "moe" not in modules:
             modules = [*(modules or ["core_attn"]), "moe"]
         builder.set("parallelism.recompute_modules", modules or None)
     if granularity == "full" and (num_blocks or 1) > 1:
         reason = "modelled with one activation checkpoint per layer"
         builder.warn(f"{num_blocks} layers per activation checkpoint", reason)
-    distribute_options = MEGATRON_OPTIONS["parallelism.recompute_divided"]
+    distribute_options = MEGATRON_OPTIONS.accepted("parallelism.recompute_divided")
     if builder.get_int("parallelism.tensor") > 1 and options.has(*distribute_options):
         builder.set("parallelism.recompute_divided", True)

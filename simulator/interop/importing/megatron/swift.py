@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import read_para
 from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 
 _DEFAULTS = {
     "micro_batch_size": 1,
@@ -39,10 +40,12 @@ _SWIFT_OPTION = re.compile(
 )
 """The options that `swift sft` has too. The others are Megatron-LM's."""
 _NEGATED_OPTIONS = {
-    "gradient_accumulation_fusion": "no-gradient-accumulation-fusion",
-    "overlap_p2p_comm": "no-overlap-p2p-communication",
+    "gradient_accumulation_fusion": MEGATRON_OPTIONS["training.fused_accumulation"],
+    "overlap_p2p_comm": MEGATRON_OPTIONS["parallelism.overlap_sends"],
 }
-_OPTION_BY_NAME = {"virtual_pipeline_model_parallel_size": "num-virtual-stages-per-pipeline-rank"}
+_OPTION_BY_NAME = {
+    "virtual_pipeline_model_parallel_size": MEGATRON_OPTIONS["parallelism.virtual_stages"]
+}
 
 
 def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBuilder) -> None:

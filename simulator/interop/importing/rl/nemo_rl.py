@@ -24,7 +24,8 @@ from rehearsal.simulator.interop.importing.rl import plan_keys
 from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaConfSettings
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.interop.option_names import MEGATRON_FP8_RECIPES, to_plan_value
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_FP8_RECIPES
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.text.file_reader import file_error
 
 _DTENSOR, _MEGATRON, _GENERATION = (

@@ -20,6 +20,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks, set_end_stages
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_float
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -30,12 +31,6 @@ REASON_NO_OLD_POLICY = "the job skips the old policy's log-probabilities, but th
 PRECISIONS = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 _DEFAULT_PROMPT_LENGTH = 128  # tokens, as in the common data sets of math problems
 _MAX_TO_MEAN_RATIO = 4
-_MEGATRON_SIZES = {
-    "tensor": "tensor_model_parallel_size",
-    "pipeline": "pipeline_model_parallel_size",
-    "context": "context_parallel_size",
-    "expert": "expert_model_parallel_size",
-}
 
 
 def guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
@@ -115,12 +110,16 @@ def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bo
 
 def read_megatron_layout(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
     """Read the parallel sizes that have Megatron-Core's names after `prefix`."""
-    for key, name in _MEGATRON_SIZES.items():
-        builder.set_parallel_size(key, settings.get_int(prefix + name))
-    expert_tp_size = settings.get_int(f"{prefix}expert_tensor_parallel_size")
+
+    def field(axis: str) -> str:
+        return prefix + MEGATRON_OPTIONS[f"parallelism.{axis}"].replace("-", "_")
+
+    for axis in ("tensor", "pipeline", "context", "expert"):
+        builder.set_parallel_size(axis, settings.get_int(field(axis)))
+    expert_tp_size = settings.get_int(field("expert_tensor"))
     if builder.get_int("parallelism.expert") > 1:
         builder.set("parallelism.expert_tensor", expert_tp_size)
-    has_sequence_parallelism = settings.get_bool(f"{prefix}sequence_parallel") is not False
+    has_sequence_parallelism = settings.get_bool(field("sequence")) is not False
     if builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.sequence", has_sequence_parallelism)
     num_chunks = settings.get_int(f"{prefix}virtual_pipeline_model_parallel_size") or 1

@@ -17,7 +17,8 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     transformers_attention,
     uses_tensor_parallelism,
 )
-from rehearsal.simulator.planning.libraries.families.huggingface import TRAINER_OPTIONS
+from rehearsal.simulator.planning.libraries.families.huggingface import TRAINER_MEMORY_OPTIONS
+from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 from rehearsal.simulator.planning.libraries.families.pytorch import (
     TORCH_DEFAULTS,
 )
@@ -32,6 +33,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 from rehearsal.simulator.planning.libraries.memory_options import (
     MemoryOptions,
 )
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
@@ -154,29 +156,60 @@ def _last_weight_numel(model: object) -> float:
     return next(numel for numel in reversed(numels) if numel > min_matrix_numel)
 
 
+DEEPSPEED_OPTIONS = OptionNames(
+    "{name}: {value}",
+    {
+        "batch.global": "train_batch_size",
+        "batch.micro": "train_micro_batch_size_per_gpu",
+        "parallelism.zero": "zero_optimization.stage",
+        "parallelism.tensor": "tensor_parallel.autotp_size",
+        "parallelism.pipeline": "pipeline.stages",
+        "parallelism.context": "sequence_parallel_size",
+        "parallelism.expert": "expert_parallel.autoep_size",
+        "parallelism.recompute": "pipeline.activation_checkpoint_interval",
+        "parallelism.recompute_divided": "activation_checkpointing.partition_activations",
+        "training.optimizer": "optimizer.type",
+        "training.offload": "zero_optimization.offload_optimizer",
+        "training.gradient_precision": "data_types.grad_accum_dtype",
+        "synchronization.overlap": "zero_optimization.overlap_comm",
+        "synchronization.bucket": "zero_optimization.reduce_bucket_size",
+        "training.offload_parameters": "zero_optimization.offload_param",
+        "accumulation_steps": "gradient_accumulation_steps",
+    },
+)
+DEEPSPEED_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
+    "adam": ("AdamW", "Adam", "FusedAdam", "CPUAdam", "Lamb"),
+    "momentum": ("SGD", "Momentum"),
+    "adagrad": ("Adagrad", "DeepSpeedCPUAdagrad"),
+    "muon": ("Muon",),
+}
+
+_setting, _flag = DEEPSPEED_OPTIONS.format, MEGATRON_OPTIONS.format
+_CPU_OPTIMIZER = f"{DEEPSPEED_OPTIONS['training.offload']}.device: cpu"
+_CPU_PARAMETERS = f"{DEEPSPEED_OPTIONS['training.offload_parameters']}.device: cpu"
 _MEMORY_OPTIONS = MemoryOptions(
     {
-        **{key: TRAINER_OPTIONS[key] for key in TRAINER_OPTIONS if key != "training.optimizer"},
+        **TRAINER_MEMORY_OPTIONS,
         "training.library": "--deepspeed CONFIG",
-        "parallelism.zero": "zero_optimization.stage: {value}",
-        "parallelism.context": "sequence_parallel_size: {value}",
-        "parallelism.expert": "expert_parallel.autoep_size: {value}",
-        "training.offload": "zero_optimization.offload_optimizer.device: cpu",
-        "training.offload_parameters": "zero_optimization.offload_param.device: cpu,"
-        " zero_optimization.offload_optimizer.device: cpu",
+        "parallelism.zero": _setting("parallelism.zero"),
+        "parallelism.context": _setting("parallelism.context"),
+        "parallelism.expert": _setting("parallelism.expert"),
+        "training.offload": _CPU_OPTIMIZER,
+        "training.offload_parameters": f"{_CPU_PARAMETERS}, {_CPU_OPTIMIZER}",
     },
     offloads_on_one_gpu=True,
 )
+_, _OLD_OFFLOAD_FLAG = MEGATRON_OPTIONS.accepted("training.offload")
 _MEGATRON_DEEPSPEED_OPTIONS = MemoryOptions(
     {
-        "batch.micro": "--micro-batch-size {value}",
-        "parallelism.recompute": {"full": "--checkpoint-activations"},
-        "parallelism.zero": "zero_optimization.stage: {value}",
-        "parallelism.tensor": "--tensor-model-parallel-size {value}",
-        "parallelism.pipeline": "--pipeline-model-parallel-size {value}",
-        "model.attention": "--use-flash-attn",
-        "model.sequence_length": "--seq-length {value}",
-        "training.offload": "--cpu-optimizer, zero_optimization.offload_optimizer.device: cpu",
+        "batch.micro": _flag("batch.micro"),
+        "parallelism.recompute": {"full": _flag("parallelism.recompute=full", "")},
+        "parallelism.zero": _setting("parallelism.zero"),
+        "parallelism.tensor": _flag("parallelism.tensor"),
+        "parallelism.pipeline": _flag("parallelism.pipeline"),
+        "model.attention": _flag("model.attention=flash", ""),
+        "model.sequence_length": _flag("model.sequence_length"),
+        "training.offload": f"--{_OLD_OFFLOAD_FLAG}, {_CPU_OPTIMIZER}",
     },
     offloads_on_one_gpu=True,
 )
@@ -230,6 +263,7 @@ LIBRARIES = (
                 ),
             ),
         ),
+        option_names=(DEEPSPEED_OPTIONS,),
         memory_options=_select_memory_options,
         export_formats=("deepspeed", "transformers"),
     ),

@@ -29,12 +29,12 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,
-    PlanSections,
 )
 from rehearsal.simulator.planning.libraries.memory_options import (
     MemoryOptions,
     Spelling,
 )
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
@@ -69,10 +69,6 @@ def _unsloth_offloads_checkpoints(values: SectionValues) -> bool | None:
     return build_model(model).tokens_per_sample >= _UNSLOTH_MIN_OFFLOADED_LENGTH or None
 
 
-def _format_trainer_precision(plan: PlanSections) -> str:
-    return f"--{plan.training.precision} true"
-
-
 _HF_DDP_5: LibraryDefaults = {
     **TORCH_DEFAULTS,
     "model.attention": transformers_attention,
@@ -81,40 +77,91 @@ _HF_DDP_5: LibraryDefaults = {
     "model.kernels": "huggingface",
     "synchronization.bucket": 26.2e6,
 }
-TRAINER_OPTIONS: Mapping[str, Spelling] = {
-    "batch.micro": "--per_device_train_batch_size {value}"
-    " --gradient_accumulation_steps {accumulation}",
-    "parallelism.recompute": {"full": "--gradient_checkpointing true"},
-    "model.attention": "--attn_implementation flash_attention_2",
-    "model.kernels": "--use_liger_kernel true",
-    "model.adapter_rank": "--use_peft true --lora_r {value} --lora_target_modules all-linear",
-    "model.quantization": "--load_in_4bit true",
-    "model.sequence_length": "--max_length {value}",
-    "training.offload_activations": "--activation_offloading true",
-    "training.optimizer": {"adam-8bit": "--optim adamw_bnb_8bit"},
-    "training.precision": _format_trainer_precision,
-    "training.reference_model": {"precomputed": "--precompute_ref_log_probs true"},
+
+TRAINER_OPTIONS = OptionNames(
+    "--{name} {value}",
+    {
+        "model.name": "model_name_or_path",
+        "model.sequence_length": "max_length",
+        "model.kernels=liger": "use_liger_kernel",
+        "model.kernels=compiled": "torch_compile",
+        "model.adapter_rank": "lora_r",
+        "model.adapter_matrices": "lora_target_modules",
+        "model.task": "lora_task_type",
+        "model.quantization=nf4": "load_in_4bit",
+        "model.quantization=int8": "load_in_8bit",
+        "model.double_quantization": "use_bnb_nested_quant",
+        "batch.micro": "per_device_train_batch_size",
+        "batch.padding=packed": "packing",
+        "batch.padding=none": "padding_free",
+        "parallelism.recompute": "gradient_checkpointing",
+        "training.attention_kernel": "attn_implementation",
+        "training.offload_activations": "activation_offloading",
+        "training.optimizer": "optim",
+        "training.reference_model=precomputed": "precompute_ref_log_probs",
+        "run.steps": "max_steps",
+        "accumulation_steps": "gradient_accumulation_steps",
+        "lora": "use_peft",
+        "4_bit_format": "bnb_4bit_quant_type",
+    },
+)
+"""The fields of `TrainingArguments`, and of the configs that TRL's scripts add to them."""
+
+ACCELERATE_OPTIONS = OptionNames(
+    "{name}: {value}",
+    {
+        "parallelism.fsdp_version": "fsdp_version",
+        "parallelism.zero": "fsdp_sharding_strategy",
+        "parallelism.reshard": "fsdp_reshard_after_forward",
+        "parallelism.recompute": "fsdp_activation_checkpointing",
+        "training.offload_parameters": "fsdp_offload_params",
+        "parallelism.data": "parallelism_config_dp_replicate_size",
+        "parallelism.shard": "parallelism_config_dp_shard_size",
+        "parallelism.tensor": "parallelism_config_tp_size",
+        "parallelism.context": "parallelism_config_cp_size",
+        "parallelism.context_method": "parallelism_config_cp_comm_strategy",
+        "backend": "distributed_type",
+    },
+)
+
+_flag, _setting = TRAINER_OPTIONS.format, ACCELERATE_OPTIONS.format
+TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
+    "batch.micro": f"{_flag('batch.micro')} {_flag('accumulation_steps', '{accumulation}')}",
+    "parallelism.recompute": {"full": _flag("parallelism.recompute", "true")},
+    "model.attention": _flag("training.attention_kernel", "flash_attention_2"),
+    "model.kernels": _flag("model.kernels=liger", "true"),
+    "model.adapter_rank": f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"
+    f" {_flag('model.adapter_matrices', 'all-linear')}",
+    "model.quantization": _flag("model.quantization=nf4", "true"),
+    "model.sequence_length": _flag("model.sequence_length"),
+    "training.offload_activations": _flag("training.offload_activations", "true"),
+    "training.precision": "--{value} true",
+    "training.reference_model": {
+        "precomputed": _flag("training.reference_model=precomputed", "true")
+    },
 }
-_DDP_OPTIONS = MemoryOptions(TRAINER_OPTIONS, ("hf-fsdp", "deepspeed"))
+# Only for unsharded weights, because bitsandbytes' optimizers do not take DTensors.
+_8_BIT_ADAM = {"training.optimizer": {"adam-8bit": _flag("training.optimizer", "adamw_bnb_8bit")}}
+_DDP_OPTIONS = MemoryOptions({**TRAINER_MEMORY_OPTIONS, **_8_BIT_ADAM}, ("hf-fsdp", "deepspeed"))
 _FSDP_OPTIONS = MemoryOptions(
     {
-        # bitsandbytes' optimizers do not take DTensors.
-        **{key: TRAINER_OPTIONS[key] for key in TRAINER_OPTIONS if key != "training.optimizer"},
-        "training.library": "distributed_type: FSDP",
-        "parallelism.zero": {3: "fsdp_reshard_after_forward: true"},
-        "parallelism.reshard": "fsdp_reshard_after_forward: true",
-        "parallelism.shard": "parallelism_config_dp_replicate_size: 1",
+        **TRAINER_MEMORY_OPTIONS,
+        "training.library": _setting("backend", "FSDP"),
+        "parallelism.zero": {3: _setting("parallelism.reshard", "true")},
+        "parallelism.reshard": _setting("parallelism.reshard", "true"),
+        "parallelism.shard": _setting("parallelism.data", 1),
         "parallelism.reduce_each": "--accelerator_config"
         """ '{{"gradient_accumulation_kwargs": {{"sync_each_batch": true}}}}'""",
-        "parallelism.tensor": "parallelism_config_tp_size: {value}",
-        "parallelism.context": "parallelism_config_cp_size: {value}",
-        "training.offload_parameters": "fsdp_offload_params: true",
+        "parallelism.tensor": _setting("parallelism.tensor"),
+        "parallelism.context": _setting("parallelism.context"),
+        "training.offload_parameters": _setting("training.offload_parameters", "true"),
     },
     ("deepspeed",),
 )
 _UNSLOTH_OPTIONS = MemoryOptions(
     {
-        **{key: TRAINER_OPTIONS[key] for key in ("batch.micro", "training.optimizer")},
+        **_8_BIT_ADAM,
+        "batch.micro": TRAINER_MEMORY_OPTIONS["batch.micro"],
         "parallelism.recompute": {"full": 'use_gradient_checkpointing="unsloth"'},
         "training.offload_activations": 'use_gradient_checkpointing="unsloth"',
         "model.adapter_rank": "get_peft_model(r={value})",
@@ -164,6 +211,7 @@ LIBRARIES = (
         # Transformers 4 has one module per expert.
         traits=Traits(runs_hf_trainer=True, has_small_first_bucket=True, grouped_gemm="loop"),
         support=_SUPPORT,
+        option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,
     ),
@@ -177,6 +225,7 @@ LIBRARIES = (
             prefers_cudnn_attention=True,
         ),
         support=_SUPPORT,
+        option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,
     ),
@@ -208,6 +257,7 @@ LIBRARIES = (
         },
         traits=Traits(runs_hf_trainer=True, casts_parameters=True, gathers_whole_reference=True),
         support=_FSDP_SUPPORT,
+        option_names=(TRAINER_OPTIONS, ACCELERATE_OPTIONS),
         memory_options=_FSDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,
     ),

@@ -6,6 +6,7 @@ Source: Megatron-LM, `megatron/training/arguments.py`; Megatron-Bridge, `recipes
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.computed_defaults import (
@@ -29,6 +30,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 from rehearsal.simulator.planning.libraries.memory_options import (
     MemoryOptions,
 )
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
@@ -219,42 +221,151 @@ _SUPPORT = LibrarySupport(
         ),
     ),
 )
+
+MEGATRON_OPTIONS = OptionNames(
+    "--{name} {value}",
+    {
+        "model.layers": "num-layers",
+        "model.hidden": "hidden-size",
+        "model.feed_forward": "ffn-hidden-size",
+        "model.heads": "num-attention-heads",
+        "model.kv_heads": "num-query-groups",
+        "model.head_width": "kv-channels",
+        "model.sequence_length": ("seq-length", "encoder-seq-length"),
+        "model.vocabulary": "vocab-size",
+        "model.query_rank": "q-lora-rank",
+        "model.kv_rank": "kv-lora-rank",
+        "model.plain_width": "qk-head-dim",
+        "model.rotary_width": "qk-pos-emb-head-dim",
+        "model.value_width": "v-head-dim",
+        "model.experts": "num-experts",
+        "model.top_k": ("moe-router-topk", "topk"),
+        "model.expert_feed_forward": "moe-ffn-hidden-size",
+        "model.shared_experts": "moe-shared-expert-intermediate-size",
+        "model.dense_layers": ("moe-layer-freq", "expert-interval"),
+        "model.capacity_factor": "moe-expert-capacity-factor",
+        "model.mtp_layers": "mtp-num-layers",
+        "batch.global": ("global-batch-size", "train-batch-size"),
+        "batch.micro": ("micro-batch-size", "batch-size"),
+        "parallelism.tensor": ("tensor-model-parallel-size", "model-parallel-size"),
+        "parallelism.pipeline": "pipeline-model-parallel-size",
+        "parallelism.context": "context-parallel-size",
+        "parallelism.expert": ("expert-model-parallel-size", "moe-expert-parallel-size"),
+        "parallelism.expert_tensor": "expert-tensor-parallel-size",
+        "parallelism.expert_neighbours": ("moe-flex-dispatcher-backend", "moe-enable-deepep"),
+        "parallelism.sequence": "sequence-parallel",
+        "parallelism.async_tensor": "tp-comm-overlap",
+        "parallelism.context_method": "cp-comm-type",
+        "parallelism.order": "use-tp-pp-dp-mapping",
+        "parallelism.virtual_stages": "num-virtual-stages-per-pipeline-rank",
+        "parallelism.stages": "pipeline-model-parallel-layout",
+        "parallelism.overlap_sends": "no-overlap-p2p-communication",
+        "parallelism.overlap_passes": "overlap-moe-expert-parallel-comm",
+        "parallelism.zero": "data-parallel-sharding-strategy",
+        "parallelism.shard": "num-distributed-optimizer-instances",
+        "parallelism.overlap_gather": "overlap-param-gather",
+        "parallelism.recompute": ("recompute-granularity", "activations-checkpoint-granularity"),
+        "parallelism.recompute_modules": "recompute-modules",
+        "parallelism.recompute_divided": (
+            "distribute-saved-activations",
+            "distribute-checkpointed-activations",
+        ),
+        "training.optimizer": "optimizer",
+        "training.offload": ("optimizer-cpu-offload", "cpu-optimizer"),
+        "training.cuda_graph": ("cuda-graph-impl", "enable-cuda-graph"),
+        "training.fused_accumulation": "no-gradient-accumulation-fusion",
+        "synchronization.overlap": "overlap-grad-reduce",
+        "synchronization.bucket": "ddp-bucket-size",
+        "run.steps": "train-iters",
+        "model.tied_embeddings=false": "untie-embeddings-and-output-weights",
+        "model.attention=flash": ("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"),
+        "parallelism.zero=1": "use-distributed-optimizer",
+        "parallelism.recompute=full": "checkpoint-activations",  # only in old versions and forks
+        "training.attention_kernel": "attention-backend",
+        "training.grouped_gemm": "moe-grouped-gemm",
+        "training.gradient_precision=bf16": "grad-reduce-in-bf16",
+        "training.gradient_precision=fp32": (
+            "accumulate-allreduce-grads-in-fp32",
+            "accumulate-all-reduce-grads-in-fp32",
+        ),
+        "fsdp": ("use-megatron-fsdp", "use-custom-fsdp"),
+        "recompute_method": ("recompute-method", "activations-checkpoint-method"),
+        "recomputed_layers": ("recompute-num-layers", "activations-checkpoint-num-layers"),
+        "precision_aware_optimizer": "use-precision-aware-optimizer",
+        "fp8_format": ("fp8-format", "fp8-hybrid", "fp8-e4m3"),
+        "fp8_recipe": "fp8-recipe",
+        "fp4_format": "fp4-format",
+    },
+)
+"""NeMo and Megatron-Bridge have the same names, as fields of their configs."""
+
+MEGATRON_SHARDING_BY_ZERO_STAGE: Mapping[int, tuple[str, ...]] = {
+    0: ("no_shard",),
+    1: ("optim",),
+    2: ("optim_grads",),
+    3: ("optim_grads_params",),
+}
+MEGATRON_CP_METHODS: Mapping[str, tuple[str, ...]] = {
+    "ring": ("p2p",),
+    "all-gather": ("all_gather", "allgather"),
+    "ulysses": ("a2a",),
+}
+MEGATRON_FP8_RECIPES: Mapping[str, tuple[str, ...]] = {
+    "fp8": ("tensorwise", "delayed"),
+    "fp8-block": ("blockwise",),
+    "mxfp8": ("mxfp8",),
+}
+MEGATRON_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
+    "adam": ("adam", "adamw", "fusedadam", "lamb"),
+    "momentum": ("sgd", "momentum"),
+    "muon": ("muon", "dist_muon"),
+}
+MEGATRON_MOMENT_OPTIONS = ("exp-avg-dtype", "exp-avg-sq-dtype")
+"""The dtypes of Adam's moments under `--use-precision-aware-optimizer`."""
+
+_option = MEGATRON_OPTIONS.format
+_PRECISION_AWARE = _option("precision_aware_optimizer", "")
 _MEMORY_OPTIONS = MemoryOptions(
     {
-        "batch.micro": "--micro-batch-size {value}",
+        **{
+            key: _option(key)
+            for key in (
+                *("batch.micro", "model.sequence_length", "parallelism.tensor"),
+                *("parallelism.pipeline", "parallelism.context", "parallelism.expert"),
+            )
+        },
         "parallelism.recompute": {
-            "selective": "--recompute-granularity selective",
-            "full": "--recompute-granularity full --recompute-method uniform"
-            " --recompute-num-layers 1",
+            "selective": _option("parallelism.recompute"),
+            "full": f"{_option('parallelism.recompute')} {_option('recompute_method', 'uniform')}"
+            f" {_option('recomputed_layers', 1)}",
         },
         "parallelism.zero": {
-            1: "--use-distributed-optimizer",
-            2: "--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads",
-            3: "--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params",
+            1: _option("parallelism.zero=1", ""),
+            **{
+                stage: f"{_option('fsdp', '')} {_option('parallelism.zero', strategy)}"
+                for stage, (strategy,) in MEGATRON_SHARDING_BY_ZERO_STAGE.items()
+                if stage > 1
+            },
         },
-        "parallelism.shard": "--num-distributed-optimizer-instances 1",
-        "parallelism.balance": "--pipeline-model-parallel-layout from `simulate export`",
-        "parallelism.sequence": "--sequence-parallel",
-        "parallelism.tensor": "--tensor-model-parallel-size {value}",
-        "parallelism.pipeline": "--pipeline-model-parallel-size {value}",
-        "parallelism.context": "--context-parallel-size {value}",
-        "parallelism.expert": "--expert-model-parallel-size {value}",
-        "model.attention": "--attention-backend flash",
-        "model.sequence_length": "--seq-length {value}",
-        "training.offload": "--optimizer-cpu-offload --use-precision-aware-optimizer",
+        "parallelism.shard": _option("parallelism.shard", 1),
+        "parallelism.balance": _option("parallelism.stages", "from `simulate export`"),
+        "parallelism.sequence": _option("parallelism.sequence", ""),
+        "model.attention": _option("training.attention_kernel", "flash"),
+        "training.offload": f"{_option('training.offload', '')} {_PRECISION_AWARE}",
         "training.optimizer": {
-            "adam-bf16": "--use-precision-aware-optimizer --exp-avg-dtype bf16"
-            " --exp-avg-sq-dtype bf16"
+            "adam-bf16": " ".join(
+                [_PRECISION_AWARE, *(f"--{name} bf16" for name in MEGATRON_MOMENT_OPTIONS)]
+            )
         },
     }
 )
-"""NeMo and Megatron-Bridge have the same names, as fields of their configs."""
 
 _RECIPE = Library(
     name="megatron-recipe",
     defaults=_MEGATRON_RECIPE,
     traits=Traits(moe_router="megatron"),
     support=_SUPPORT,
+    option_names=(MEGATRON_OPTIONS,),
     memory_options=_MEMORY_OPTIONS,
     export_formats=("megatron-lm",),
     has_tuning_flags=True,

@@ -59,6 +59,12 @@ DDP_SUPPORT = LibrarySupport(
     zero_stages=(0,),
     allows_overrides=overrides_only_recompute,
 )
+TORCH_CP_METHODS: Mapping[str, tuple[str, ...]] = {
+    "ring": ("alltoall",),
+    "all-gather": ("allgather",),
+}
+"""Rotation methods of PyTorch's context parallelism, in torchtitan and accelerate."""
+
 _OPTIONS: Mapping[str, Spelling] = {
     "batch.micro": "DataLoader(batch_size={value}), accumulating {accumulation} batches",
     "parallelism.recompute": {"full": "torch.utils.checkpoint on each layer"},

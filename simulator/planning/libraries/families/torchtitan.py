@@ -34,6 +34,7 @@ from rehearsal.simulator.planning.libraries.memory_options import (
     MemoryOptions,
     Spelling,
 )
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
@@ -219,39 +220,91 @@ _SUPPORT_0_4 = replace(
         ),
     ),
 )
+
+TORCHTITAN_OPTIONS = OptionNames(
+    "{name} = {value}",
+    {
+        "model.sequence_length": "training.seq_len",
+        "batch.global": "training.global_batch_size",
+        "batch.micro": "parallelism.pipeline_parallel_microbatch_size",
+        "parallelism.tensor": "parallelism.tensor_parallel_degree",
+        "parallelism.pipeline": "parallelism.pipeline_parallel_degree",
+        "parallelism.context": "parallelism.context_parallel_degree",
+        "parallelism.expert": "parallelism.expert_parallel_degree",
+        "parallelism.expert_tensor": "parallelism.expert_tensor_parallel_degree",
+        "parallelism.data": "parallelism.data_parallel_replicate_degree",
+        "parallelism.shard": "parallelism.data_parallel_shard_degree",
+        "parallelism.reshard": "parallelism.fsdp_reshard_after_forward",
+        "parallelism.async_tensor": "parallelism.enable_async_tensor_parallel",
+        "parallelism.context_method": "parallelism.context_parallel_rotate_method",
+        "parallelism.schedule": "parallelism.pipeline_parallel_schedule",
+        "parallelism.recompute": "activation_checkpoint.mode",
+        "parallelism.layers": "activation_checkpoint.selective_ac_option",
+        "training.precision": "training.mixed_precision_param",
+        "training.offload": "training.enable_cpu_offload",
+        "run.steps": "training.steps",
+        "local_batch_size": "training.local_batch_size",
+        "compile": "compile.enable",
+        "compiled_components": "compile.components",
+        "converters": "model.converters",
+    },
+)
+TORCHTITAN_0_4_OPTIONS = OptionNames(
+    "{name} = {value}",
+    {
+        "model.sequence_length": "training.max_context_length",
+        "micro_batch_tokens": "training.num_tokens_per_microbatch_per_dp_rank",
+        "step_tokens": "training.num_tokens_per_train_step",
+        "num_microbatches": "parallelism.num_pp_microbatches",
+        "parallelism.sequence": "parallelism.enable_sequence_parallel",
+        "training.cuda_graph=false": "training.disable_cuda_graphs",
+    },
+)
+"""The options that version 0.4 has renamed or added."""
+
+TORCHTITAN_SCHEDULES: Mapping[str, tuple[str, ...]] = {
+    "1f1b": ("1F1B",),
+    "gpipe": ("GPipe",),
+    "interleaved": ("Interleaved1F1B", "FlexibleInterleaved1F1B"),
+    "zb-v": ("ZBVZeroBubble",),
+    "dualpipe-v": ("DualPipeV",),
+}
+
+_option = TORCHTITAN_OPTIONS.format
 _OPTIONS: Mapping[str, Spelling] = {
-    "parallelism.zero": {3: "parallelism.data_parallel_shard_degree = -1"},
-    "parallelism.shard": "parallelism.data_parallel_replicate_degree = 1",
-    "parallelism.reshard": 'parallelism.fsdp_reshard_after_forward = "always"',
+    "parallelism.zero": {3: _option("parallelism.shard", -1)},
+    "parallelism.shard": _option("parallelism.data", 1),
+    "parallelism.reshard": _option("parallelism.reshard", '"always"'),
     **{
-        f"parallelism.{axis}": f"parallelism.{axis}_parallel_degree = {{value}}"
+        f"parallelism.{axis}": _option(f"parallelism.{axis}")
         for axis in ("tensor", "pipeline", "context", "expert")
     },
-    "training.offload_parameters": "training.enable_cpu_offload = true",
+    "training.offload_parameters": _option("training.offload", "true"),
 }
 _MEMORY_OPTIONS_0_2 = MemoryOptions(
     {
         **_OPTIONS,
-        "batch.micro": lambda plan: (
-            f"parallelism.pipeline_parallel_microbatch_size = {plan.batch.micro}"
-            if plan.parallelism.pipeline > 1
-            else f"training.local_batch_size = {plan.batch.micro}"
+        "batch.micro": lambda plan: _option(
+            "batch.micro" if plan.parallelism.pipeline > 1 else "local_batch_size", plan.batch.micro
         ),
         "parallelism.recompute": {
-            "operators": 'activation_checkpoint.mode = "selective"',
-            "full": 'activation_checkpoint.mode = "full"',
+            "operators": _option("parallelism.recompute", '"selective"'),
+            "full": _option("parallelism.recompute", '"full"'),
         },
-        "model.fused_loss": 'compile.enable = true, compile.components = ["loss"]',
-        "model.sequence_length": "training.seq_len = {value}",
+        "model.fused_loss": ", ".join(
+            [_option("compile", "true"), _option("compiled_components", '["loss"]')]
+        ),
+        "model.sequence_length": _option("model.sequence_length"),
     }
 )
 _MEMORY_OPTIONS_0_4 = MemoryOptions(
     {
         **_OPTIONS,
-        "batch.micro": "training.num_tokens_per_microbatch_per_dp_rank ="
-        " {value} * max_context_length",
+        "batch.micro": TORCHTITAN_0_4_OPTIONS.format(
+            "micro_batch_tokens", "{value} * max_context_length"
+        ),
         "parallelism.recompute": {"full": "activation_remat = FullActivationRematConfig()"},
-        "model.sequence_length": "training.max_context_length = {value}",
+        "model.sequence_length": TORCHTITAN_0_4_OPTIONS.format("model.sequence_length"),
         "training.optimizer": {"adam-bf16": 'AdamW.Config(moment_dtype="bfloat16")'},
     }
 )
@@ -261,6 +314,7 @@ _VERSION_0_2 = Library(
     defaults=_TORCHTITAN,
     traits=Traits(moe_router="torchtitan", has_projection_modules=True, gathers_moe_tokens=True),
     support=_SUPPORT_0_2,
+    option_names=(TORCHTITAN_OPTIONS,),
     memory_options=_MEMORY_OPTIONS_0_2,
     export_formats=("torchtitan",),
 )
@@ -284,6 +338,7 @@ LIBRARIES = (
         # Its variable-length attention calls FlashAttention 3, where the GPU has it.
         traits=Traits(moe_router="torchtitan", attention_kernel="flash-3"),
         support=_SUPPORT_0_4,
+        option_names=(TORCHTITAN_0_4_OPTIONS,),
         memory_options=_MEMORY_OPTIONS_0_4,
         export_formats=("torchtitan-0.4",),
     ),

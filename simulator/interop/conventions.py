@@ -1,0 +1,14 @@
+"""What import and export agree on besides option names, which the library records hold."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+NCCL_DISABLE_VARIABLES: Mapping[str, tuple[str, str]] = {
+    "cluster.peer_to_peer": ("NCCL_P2P_DISABLE", "1"),
+    "cluster.switch_sums": ("NCCL_NVLS_ENABLE", "0"),
+}
+"""The environment variable and value that correspond to setting a key to false."""
+
+DEEPSPEED_COMMENT_KEY = "_comment"
+"""JSON has no comments, and DeepSpeed ignores unknown top-level keys."""
