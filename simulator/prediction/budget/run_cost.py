@@ -126,15 +126,18 @@ def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
         interval_text = format_duration(interval_steps * step_time + failure_model.checkpoint_pause)
         problem = f"failures occur every {mtbf_text}, but checkpoints are {interval_text} apart"
         raise Infeasible(f"the run never ends: {problem}")
-    # Spare nodes are billed, but `_total_energy` leaves them out.
-    num_nodes = plan.cluster.nodes + run_section.spares
-    device_hours = convert_to_unit(total_time, "h") * num_nodes * plan.cluster.devices_per_node
-    price = mean_device_price(plan)
-    power = mean_device_power(plan)
+    hours, num_nodes = convert_to_unit(total_time, "h"), plan.cluster.nodes + run_section.spares
+    device_hours = hours * num_nodes * plan.cluster.devices_per_node
+    price, power = mean_device_price(plan), mean_device_power(plan)
     num_servers = count_dedicated_servers(plan)
     server_hourly_price = server_price(plan, price.value) if num_servers and price else None
-    server_cost = num_servers * (server_hourly_price or 0.0) * convert_to_unit(total_time, "h")
-    energy = None if power is None else _total_energy(plan, power, total_time)
+    server_cost = num_servers * (server_hourly_price or 0.0) * hours
+    energy = power_per_server = None
+    if power is not None:  # spare nodes are billed, but draw no power
+        power_per_server = server_power(plan, power) if num_servers else None
+        nodes_power = power * (1 + run_section.host_power) * plan.cluster.num_devices
+        servers_power = num_servers * (power_per_server or 0.0)
+        energy = (nodes_power + servers_power) * (1 + run_section.cooling) * total_time
     carbon, carbon_source = _carbon_emissions(run_section, energy)
     num_workers = count_independent_workers(plan)
     # Failures occur only while the job trains or saves, not during restarts or repairs.
@@ -163,7 +166,7 @@ def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
         carbon_source=carbon_source,
         servers=num_servers,
         server_price=server_hourly_price,
-        server_power_w=server_power(plan, power) if num_servers and power else None,
+        server_power_w=power_per_server,
     )
 
 
@@ -245,14 +248,6 @@ def _run_section(plan: ResolvedPlan) -> RunSection:
 def _interval_in_steps(interval: Seconds, step_time: Seconds, max_steps: int) -> int:
     """Round an interval to a number of steps between 1 and `max_steps`."""
     return max_steps if interval >= max_steps * step_time else max(round(interval / step_time), 1)
-
-
-def _total_energy(plan: ResolvedPlan, power: Watts, time: Seconds) -> Joules:
-    """Return the energy of all nodes and parameter servers, including cooling."""
-    run_section = _run_section(plan)
-    nodes_power = power * (1 + run_section.host_power) * plan.cluster.num_devices
-    servers_power = count_dedicated_servers(plan) * server_power(plan, power)
-    return (nodes_power + servers_power) * (1 + run_section.cooling) * time
 
 
 def _carbon_emissions(run: RunSection, energy: Joules | None) -> tuple[Kilograms | None, str]:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
@@ -60,11 +59,26 @@ def predict_on_non_blocking_network(
     """
     if plan.num_ranks == 1:
         return predict_single_rank(plan, profile)
-    options = collective_options(plan.collective, plan.cluster)
-    return tuple(
-        _predict_pattern(plan, profile, pattern, algorithm, options)
-        for pattern, algorithm in parse_patterns(plan.collective)
-    )
+    num_calls, predictions = plan.collective.calls, []
+    size = plan.collective.size / num_calls
+    for pattern, algorithm in parse_patterns(plan.collective):
+        group, allowed = resolve_group_and_algorithms(plan, profile, pattern, algorithm)
+        try:
+            estimate = select_algorithm(pattern, size, group, allowed)
+        except ValueError as error:
+            hint = "remove the key to use the fastest protocol"
+            raise PlanError([PlanIssue("collective.protocol", str(error), hint)]) from None
+        selected = COLLECTIVE_ALGORITHMS[pattern, estimate.algorithm]
+        prediction = PatternPrediction(
+            pattern=pattern,
+            algorithm=estimate.algorithm,
+            protocol=estimate.protocol,
+            time_s=num_calls * estimate.time,
+            steps=num_calls * estimate.steps,
+            wire_bytes=num_calls * selected.wire_bytes(size, plan.num_ranks, allowed.options),
+        )
+        predictions.append(prediction)
+    return tuple(predictions)
 
 
 def predict_single_rank(plan: CollectivePlan, profile: Profile) -> tuple[PatternPrediction, ...]:
@@ -88,12 +102,11 @@ def predict_single_rank(plan: CollectivePlan, profile: Profile) -> tuple[Pattern
     return tuple(predictions)
 
 
-def resolve_group_and_algorithms(  # noqa: PLR0913, PLR0917 - the last is optional
+def resolve_group_and_algorithms(
     plan: CollectivePlan,
     profile: Profile,
     pattern: CollectivePattern,
     algorithm: str,
-    options: CollectiveOptions,
     cluster: Cluster | None = None,
 ) -> tuple[CommGroup, AllowedAlgorithms]:
     """Return a collective's process group on a non-blocking network, and its algorithms.
@@ -105,30 +118,5 @@ def resolve_group_and_algorithms(  # noqa: PLR0913, PLR0917 - the last is option
     if algorithm == AUTO_ALGORITHM:
         algorithm = default_algorithm(pattern, cluster, profile)
     protocol = plan.collective.protocol or ""
+    options = collective_options(plan.collective, plan.cluster)
     return group, AllowedAlgorithms(algorithm, protocol, profile.algorithms, options)
-
-
-def _predict_pattern(
-    plan: CollectivePlan,
-    profile: Profile,
-    pattern: CollectivePattern,
-    algorithm: str,
-    options: CollectiveOptions,
-) -> PatternPrediction:
-    num_calls, num_ranks = plan.collective.calls, plan.num_ranks
-    size = plan.collective.size / num_calls
-    group, allowed = resolve_group_and_algorithms(plan, profile, pattern, algorithm, options)
-    try:
-        estimate = select_algorithm(pattern, size, group, allowed)
-    except ValueError as error:
-        hint = "remove the key to use the fastest protocol"
-        raise PlanError([PlanIssue("collective.protocol", str(error), hint)]) from None
-    selected_algorithm = COLLECTIVE_ALGORITHMS[pattern, estimate.algorithm]
-    return PatternPrediction(
-        pattern=pattern,
-        algorithm=estimate.algorithm,
-        protocol=estimate.protocol,
-        time_s=num_calls * estimate.time,
-        steps=num_calls * estimate.steps,
-        wire_bytes=num_calls * selected_algorithm.wire_bytes(size, num_ranks, options),
-    )

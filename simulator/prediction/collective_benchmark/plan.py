@@ -56,9 +56,7 @@ class CollectivePlan(PlanFile):
     @override
     def _derive_values(self) -> None:
         """Raise `PlanError` if the sections are inconsistent."""
-        sections = {name: getattr(self, name) for name in type(self).model_fields}
-        issues = validate_collective_plan(sections)
-        if issues:
+        if issues := validate_collective_plan(self.collective, self.cluster):
             raise PlanError(issues)
 
     @property

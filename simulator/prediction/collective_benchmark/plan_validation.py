@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import get_args
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
@@ -13,7 +13,6 @@ from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
@@ -24,11 +23,10 @@ from rehearsal.topologies.profile_file import load_profile
 _SEPARATOR = "+"
 
 
-def validate_collective_plan(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
+def validate_collective_plan(
+    collective: CollectiveSection, cluster: ClusterSection
+) -> list[PlanIssue]:
     """Return all issues in the sections of a collective plan."""
-    cluster, collective = sections["cluster"], sections["collective"]
-    assert isinstance(cluster, ClusterSection)
-    assert isinstance(collective, CollectiveSection)
     issues = check_sections({"cluster": cluster})
     for name in ("stragglers", "jitter", "pauses"):
         if getattr(cluster, name):
@@ -82,14 +80,8 @@ def _check_names(collective: CollectiveSection) -> Iterator[PlanIssue]:
         yield PlanIssue("collective.algorithm", problem, hint)
         return
     for pattern, algorithm in zip(patterns, algorithms, strict=True):
-        valid_algorithms = [
-            AUTO_ALGORITHM,
-            *(
-                name
-                for algorithm_pattern, name in COLLECTIVE_ALGORITHMS
-                if algorithm_pattern == pattern
-            ),
-        ]
+        names = [name for its_pattern, name in COLLECTIVE_ALGORITHMS if its_pattern == pattern]
+        valid_algorithms = [AUTO_ALGORITHM, *names]
         if algorithm not in valid_algorithms:
             problem = f"unknown {pattern} algorithm {format_value(algorithm)}"
             yield PlanIssue(

@@ -103,41 +103,29 @@ def predict_on_topology(
         ]
     except GraphError as error:
         raise Infeasible(str(error)) from None
-    pattern_times = _pattern_times(plan, builder, [routed.traffic for routed in routed_patterns])
-    predictions = tuple(
-        _build_pattern_prediction(plan, builder, routed, time)
-        for routed, time in zip(routed_patterns, pattern_times, strict=True)
-    )
-    for routed in routed_patterns:
-        link_bytes += num_calls * routed.traffic.bytes_on_links()
-    approximations = tuple(
-        describe_approximation(f"{algorithm.name} {algorithm.pattern}", traffic)
-        for algorithm, traffic in routed_patterns
-        if not traffic.is_exact
-    )
+    times = _pattern_times(plan, builder, [routed.traffic for routed in routed_patterns])
+    predictions, approximations = [], []
+    for (algorithm, traffic), time in zip(routed_patterns, times, strict=True):
+        pattern, name = algorithm.pattern, algorithm.name
+        options = builder.collective_layout(pattern, size, (ranks,), name).options
+        prediction = PatternPrediction(
+            pattern=pattern,
+            algorithm=name,
+            protocol=builder.endpoint_costs.slowest_link_fit([ranks]).protocol,
+            time_s=time,
+            steps=num_calls * algorithm.num_steps(len(ranks), size, options),
+            wire_bytes=num_calls * algorithm.wire_bytes(size, len(ranks), options),
+            form=traffic.form,
+            is_exact=traffic.is_exact,
+        )
+        predictions.append(prediction)
+        link_bytes += num_calls * traffic.bytes_on_links()
+        if not traffic.is_exact:
+            approximations.append(describe_approximation(f"{name} {pattern}", traffic))
     link_load = CollectiveLinkLoad(
-        builder=builder, link_bytes=link_bytes, approximations=approximations
+        builder=builder, link_bytes=link_bytes, approximations=tuple(approximations)
     )
-    return predictions, link_load
-
-
-def _build_pattern_prediction(
-    plan: CollectivePlan, builder: TrafficBuilder, routed_pattern: _RoutedPattern, time: Seconds
-) -> PatternPrediction:
-    """Build the prediction for one collective pattern whose calls took `time` in total."""
-    num_calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
-    size, algorithm = plan.collective.size / num_calls, routed_pattern.algorithm
-    options = builder.collective_layout(algorithm.pattern, size, (ranks,), algorithm.name).options
-    return PatternPrediction(
-        pattern=algorithm.pattern,
-        algorithm=algorithm.name,
-        protocol=builder.endpoint_costs.slowest_link_fit([ranks]).protocol,
-        time_s=time,
-        steps=num_calls * algorithm.num_steps(len(ranks), size, options),
-        wire_bytes=num_calls * algorithm.wire_bytes(size, len(ranks), options),
-        form=routed_pattern.traffic.form,
-        is_exact=routed_pattern.traffic.is_exact,
-    )
+    return tuple(predictions), link_load
 
 
 def _make_traffic_builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilder:
@@ -164,9 +152,8 @@ def _library_algorithm(
     plan: CollectivePlan, profile: Profile, router: Router, message: Message
 ) -> str:
     """Return the algorithm that the communication library selects for a collective."""
-    options = collective_options(plan.collective, plan.cluster)
     pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
-    group, allowed = resolve_group_and_algorithms(plan, profile, pattern, AUTO_ALGORITHM, options)
+    group, allowed = resolve_group_and_algorithms(plan, profile, pattern, AUTO_ALGORITHM)
     return select_algorithm_on_topology(
         pattern, message.num_bytes, group, allowed, has_switches=has_switches(router)
     )
@@ -179,12 +166,11 @@ def _ideal_estimate(
     ideal_clusters = non_blocking_clusters(router, plan.cluster, plan.build_cluster(), profile)
     if ideal_clusters is None:
         return None
-    options = collective_options(plan.collective, plan.cluster)
     pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
 
     def estimate_on(index: int) -> CollectiveEstimate:
         group, allowed = resolve_group_and_algorithms(
-            plan, profile, pattern, algorithm, options, ideal_clusters[index]
+            plan, profile, pattern, algorithm, ideal_clusters[index]
         )
         return select_algorithm(pattern, message.num_bytes, group, allowed)
 

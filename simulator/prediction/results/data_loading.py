@@ -6,10 +6,7 @@ steady-state step time.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Seconds
 
 
@@ -23,8 +20,3 @@ def data_loader_wait(plan: ResolvedPlan, step_time: Seconds) -> Seconds:
     if rate is None:
         return 0.0
     return max(plan.batch.global_ / (plan.cluster.nodes * rate) - step_time, 0.0)
-
-
-def add_data_loader_wait(breakdown: Breakdown, wait: Seconds) -> Breakdown:
-    """Add the wait for the data loader to the host time of a breakdown."""
-    return replace(breakdown, host_s=breakdown.host_s + wait) if wait else breakdown

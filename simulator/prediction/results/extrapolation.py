@@ -72,21 +72,14 @@ class StepExtrapolation:
     ) -> dict[K, Any]:
         """Extrapolate the result of `compute_totals` from the two short steps to the full step."""
         if compute_totals not in self._cache:
-            self._cache[compute_totals] = self._extrapolate_totals(compute_totals)
+            totals = shorter = compute_totals(*self.shorter)
+            if self.num_extra_rounds:
+                totals = {
+                    key: shorter.get(key, 0) + self.num_extra_rounds * (value - shorter.get(key, 0))
+                    for key, value in compute_totals(*self.longer).items()
+                }
+            self._cache[compute_totals] = totals
         return dict(self._cache[compute_totals])
-
-    def _extrapolate_totals(
-        self, compute_totals: Callable[[Job, Timeline], Mapping[K, Any]]
-    ) -> Mapping[K, Any]:
-        shorter_totals = compute_totals(*self.shorter)
-        if not self.num_extra_rounds:
-            return shorter_totals
-        longer_totals = compute_totals(*self.longer)
-        return {
-            key: shorter_totals.get(key, 0)
-            + self.num_extra_rounds * (value - shorter_totals.get(key, 0))
-            for key, value in longer_totals.items()
-        }
 
 
 def extrapolate_long_step(

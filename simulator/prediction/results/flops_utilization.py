@@ -6,7 +6,6 @@ different peaks (fp8), neither shows how well any one format is used.
 
 from __future__ import annotations
 
-from collections import Counter
 from functools import lru_cache
 from itertools import groupby
 
@@ -120,8 +119,7 @@ def _sample_flop(model: Model) -> Flop:
 
 def causal_flop_fraction(model: Model) -> Ratio:
     """Return the fraction of model FLOP left if causal attention counts half."""
-    layer_counts = Counter(model.layers)
-    masked_flop = sum(count * _masked_flop(layer) for layer, count in layer_counts.items())
+    masked_flop = sum(count * _masked_flop(layer) for layer, count in model.layer_counts.items())
     return 1 - masked_flop / _sample_flop(model) if masked_flop else 1.0
 
 
@@ -149,21 +147,19 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """
-    plan = job.resolved
-    stops_early = uses_early_stop(plan)
-    layer_counts = Counter(job.model.layers)  # equal layers are one object
-    recompute_by_layer = {layer: plan.layer_settings(layer).recompute for layer in layer_counts}
+    plan, model = job.resolved, job.model
     recomputed_flop = sum(
-        count * _recomputed_flop(layer, recompute_by_layer[layer], stops_early=stops_early)
-        for layer, count in layer_counts.items()
+        count * _recomputed_flop(plan, layer) for layer, count in model.layer_counts.items()
     )
-    if job.resolved.batch.mean_length is not None:
-        recomputed_flop *= training_flop(job.resolved) / _sample_flop(job.model)
-    return model_flop(job) + _num_sequences(job.resolved) * recomputed_flop
+    if plan.batch.mean_length is not None:
+        recomputed_flop *= training_flop(plan) / _sample_flop(model)
+    return model_flop(job) + _num_sequences(plan) * recomputed_flop
 
 
-def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop:
+def _recomputed_flop(plan: ResolvedPlan, layer: Layer) -> Flop:
     """Return the FLOP per sample that a layer recomputes in its backward pass."""
+    recompute = plan.layer_settings(layer).recompute
+    stops_early = uses_early_stop(plan)
     shard = ShardSpec(samples=1)
     if logits := find_tiled_logits(layer):
         return sum(kernel.flop for kernel in logits.forward(shard))

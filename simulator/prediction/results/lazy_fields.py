@@ -55,16 +55,12 @@ class Unread:
         if name == "_unread":
             raise AttributeError(name)
         if name not in self._unread:
-            return _get_default(self, name)
+            # A slotted dataclass keeps its defaults only in its fields.
+            field = getattr(type(self), "__dataclass_fields__", {}).get(name)
+            if field is None or field.default is MISSING:
+                raise AttributeError(name)
+            return field.default
         with gc_disabled():
             value = self._unread[name](self)
         object.__setattr__(self, name, value)
         return value
-
-
-def _get_default(instance: object, name: str) -> Any:
-    """Return the default of a dataclass field, which a slotted class does not keep itself."""
-    field = getattr(type(instance), "__dataclass_fields__", {}).get(name)
-    if field is None or field.default is MISSING:
-        raise AttributeError(name)
-    return field.default

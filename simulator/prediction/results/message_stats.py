@@ -22,8 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
 from rehearsal.simulator.prediction.results.step_breakdown import (
-    communication_spans,
-    find_idle_intervals,
+    overlap_durations,
 )
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline, transfer_start
 from rehearsal.simulator.primitives.workload import (
@@ -164,16 +163,14 @@ def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageSta
     message_counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
     uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
     exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
-    slowdown_time, num_devices = 0.0, 0
+    slowdown_time = 0.0
     spans_by_rank: list[list[Span]] = [[] for _ in timeline.sim_ranks]
     for span in timeline.spans:
         spans_by_rank[span.rank].append(span)
     weights = [sim_rank.multiplicity for sim_rank in timeline.sim_ranks]
-    for rank, (spans, step_start) in enumerate(
-        zip(spans_by_rank, timeline.start_times, strict=True)
-    ):
-        weight = weights[rank]
-        num_devices += weight
+    num_devices = sum(weights)
+    for rank, spans in enumerate(spans_by_rank):
+        weight, step_start = weights[rank], timeline.start_times[rank]
         for span in spans:
             for kind, totals in totals_by_sequence[span.op.sequence].items():
                 message_counts[kind][rank] += totals.num_messages
@@ -243,23 +240,19 @@ def _exposed_times(
     spans: list[Span], step_start: Seconds, step_end: Seconds
 ) -> list[tuple[Span, Seconds]]:
     """Return the rank's communication-stream ops and how long compute idles for each."""
-    waits: list[tuple[Span, Seconds]] = []
-    idle_intervals = find_idle_intervals(spans, step_start, step_end)
-    charged_until, first_idle = step_start, 0
-    for span in communication_spans(spans):
+    compute_spans = [span for span in spans if span.op.stream == "compute"]
+    idle_starts = [step_start, *(span.end for span in compute_spans)]
+    idle_ends = [*(span.start for span in compute_spans), step_end]
+    # Collectives over a group of one send nothing.
+    comm_spans = [span for span in spans if span.op.stream != "compute" and span.communication > 0]
+    comm_spans.sort(key=lambda span: (transfer_start(span), span.end))
+    windows, charged_until = [], step_start
+    for span in comm_spans:
         # Time that an earlier message already covers is not charged twice.
-        start = max(transfer_start(span), charged_until)
+        windows.append((max(transfer_start(span), charged_until), span.end))
         charged_until = max(span.end, charged_until)
-        while first_idle < len(idle_intervals) and idle_intervals[first_idle][1] <= start:
-            first_idle += 1
-        exposed_time, index = 0.0, first_idle
-        while index < len(idle_intervals) and idle_intervals[index][0] < span.end:
-            idle_start, idle_end = idle_intervals[index]
-            exposed_time += max(0.0, min(idle_end, span.end) - max(idle_start, start))
-            index += 1
-        if exposed_time > 0:
-            waits.append((span, exposed_time))
-    return waits
+    times = overlap_durations(windows, list(zip(idle_starts, idle_ends, strict=True)))
+    return [(span, time) for span, time in zip(comm_spans, times, strict=True) if time > 0]
 
 
 class _MessageClassifier:
@@ -289,7 +282,9 @@ class _MessageClassifier:
             else:
                 uncontended_time = float(cost_model.message_time(message))
                 blocking_time = float(cost_model.item_timing(item, phase).comm_time)
-            kind = self._get_kind(message, is_routed=is_routed)
+            if (kind := self._kinds.get((message, is_routed))) is None:
+                kind = self._classify(message, is_routed=is_routed)
+                self._kinds[message, is_routed] = kind
             if uncontended_time == 0 and kind.ranks < 2:
                 continue
             previous = by_kind.get(kind, _MessageTotals(0.0, 0.0, 0.0))
@@ -299,12 +294,6 @@ class _MessageClassifier:
                 previous.blocking_time + count * blocking_time,
             )
         return by_kind
-
-    def _get_kind(self, message: Message, *, is_routed: bool) -> MessageKind:
-        cache_key = (message, is_routed)
-        if cache_key not in self._kinds:
-            self._kinds[cache_key] = self._classify(message, is_routed=is_routed)
-        return self._kinds[cache_key]
 
     def _classify(self, message: Message, *, is_routed: bool) -> MessageKind:
         op, axis, size = message.pattern, message.axis, float(message.num_bytes)

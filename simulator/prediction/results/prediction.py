@@ -191,8 +191,11 @@ class Prediction:
 
     def to_json(self) -> dict[str, Any]:
         """Return the object that `--json` prints, in SI base units."""
-        network, step = {}, self.rollout.update if self.rollout else self
+        network, rollout, step = {}, {}, self
         messages, slowdown_time = self.messages
+        if self.rollout:
+            step = self.rollout.update
+            rollout = {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
         if self.routed is not None:
             network = {"network": get_link_load(step).to_json(step.step_time_s)}
         return {
@@ -231,15 +234,10 @@ class Prediction:
             **network,
             **({"sites": sites.to_json()} if (sites := get_site_traffic(step)) else {}),
             **({"run": self.run.to_json()} if self.run else {}),
-            **self._rollout_json(),
+            **rollout,
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
             "provenance": self.provenance,
         }
-
-    def _rollout_json(self) -> dict[str, Any]:
-        if self.rollout is None:
-            return {}
-        return {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
 
     def _staleness_json(self) -> dict[str, float]:
         """Return the mean, percentiles and maximum of the staleness; 0 if synchronous."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
+from itertools import accumulate
 from typing import NamedTuple
 
 
@@ -17,19 +19,11 @@ class Staleness(NamedTuple):
     @classmethod
     def from_histogram(cls, counts: Mapping[int, int]) -> Staleness:
         """Summarize a histogram of staleness values."""
-        num_gradients = sum(counts.values())
-        if not num_gradients:
+        total = sum(counts.values())
+        if not total:
             return cls(0.0, 0.0, 0.0, 0.0)
-        mean = sum(value * count for value, count in counts.items()) / num_gradients
-        median, p99 = (_quantile(counts, quantile * num_gradients) for quantile in (0.5, 0.99))
-        return cls(mean, median, p99, float(max(counts)))
-
-
-def _quantile(histogram: Mapping[int, int], target_count: float) -> float:
-    """Return the smallest histogram value whose cumulative count reaches `target_count`."""
-    cumulative = 0
-    for value in sorted(histogram):
-        cumulative += histogram[value]
-        if cumulative >= target_count:
-            return float(value)
-    return float(max(histogram))
+        mean = sum(value * count for value, count in counts.items()) / total
+        values = sorted(counts)
+        cumulative = list(accumulate(counts[value] for value in values))
+        median, p99 = (values[bisect_left(cumulative, share * total)] for share in (0.5, 0.99))
+        return cls(mean, float(median), float(p99), float(values[-1]))

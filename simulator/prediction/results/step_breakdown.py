@@ -22,7 +22,8 @@ from dataclasses import dataclass
 from math import fsum
 from typing import NamedTuple
 
-from rehearsal.simulator.prediction.results.timeline import Span, Timeline, transfer_start
+from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.step.steady_state import TimeWindow
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,
@@ -80,10 +81,6 @@ class CommTableRow:
     axis: Axis
     bytes: Bytes
     count: int
-
-
-TimeWindow = tuple[Seconds, Seconds]
-"""A start and an end time [s]."""
 
 
 class _CommIntervals(NamedTuple):
@@ -149,10 +146,10 @@ def _rank_breakdown(
             idle_intervals.append((previous_end, start))
         previous_end = finish
     idle_intervals.append((previous_end, window_end))
-    comm_during_idle = _overlap_durations(idle_intervals, comm_intervals.with_launches)
+    comm_during_idle = overlap_durations(idle_intervals, comm_intervals.with_launches)
     idle_and_comm = zip(idle_intervals, comm_during_idle, strict=True)
     pure_idle = [end - start - comm_overlap for (start, end), comm_overlap in idle_and_comm]
-    in_flight_during_idle = sum(_overlap_durations(idle_intervals, comm_intervals.in_flight))
+    in_flight_during_idle = sum(overlap_durations(idle_intervals, comm_intervals.in_flight))
     exposed += in_flight_during_idle
     host += max(sum(comm_during_idle) - in_flight_during_idle, 0.0)
     # The last idle interval follows the rank's last kernel: synchronization.
@@ -162,42 +159,20 @@ def _rank_breakdown(
     return (*components, remainder if abs(remainder) > _ROUNDING_TOLERANCE * duration else 0.0)
 
 
-def communication_spans(spans: list[Span]) -> list[Span]:
-    """Return the spans on communication streams, sorted by the start of their transfers.
-
-    Collectives over a group of one send nothing and are skipped.
-    """
-    comm_spans = [span for span in spans if span.op.stream != "compute" and span.communication > 0]
-    return sorted(comm_spans, key=lambda span: (transfer_start(span), span.end))
-
-
-def find_idle_intervals(
-    spans: list[Span], step_start: Seconds, step_end: Seconds
-) -> list[tuple[Seconds, Seconds]]:
-    """Return the idle intervals of a compute stream: before each op, and at the end.
-
-    `spans` are those of one rank, in program order.
-    """
-    compute_spans = [span for span in spans if span.op.stream == "compute"]
-    starts = [*(span.start for span in compute_spans), step_end]
-    ends = [step_start, *(span.end for span in compute_spans)]
-    return list(zip(ends, starts, strict=True))
-
-
-def _overlap_durations(
-    idle_intervals: Sequence[TimeWindow], comm_intervals: Sequence[TimeWindow]
+def overlap_durations(
+    windows: Sequence[TimeWindow], intervals: Sequence[TimeWindow]
 ) -> list[Seconds]:
-    """Return how long messages are in flight during each idle interval."""
+    """Return how long each window overlaps any of the disjoint `intervals`; both are sorted."""
     durations: list[Seconds] = []
-    first_comm, num_comm_intervals = 0, len(comm_intervals)
-    for start, end in idle_intervals:
-        while first_comm < num_comm_intervals and comm_intervals[first_comm][1] <= start:
-            first_comm += 1
-        duration, index = 0.0, first_comm
-        while index < num_comm_intervals and comm_intervals[index][0] < end:
-            comm_start, comm_end = comm_intervals[index]
-            overlap_start = comm_start if comm_start > start else start  # noqa: FURB136 - faster than max
-            overlap = (comm_end if comm_end < end else end) - overlap_start  # noqa: FURB136
+    first, num_intervals = 0, len(intervals)
+    for start, end in windows:
+        while first < num_intervals and intervals[first][1] <= start:
+            first += 1
+        duration, index = 0.0, first
+        while index < num_intervals and intervals[index][0] < end:
+            other_start, other_end = intervals[index]
+            overlap_start = other_start if other_start > start else start  # noqa: FURB136 - faster than max
+            overlap = (other_end if other_end < end else end) - overlap_start  # noqa: FURB136
             if overlap > 0:
                 duration += overlap
             index += 1

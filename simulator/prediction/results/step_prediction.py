@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from dataclasses import fields, replace
+from dataclasses import astuple, replace
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
@@ -14,8 +14,6 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
-from rehearsal.simulator.prediction.results.data_loading import add_data_loader_wait
-from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import (
     hardware_flop_utilization,
     model_flop_utilization,
@@ -139,32 +137,33 @@ class _LazyPrediction(Unread, Prediction):
 def _step_breakdown(timed_step: TimedStep) -> Breakdown:
     """Return the full step's time breakdown, including NIC and data loader waits."""
     _, extrapolation, nic_wait, input_wait = timed_step
-    breakdown = split_out_offload_time(_extrapolate_breakdown(extrapolation), extrapolation)
-    return add_data_loader_wait(_add_nic_wait(breakdown, nic_wait), input_wait)
-
-
-def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
-    """Extrapolate a short step's time breakdown to the full number of micro-batches."""
-    _, step_timeline = extrapolation.longer
-    breakdown, *window_breakdowns = compute_breakdowns(step_timeline, extrapolation.windows)
-    if not window_breakdowns:
-        return breakdown
-    per_round = _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round)
-    # The breakdown is that of the longer step, which already has one extra round.
-    num_rounds = extrapolation.num_extra_rounds - 1
-    component_names = [field.name for field in fields(Breakdown)]
-    return Breakdown(
-        *(
-            getattr(breakdown, name) + num_rounds * getattr(per_round, name)
-            for name in component_names
+    _, timeline = extrapolation.longer
+    breakdown, *window_breakdowns = compute_breakdowns(timeline, extrapolation.windows)
+    if window_breakdowns:
+        per_round = _add_waits(window_breakdowns[0], extrapolation.tail_per_round)
+        # The breakdown is that of the longer step, which already has one extra round.
+        num_rounds = extrapolation.num_extra_rounds - 1
+        components = zip(astuple(breakdown), astuple(per_round), strict=True)
+        breakdown = Breakdown(*(time + num_rounds * round_time for time, round_time in components))
+    # The CPU optimizer and host copies block like kernels, so they were counted as compute.
+    if extrapolation.shorter[0].plan.training.offloads:
+        waits = extrapolation.extrapolate_totals(_offload_wait_times)
+        breakdown = replace(
+            breakdown,
+            compute_s=breakdown.compute_s - waits["update"] - waits["copy"],
+            cpu_optimizer_s=waits["update"],
+            host_copies_s=waits["copy"],
         )
+    return _add_waits(breakdown, nic_wait, input_wait)
+
+
+def _add_waits(breakdown: Breakdown, nic_wait: Seconds, input_wait: Seconds = 0.0) -> Breakdown:
+    """Count queueing for shared NICs as exposed communication, and data loading as host time."""
+    return replace(
+        breakdown,
+        exposed_communication_s=breakdown.exposed_communication_s + nic_wait,
+        host_s=breakdown.host_s + input_wait,
     )
-
-
-def _add_nic_wait(breakdown: Breakdown, nic_wait: Seconds) -> Breakdown:
-    """Add the time that messages queue for shared NICs to exposed communication."""
-    exposed = breakdown.exposed_communication_s + nic_wait
-    return replace(breakdown, exposed_communication_s=exposed) if nic_wait else breakdown
 
 
 def simulate_timeline(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
@@ -196,20 +195,7 @@ def build_provenance(plan: ResolvedPlan, job: Job, seed: int) -> dict[str, str |
     }
 
 
-def split_out_offload_time(breakdown: Breakdown, extrapolation: StepExtrapolation) -> Breakdown:
-    """Move CPU optimizer and host copy time, which block like kernels, out of compute."""
-    if not extrapolation.shorter[0].plan.training.offloads:
-        return breakdown
-    waits = extrapolation.extrapolate_totals(lambda job, _: _offload_wait_times(job))
-    return replace(
-        breakdown,
-        compute_s=breakdown.compute_s - waits["update"] - waits["copy"],
-        cpu_optimizer_s=waits["update"],
-        host_copies_s=waits["copy"],
-    )
-
-
-def _offload_wait_times(job: Job) -> dict[str, Seconds]:
+def _offload_wait_times(job: Job, _: Timeline) -> dict[str, Seconds]:
     """Return the mean time that a GPU waits for the CPU optimizer and for host copies."""
     sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
     num_gpus = sum(sim_rank.multiplicity for sim_rank in sim_ranks)

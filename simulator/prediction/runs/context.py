@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
@@ -69,9 +69,14 @@ class RunContext:
         return self.median_step.job.profile
 
     @property
+    def num_workers(self) -> int:
+        """The number of workers."""
+        return self.workers.num_workers
+
+    @property
     def steps_per_batch(self) -> int:
         """The number of worker steps that process one global batch."""
-        return self.sync.portions or self.workers.num_workers
+        return self.sync.portions or self.num_workers
 
     @property
     def has_noise(self) -> bool:
@@ -116,11 +121,17 @@ class RunContext:
             return replace(self.cluster, network=network)
         return replace(
             self.cluster,
-            num_nodes=sync.groups or self.workers.num_workers,
+            num_nodes=sync.groups or self.num_workers,
             devices_per_node=1,
             network=replace(network, bandwidth=sync.bandwidth),
             adapters_per_node=1,
         )
+
+    @property
+    def inter_worker_link(self) -> Link:
+        """The link between workers: the network, or the node's fabric in a one-node job."""
+        cluster = self.inter_worker_cluster
+        return cluster.fabric if cluster.num_nodes == 1 else cluster.network
 
     @cached_property
     def node_links(self) -> NodeLinks | None:
@@ -192,6 +203,11 @@ class RunContext:
     def parameter_bytes(self) -> Bytes:
         """The bytes of all parameters in the training precision, as workers exchange them."""
         return self.num_parameters * get_dtype_bytes(self.plan.training.precision)
+
+    @property
+    def device_parameter_bytes(self) -> Bytes:
+        """The bytes of one copy of the parameters on a worker's peak-memory device."""
+        return self.parameter_bytes * self.shard_fraction
 
     @cached_property
     def replicas_per_worker(self) -> int:

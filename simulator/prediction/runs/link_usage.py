@@ -33,9 +33,8 @@ def compute_link_usage(
         # Within a site of the default network, a worker's own messages are not routed.
         if context.workers.nodes_per_worker > 1 and step.routed is not None:
             first_device = worker_index * context.workers.devices_per_worker
-            link_rates += (
-                worker_rate.steps_per_s * _step_link_bytes(step, first_device)[: len(link_rates)]
-            )
+            step_bytes = _step_link_bytes(step, first_device)
+            link_rates += worker_rate.steps_per_s * step_bytes[: len(link_rates)]
     if isinstance(scheme, LocalSgdScheme):
         return RunLinkUsage(links, link_rates + scheme.link_rates(worker_rates))
     received_rates = np.array([worker_rate.received_bytes_per_s for worker_rate in worker_rates])

@@ -149,18 +149,13 @@ class NodeLinks:
             hops = np.diff(batch_routes.offsets)
             group, message_fraction = groups[batch], message_fractions[batch]
             np.maximum.at(latency, group, batch_routes.latency)
-            # Encode (group, link) as one integer, so that `np.unique` sorts and merges both.
             hop_ids = np.repeat(group, hops) * num_links + batch_routes.link
-            group_link_id, inverse = np.unique(hop_ids, return_inverse=True)
-            batch_ids.append(group_link_id)
             hop_fractions = batch_routes.fraction * np.repeat(message_fraction, hops)
-            batch_fractions.append(segment_sum(inverse, hop_fractions, len(group_link_id)))
-        group_link_id, inverse = np.unique(np.concatenate(batch_ids), return_inverse=True)
-        link_fraction = segment_sum(inverse, np.concatenate(batch_fractions), len(group_link_id))
-        offsets = np.searchsorted(group_link_id, np.arange(num_groups + 1) * num_links)
-        return Flows(
-            offsets, group_link_id % num_links, link_fraction, np.ones(num_groups)
-        ), latency.tolist()
+            ids, fractions = _sum_by_id(hop_ids, hop_fractions)
+            batch_ids.append(ids)
+            batch_fractions.append(fractions)
+        ids, fractions = np.concatenate(batch_ids), np.concatenate(batch_fractions)
+        return _build_flows(ids, fractions, num_groups, num_links), latency.tolist()
 
     def link_loads(self, messages: NodeMessages, amounts: FloatArray) -> FloatArray:
         """Return the load on every link, given the amount that each group sends."""
@@ -197,18 +192,28 @@ class NodePorts(NamedTuple):
         """Return the fraction of each group's bytes on each port, and zero latencies."""
         num_ports = 2 * self.num_nodes
         is_remote = messages.sender != messages.receiver
-        group, sender, receiver, message_fraction = (
-            message_field[is_remote] for message_field in messages
-        )
-        port = np.append(sender, self.num_nodes + receiver)
-        group_port_id, inverse = np.unique(
-            np.tile(group, 2) * num_ports + port, return_inverse=True
-        )
-        port_fraction = segment_sum(inverse, np.tile(message_fraction, 2), len(group_port_id))
-        offsets = np.searchsorted(group_port_id, np.arange(num_groups + 1) * num_ports)
-        return Flows(offsets, group_port_id % num_ports, port_fraction, np.ones(num_groups)), [
-            0.0
-        ] * num_groups
+        group, sender, receiver, fraction = (values[is_remote] for values in messages)
+        hop_ids = np.tile(group, 2) * num_ports + np.append(sender, self.num_nodes + receiver)
+        flows = _build_flows(hop_ids, np.tile(fraction, 2), num_groups, num_ports)
+        return flows, [0.0] * num_groups
+
+
+def _build_flows(
+    hop_ids: IntArray, fractions: FloatArray, num_groups: int, num_links: int
+) -> Flows:
+    """Return one flow per message group, given the fraction of its bytes on each hop.
+
+    A hop's id is group · `num_links` + link, so that sorting the ids merges equal hops.
+    """
+    ids, link_fractions = _sum_by_id(hop_ids, fractions)
+    offsets = np.searchsorted(ids, np.arange(num_groups + 1) * num_links)
+    return Flows(offsets, ids % num_links, link_fractions, np.ones(num_groups))
+
+
+def _sum_by_id(ids: IntArray, values: FloatArray) -> tuple[IntArray, FloatArray]:
+    """Return the sorted distinct ids and the sum of the values of each."""
+    distinct_ids, inverse = np.unique(ids, return_inverse=True)
+    return distinct_ids, segment_sum(inverse, values, len(distinct_ids))
 
 
 class NeighborLinks:

@@ -40,7 +40,7 @@ def server_messages(context: RunContext) -> NodeMessages:
         )
     # With whole variables, a server may hold nothing and then gets no messages.
     server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
-    senders = np.arange(context.workers.num_workers * nodes_per_worker)
+    senders = np.arange(context.num_workers * nodes_per_worker)
     return NodeMessages(
         group=np.repeat(senders // nodes_per_worker, len(server_node_ids)),
         sender=np.repeat(senders // context.workers_per_port, len(server_node_ids)),
@@ -57,7 +57,7 @@ def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessag
     num_senders = [len(peers) for peers in senders]
     group = np.repeat(np.arange(len(senders)), num_senders)
     source_workers = np.array([peer for peers in senders for peer in peers], np.int64)
-    target_workers = group % context.workers.num_workers
+    target_workers = group % context.num_workers
     byte_fraction = 1 / np.repeat(np.maximum(num_senders, 1.0), num_senders)
     return _worker_messages_by_node(context, group, source_workers, target_workers, byte_fraction)
 
@@ -66,9 +66,8 @@ def pair_messages(context: RunContext, pairs: Sequence[tuple[int, int]]) -> Node
     """Return one message group per pair of workers, covering both directions."""
     initiators, peers = np.array(pairs, np.int64).T
     group, byte_fraction = np.arange(len(pairs)), np.ones(len(pairs))
-    return _worker_messages_by_node(context, group, initiators, peers, byte_fraction).with_replies(
-        0
-    )
+    messages = _worker_messages_by_node(context, group, initiators, peers, byte_fraction)
+    return messages.with_replies(0)
 
 
 def _worker_messages_by_node(

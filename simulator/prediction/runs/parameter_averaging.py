@@ -18,7 +18,7 @@ Source: Douillard et al., arXiv:2501.18512, for fragments of strided layers.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from itertools import accumulate
@@ -31,7 +31,7 @@ from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SimProcess
+from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SerialQueue, SimProcess
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -88,7 +88,7 @@ class ParameterAveraging:
 
     def create_averagers(self, env: simpy.Environment) -> list[ChunkAverager]:
         """Return a worker group's averager for each parameter chunk, all on one serial channel."""
-        channel = SerialChannel(env)
+        channel = SerialQueue(env)
         return [ChunkAverager(channel, self.group_size, cost) for cost in self._chunk_costs]
 
     def transfers(self, rate: PerSecond) -> list[WorkerTransfer]:
@@ -111,24 +111,10 @@ class ParameterAveraging:
         )
 
 
-class SerialChannel:
-    """A channel that runs all-reduces one after the other."""
-
-    def __init__(self, env: simpy.Environment) -> None:
-        self.env = env
-        self._free_at: Seconds = 0.0
-
-    def enqueue(self, duration: Seconds) -> simpy.Event:
-        """Queue an all-reduce and return the event of its completion."""
-        now = self.env.now
-        self._free_at = max(self._free_at, now) + duration
-        return self.env.timeout(self._free_at - now)
-
-
 class ChunkAverager:
     """Averages one parameter chunk each time all workers of a group have joined."""
 
-    def __init__(self, channel: SerialChannel, num_workers: int, cost: AveragingCost) -> None:
+    def __init__(self, channel: SerialQueue, num_workers: int, cost: AveragingCost) -> None:
         self.cost = cost
         self._channel = channel
         self._barrier = Barrier(channel.env, num_workers)
@@ -144,7 +130,7 @@ class ChunkAverager:
         return arrived, done
 
     def _run_all_reduce(self, done: simpy.Event) -> SimProcess:
-        yield self._channel.enqueue(self.cost.all_reduce_time)
+        yield self._channel.env.timeout(self._channel.enqueue(self.cost.all_reduce_time))
         done.succeed()
 
 
@@ -158,7 +144,7 @@ class WorkerAllReduce:
     @property
     def group_size(self) -> int:
         """The number of workers per all-reduce. A group defaults to one worker."""
-        num_workers = self.context.workers.num_workers
+        num_workers = self.context.num_workers
         num_groups = (self.context.sync.groups or num_workers) if self.within_groups else 1
         return num_workers // num_groups
 
@@ -299,7 +285,15 @@ def equal_chunks(num_fragments: int) -> tuple[ParameterChunk, ...]:
 
 def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, ...]:
     """Return one parameter chunk per layer, assigned round-robin to the DiLoCo fragments."""
-    forward_times, backward_times = zip(*_iter_layer_times(step), strict=True)
+    cost_model = step.job.cost_model
+    forward_times: list[Seconds] = []  # of each layer, for one micro-batch
+    backward_times: list[Seconds] = []
+    for lowered in step.job.stages:
+        for passes, count in lowered.layer_passes:
+            forward = cost_model.items_timing(passes.forward, "forward")
+            backward = cost_model.items_timing(passes.backward, "backward")
+            forward_times += [max(forward.device_time, forward.end_if_idle)] * count
+            backward_times += [max(backward.device_time, backward.end_if_idle)] * count
     step_time = max(step.step_time_s, sum(forward_times) + sum(backward_times))
     forward_starts = accumulate(forward_times, initial=0.0)
     backward_remaining = accumulate(backward_times, initial=0.0)
@@ -310,20 +304,7 @@ def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, 
         layers, forward_starts, backward_remaining, strict=False
     ):
         if layer.parameters:
-            parameter_fraction, fragment = (
-                layer.parameters / num_parameters,
-                len(chunks) % num_fragments,
-            )
+            fragment, fraction = len(chunks) % num_fragments, layer.parameters / num_parameters
             needed_at, ready_at = needed_time / step_time, 1 - remaining_time / step_time
-            chunks.append(ParameterChunk(fragment, parameter_fraction, needed_at, ready_at))
+            chunks.append(ParameterChunk(fragment, fraction, needed_at, ready_at))
     return tuple(chunks)
-
-
-def _iter_layer_times(step: Prediction) -> Iterator[tuple[Seconds, Seconds]]:
-    """Yield each layer's forward and backward time for one micro-batch."""
-    for lowered_stage in step.job.stages:
-        for passes, count in lowered_stage.layer_passes:
-            forward = step.job.cost_model.items_timing(passes.forward, "forward")
-            backward = step.job.cost_model.items_timing(passes.backward, "backward")
-            forward_time = max(forward.device_time, forward.end_if_idle)
-            yield from [(forward_time, max(backward.device_time, backward.end_if_idle))] * count

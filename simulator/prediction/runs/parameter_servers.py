@@ -28,6 +28,7 @@ from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, Sh
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
+from rehearsal.simulator.prediction.runs.run_simulation import SerialQueue
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing import link_calibration
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
@@ -36,8 +37,6 @@ from rehearsal.simulator.pricing.parameter_servers import (
     server_reduce_bandwidth,
     variable_sizes,
 )
-from rehearsal.topologies.catalogue import get_device
-from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _PUSH, _PULL = 0, 1
@@ -65,6 +64,7 @@ class ParameterServers:
     Fields:
         version: Number of updates so far.
         update_time: Time that a server needs for its shard of one push.
+        queue: The updates and other tasks that wait for the servers.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class ParameterServers:
         self._pull_latency = message_overhead(context, context.parameter_bytes)
         self._pushes_per_update = pushes_per_update
         self._num_accumulated = 0
-        self._free_at: Seconds = 0.0
+        self.queue = SerialQueue(env)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send all parameters to a worker, and return their version."""
@@ -121,13 +121,7 @@ class ParameterServers:
         yield self._flows.start(route.push_flow, size)
         worker.bytes_sent += size
         latency = self._push_latency + route.latency
-        yield self._env.timeout(self.enqueue(self.update_time) + latency)
-
-    def enqueue(self, duration: Seconds) -> Seconds:
-        """Queue a task on the servers, and return the time until it is done."""
-        now = self._env.now
-        self._free_at = max(self._free_at, now) + duration
-        return self._free_at - now
+        yield self._env.timeout(self.queue.enqueue(self.update_time) + latency)
 
     def apply_gradient(self) -> int:
         """Accumulate a received gradient, and return the version that it updates."""
@@ -158,20 +152,21 @@ def _build_flow_network(
     env: Clock, context: RunContext
 ) -> tuple[_FlowNetwork, Sequence[_ServerRoute]]:
     """Build the network between workers and servers, and each worker's route in it."""
-    links, num_workers = context.node_links, context.workers.num_workers
-    is_symmetric = not has_few_colocated_servers(context)
-    if links is None and is_symmetric:
-        flows = ClassFlowSolver(env, build_shared_ports(context))
-        return flows, [_ServerRoute(_PUSH, _PULL, 0.0)] * num_workers
-    pushes = server_messages(context)
-    if links is not None and links.is_non_blocking and is_symmetric:
+    links, num_workers = context.node_links, context.num_workers
+    num_nodes = context.inter_worker_cluster.num_nodes
+    # If only a few worker nodes host a server, their workers send less over the network.
+    has_few_servers = (context.sync.servers or num_nodes) < min(num_nodes, _MAX_FEW_SERVERS)
+    is_symmetric = context.sync.dedicated_servers or not has_few_servers
+    if is_symmetric and (links is None or links.is_non_blocking):
         # Only the ports can saturate, so one route suffices, for its latency.
-        first_push = pushes.first_group()
-        _, (latency,) = links.routes(first_push, 1)
+        latency = 0.0
+        if links is not None:
+            _, (latency,) = links.routes(server_messages(context).first_group(), 1)
         flows = ClassFlowSolver(env, build_shared_ports(context))
         return flows, [_ServerRoute(_PUSH, _PULL, latency)] * num_workers
-    network = links or NodePorts(context.inter_worker_cluster.num_nodes, node_bandwidth(context))
-    routes, latencies = network.routes(pushes.with_replies(num_workers), 2 * num_workers)
+    network = links or NodePorts(num_nodes, node_bandwidth(context))
+    messages = server_messages(context).with_replies(num_workers)
+    routes, latencies = network.routes(messages, 2 * num_workers)
     worker_routes = [
         _ServerRoute(worker_index, num_workers + worker_index, latencies[worker_index])
         for worker_index in range(num_workers)
@@ -203,12 +198,6 @@ def server_memory_rate(context: RunContext) -> BytesPerSecond:
     return server_reduce_bandwidth(context.sync.server_device, context.profile)
 
 
-def get_server_cpu(context: RunContext) -> Device | None:
-    """Return the CPU of the servers, if the plan names one."""
-    name = context.sync.server_device
-    return None if name is None else get_device(name)
-
-
 def message_overhead(context: RunContext, size: Bytes) -> Seconds:
     """Return the host copy time and latencies of a worker's message of `size` bytes."""
     cluster, host = context.inter_worker_cluster, context.profile.host
@@ -225,13 +214,6 @@ def message_overhead(context: RunContext, size: Bytes) -> Seconds:
 def is_single_node(context: RunContext) -> bool:
     """Return whether all servers and workers are on one node."""
     return context.inter_worker_cluster.num_nodes == 1 and not context.sync.dedicated_servers
-
-
-def has_few_colocated_servers(context: RunContext) -> bool:
-    """Return whether only a few worker nodes host a server, which makes traffic asymmetric."""
-    num_servers, num_nodes = context.sync.servers, context.inter_worker_cluster.num_nodes
-    are_few = (num_servers or num_nodes) < min(num_nodes, _MAX_FEW_SERVERS)
-    return are_few and not context.sync.dedicated_servers
 
 
 def build_shared_ports(context: RunContext) -> list[SharedPort]:

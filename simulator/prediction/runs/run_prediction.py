@@ -9,6 +9,7 @@ from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.node_devices import (
+    HOMOGENEOUS_OVERRIDES,
     has_mixed_devices,
     mean_peak_flops,
     with_smallest_devices,
@@ -30,11 +31,11 @@ from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import (
+    PlacedWorkerPlan,
     WorkerStepPredictor,
     apply_memory_settings,
     compute_node_slowdowns,
     independent_worker_plans,
-    synchronous_worker_plans,
 )
 from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
 from rehearsal.topologies.hardware import Device
@@ -55,7 +56,6 @@ def simulate_run(plan: ResolvedPlan, *, engine: Engine, seed: int) -> Prediction
 
 def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunContext:
     """Assign workers to nodes and predict each one's local step. See `simulate_run`."""
-    scheme_type = SCHEMES[plan.synchronization.scheme]
     has_independent_workers = plan.synchronization.spec.has_independent_workers
     cluster = build_cluster(plan.cluster, has_grpc=plan.source.has_grpc, by_host=True)
     num_workers = plan.synchronization.workers or plan.parallelism.data
@@ -67,10 +67,12 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
         workers = thread_worker_layout(cluster)
         profile = _per_core_profile(plan.profile, cluster.device)
     predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
-    worker_plans = synchronous_worker_plans(plan)
     if has_independent_workers:
-        has_optimizer = scheme_type.has_optimizer
+        has_optimizer = SCHEMES[plan.synchronization.scheme].has_optimizer
         worker_plans = independent_worker_plans(plan, workers, predict, has_optimizer=has_optimizer)
+    else:  # all nodes step together, so each is a worker with the whole job's plan
+        homogeneous_plan = plan.source.replace(HOMOGENEOUS_OVERRIDES)
+        worker_plans = [PlacedWorkerPlan(homogeneous_plan)] * plan.cluster.nodes
     if has_mixed_devices(plan.cluster):
         worker_plans = apply_memory_settings(
             worker_plans, _mixed_device_worker_plan(plan, worker_plans[0].plan).source
@@ -159,7 +161,7 @@ def _build_run_prediction(
         scheme.transfers(worker_rates), plan.world_size, step_time, exposed_time
     )
     relative_speed = step.step_time_s / step_time
-    work_per_worker = context.steps_per_batch / context.workers.num_workers * context.sync.support
+    work_per_worker = context.steps_per_batch / context.num_workers * context.sync.support
     interval = step_interval(plan, step.job, lambda: step.breakdown)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from functools import partial
 from time import process_time
 from typing import Any
 
@@ -44,7 +43,7 @@ class RunSimulation:
         warmup_steps = _WARMUP_PERIODS * period
         self.workers = [
             SimulatedWorker(self.env, index, context.iter_step_times(index), warmup_steps)
-            for index in range(context.workers.num_workers)
+            for index in range(context.num_workers)
         ]
         self._period = period
         self._num_unmeasured = len(self.workers)
@@ -62,14 +61,9 @@ class RunSimulation:
         rates = tuple(worker.measure_rates() for worker in self.workers)
         if self._initial_phase is None:
             return rates
-        initial_run, initial_step_fraction = self._initial_phase
-        return tuple(
-            map(
-                partial(combine_phases, fraction=initial_step_fraction),
-                initial_run.worker_rates,
-                rates,
-            )
-        )
+        initial_run, fraction = self._initial_phase
+        phases = zip(initial_run.worker_rates, rates, strict=True)
+        return tuple(combine_phases(first, second, fraction) for first, second in phases)
 
     def set_initial_phase(self, initial_run: RunSimulation, fraction: Ratio) -> None:
         """Let workers spend the first `fraction` of their steps as in `initial_run`."""
@@ -220,3 +214,17 @@ class Barrier:
             self._released = self._env.event()
             event.succeed()
         return event
+
+
+class SerialQueue:
+    """A resource that runs tasks one after the other, such as a server or a network channel."""
+
+    def __init__(self, env: simpy.Environment) -> None:
+        self.env = env
+        self._free_at: Seconds = 0.0
+
+    def enqueue(self, duration: Seconds) -> Seconds:
+        """Queue a task, and return the time until it is done."""
+        now = self.env.now
+        self._free_at = max(self._free_at, now) + duration
+        return self._free_at - now

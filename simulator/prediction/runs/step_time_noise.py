@@ -49,20 +49,20 @@ def sample_step_times(
         pauses: Random pauses of each node.
     """
     compute_time, step_time = non_communication_time(step), step.step_time_s
-    max_slowdown = max(slowdowns)
     if not jitter and pauses is None:
-        return repeat(step_time + (max_slowdown - 1) * compute_time)
-    return _iter_random_times(step_time, compute_time, slowdowns, jitter, pauses, rng)
+        return repeat(step_time + (max(slowdowns) - 1) * compute_time)
+    slowest_times = _iter_slowest_times(compute_time, slowdowns, jitter, pauses, rng)
+    return (step_time - compute_time + time for time in slowest_times)
 
 
-def _iter_random_times(  # noqa: PLR0913, PLR0917 - as in `sample_step_times`
-    step_time: Seconds,
+def _iter_slowest_times(
     compute_time: Seconds,
     slowdowns: Sequence[Ratio],
     jitter: Ratio,
     pauses: PauseSection | None,
     rng: Random,
 ) -> Iterator[Seconds]:
+    """Yield the random compute time of the slowest node in each step."""
     sigma = sqrt(log1p(jitter * jitter))  # log-normal noise with a mean of 1
     time_to_pause = [rng.expovariate(1 / pauses.every) for _ in slowdowns] if pauses else []
     while True:
@@ -80,4 +80,4 @@ def _iter_random_times(  # noqa: PLR0913, PLR0917 - as in `sample_step_times`
                     time_to_pause[node] += rng.expovariate(1 / pauses.every)
                     node_times[node] += pauses.lasts
                 time_to_pause[node] -= time
-        yield step_time - compute_time + max(node_times)
+        yield max(node_times)

@@ -72,11 +72,6 @@ class WorkerStepPredictor(NamedTuple):
         return simulate_job(job, engine, seed)
 
 
-def synchronous_worker_plans(plan: ResolvedPlan) -> list[PlacedWorkerPlan]:
-    """Return the same plan for every node of a job in which all nodes step together."""
-    return [PlacedWorkerPlan(plan.source.replace(HOMOGENEOUS_OVERRIDES))] * plan.cluster.nodes
-
-
 def independent_worker_plans(
     plan: ResolvedPlan,
     workers: WorkerLayout,

@@ -27,7 +27,6 @@ from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServe
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes, Seconds
 
 
 class AsynchronousDilocoScheme(ParameterServerScheme):
@@ -37,18 +36,16 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     push_payload_name: ClassVar[str] = "update"
 
     def __init__(self, context: RunContext) -> None:
-        sync = context.sync
         super().__init__(context)
         self._periods = local_steps_per_worker(context)
-        self.steps_per_update = float(sync.period)
-        self.buffer_bytes: Bytes = context.parameter_bytes * context.shard_fraction
+        self.steps_per_update = float(context.sync.period)
+        self.buffer_bytes = context.device_parameter_bytes
 
     @override
     def simulate(self) -> RunSimulation:
-        sync, num_workers = self._context.sync, self._context.workers.num_workers
-        simulation = RunSimulation(self._context, sync.period)
+        simulation = RunSimulation(self._context, self._context.sync.period)
         servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
-        outer_steps = OuterStepQuorum(simulation, sync.quorum, num_workers, sync.grace)
+        outer_steps = OuterStepQuorum(simulation)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, outer_steps), stagger=False
         )
@@ -84,7 +81,7 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
 
 def local_steps_per_worker(context: RunContext) -> tuple[int, ...]:
     """Return the local steps that each worker runs between exchanges."""
-    sync, worker_indices = context.sync, range(context.workers.num_workers)
+    sync, worker_indices = context.sync, range(context.num_workers)
     if not sync.dynamic_steps:
         return (sync.period,) * len(worker_indices)
     step_times = [context.noiseless_step_time(worker_index) for worker_index in worker_indices]
@@ -101,11 +98,10 @@ class OuterStepQuorum:
         merged_steps: Total local steps that those outer steps contain.
     """
 
-    def __init__(self, run: RunSimulation, quorum: int, num_workers: int, grace: Seconds) -> None:
-        """Wait for `quorum` workers per outer step, and then `grace` for others."""
+    def __init__(self, run: RunSimulation) -> None:
+        """Wait for the plan's `quorum` of workers per outer step, and then `grace` for others."""
         self.version = self.merged_steps = 0
-        self._run, self._env, self._grace = run, run.env, grace
-        self._quorum, self._num_workers = quorum, num_workers
+        self._run, self._env, self._sync = run, run.env, run.context.sync
         self._num_joined = self._joined_steps = 0
         self._done = run.env.event()
 
@@ -117,8 +113,8 @@ class OuterStepQuorum:
         done = self._done
         self._num_joined += 1
         self._joined_steps += steps
-        has_quorum = self._num_joined == self._quorum
-        if self._num_joined == self._num_workers or (has_quorum and not self._grace):
+        has_quorum = self._num_joined == self._sync.quorum
+        if self._num_joined == len(self._run.workers) or (has_quorum and not self._sync.grace):
             self._merge()
         elif has_quorum:
             self._env.process(self._merge_after_grace(done))
@@ -126,7 +122,7 @@ class OuterStepQuorum:
 
     def _merge_after_grace(self, done: simpy.Event) -> SimProcess:
         """Take the outer step after the grace period, unless all workers came earlier."""
-        yield self._env.timeout(self._grace)
+        yield self._env.timeout(self._sync.grace)
         if not done.triggered:
             self._merge()
 

@@ -23,20 +23,18 @@ from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServe
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes
 
 
 class AsynchronousScheme(ParameterServerScheme):
     """Asynchronous SGD: workers pull, compute and push without waiting for each other."""
 
     has_optimizer: ClassVar[bool] = False
-    buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
         sync = context.sync
         super().__init__(context)
         self._n_push, self._n_fetch = sync.n_push, sync.n_fetch
-        self._pushes_per_update = sync.spec.pushes_per_update(sync, context.workers.num_workers)
+        self._pushes_per_update = sync.spec.pushes_per_update(sync, context.num_workers)
         self.steps_per_update = float(self._n_push * self._pushes_per_update)
 
     @override
@@ -53,7 +51,7 @@ class AsynchronousScheme(ParameterServerScheme):
 
     @override
     def _count_pulls_and_pushes(self) -> tuple[int, int]:
-        steps = self._context.sync.cycle_steps * self._context.workers.num_workers
+        steps = self._context.sync.cycle_steps * self._context.num_workers
         return steps // self._n_fetch, steps // self._n_push
 
     def _worker_loop(

@@ -23,18 +23,16 @@ from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServe
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes
 
 
 class BackupWorkersScheme(ParameterServerScheme):
     """Synchronous SGD in which the slowest workers' gradients are dropped from each update."""
 
     has_optimizer: ClassVar[bool] = False
-    buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
-        self._gradients_per_update = context.workers.num_workers - context.sync.backups
+        self._gradients_per_update = context.num_workers - context.sync.backups
         self.steps_per_update = float(self._gradients_per_update)
 
     @override
@@ -66,9 +64,8 @@ def _worker_loop(
 ) -> SimProcess:
     while True:
         run.end_period(worker)
-        pulled_version = servers.version
         run.record_event("pull", worker.index)
-        yield from servers.pull(worker)
+        pulled_version = yield from servers.pull(worker)
         yield worker.compute()
         yield from servers.send(worker)
         # The servers have updated without this gradient.

@@ -39,7 +39,7 @@ class SchemeTiming(ABC):
 
     has_optimizer: ClassVar[bool]
     steps_per_update: Count
-    buffer_bytes: Bytes
+    buffer_bytes: Bytes = 0.0
     neighbors: NeighborLists | None = None
     collisions: Count | None = None
 
@@ -57,7 +57,7 @@ class SchemeTiming(ABC):
 
     def steps_per_period(self) -> tuple[int, ...]:
         """Return each worker's number of steps until its pattern of exchanges repeats."""
-        return (self._context.sync.cycle_steps,) * self._context.workers.num_workers
+        return (self._context.sync.cycle_steps,) * self._context.num_workers
 
     def exchanges_per_period(self) -> tuple[CommTableRow, ...]:
         """Return the messages per synchronization cycle whose count is independent of timing."""
@@ -111,7 +111,7 @@ class ParameterServerScheme(SchemeTiming):
 
     def _count_pulls_and_pushes(self) -> tuple[int, int]:
         """Return the number of pulls and of pushes by all workers in one period."""
-        return self._context.workers.num_workers, self._context.workers.num_workers
+        return self._context.num_workers, self._context.num_workers
 
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:

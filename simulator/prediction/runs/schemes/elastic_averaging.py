@@ -53,7 +53,7 @@ class ElasticAveragingScheme(ParameterServerScheme):
         self._period, self._prefetch = sync.period, sync.prefetch
         self.steps_per_update = float(self._period)
         # Two buffers: the centre and d, or the neighbours' sum and the next neighbour.
-        self.buffer_bytes = 2 * context.parameter_bytes * context.shard_fraction
+        self.buffer_bytes = 2 * context.device_parameter_bytes
 
     @override
     def simulate(self) -> RunSimulation:
@@ -128,9 +128,7 @@ class ServerCentre:
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send the centre parameters to a worker, and return their version."""
         self._run.record_event("pull", worker.index)
-        version = self._servers.version
-        yield from self._servers.pull(worker)
-        return version
+        return (yield from self._servers.pull(worker))
 
     def elastic_update_time(self, _: SimulatedWorker) -> Seconds:
         """Return the time in which a worker moves towards the centre."""
@@ -155,7 +153,7 @@ class NeighborCentre:
 
     def __init__(self, run: RunSimulation) -> None:
         """Route the workers' pulls over the network topology, or else over the nodes' ports."""
-        context, num_workers = run.context, run.context.workers.num_workers
+        context, num_workers = run.context, run.context.num_workers
         self._run, self._context = run, context
         self._graph = to_undirected(build_gossip_graph(context))
         self._update_counts = [0] * num_workers

@@ -55,7 +55,7 @@ _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
 
 def build_gossip_graph(context: RunContext) -> NeighborLists:
     """Return, for each worker, the neighbours to which it sends its parameters."""
-    return build_neighbor_graph(context.sync.neighbors, context.workers.num_workers, context.seed)
+    return build_neighbor_graph(context.sync.neighbors, context.num_workers, context.seed)
 
 
 class GossipScheme(SchemeTiming):
@@ -67,27 +67,23 @@ class GossipScheme(SchemeTiming):
         super().__init__(context)
         self._algorithm = context.sync.exchange
         self._overlaps_step = context.sync.prefetch > 0
-        self._graph = build_gossip_graph(context)
-        self.neighbors = self._graph
+        self.neighbors = self._graph = build_gossip_graph(context)
         self.steps_per_update = 1.0
-        num_parameter_copies = (
-            2 if self._algorithm == "ad-psgd" else 1
-        )  # received, and the one being sent
-        self.buffer_bytes: Bytes = (
-            num_parameter_copies * context.parameter_bytes * context.shard_fraction
-        )
+        # AD-PSGD holds the copy being sent as well as the received one.
+        num_copies = 2 if self._algorithm == "ad-psgd" else 1
+        self.buffer_bytes = num_copies * context.device_parameter_bytes
 
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, 1)
         if self._algorithm == "ad-psgd":
-            averager = BackgroundAverager(simulation, self._context, self._graph)
+            averager = BackgroundAverager(simulation, self._graph)
             simulation.run_workers(
                 partial(_ad_psgd_worker_loop, simulation, averager), stagger=True
             )
             return simulation
         rounds = gossip_rounds(self._algorithm, self._graph)
-        step_counter = StepCounter(simulation.env, self._context.workers.num_workers)
+        step_counter = StepCounter(simulation.env, self._context.num_workers)
         exchanges = GossipExchanges(simulation.env, self._context, rounds)
         simulation.run_workers(
             partial(self._worker_loop, simulation, step_counter, exchanges), stagger=False
@@ -123,19 +119,18 @@ class GossipScheme(SchemeTiming):
             run.record_event("push", worker_index)
             step_counter.finish(worker_index)
             round_index = (worker.steps - 1) % len(rounds)
-            wait_start = run.env.now
-            for peer in rounds[round_index][worker_index]:
+            senders, wait_start = rounds[round_index][worker_index], run.env.now
+            for peer in senders:
                 # A sender may be several steps behind, so one wake-up is not enough.
-                while step_counter.completed(peer) < worker.steps:
-                    yield step_counter.next_step(peer)
+                while step_counter.completed[peer] < worker.steps:
+                    yield step_counter.next_step[peer]
             if not self._overlaps_step:
                 worker.record_wait(wait_start)
-            num_senders = len(rounds[round_index][worker_index])
             yield from exchanges.receive(round_index, worker_index)
             yield step_done
-            yield run.env.timeout(context.memory_pass_time(1 + num_senders))
+            yield run.env.timeout(context.memory_pass_time(1 + len(senders)))
             run.record_event("mix", worker_index)
-            worker.record_exchange(num_senders * context.parameter_bytes)
+            worker.record_exchange(len(senders) * context.parameter_bytes)
             worker.record_staleness(0)
 
 
@@ -164,7 +159,7 @@ class GossipExchanges:
             yield self._env.timeout(self._exchange_times[round_index][worker_index])
             return
         context = self._context
-        group = round_index * context.workers.num_workers + worker_index
+        group = round_index * context.num_workers + worker_index
         size = len(self.rounds[round_index][worker_index]) * context.parameter_bytes
         yield self._links.start(group, size)
         yield self._env.timeout(self._links.latencies[group] + message_latency(context))
@@ -179,8 +174,6 @@ def neighbor_transfers(
     # On idle links a message has the port of its node to itself.
     size = context.parameter_bytes
     time = parameter_message_time(context, 1 / context.workers_per_port)
-    if context.inter_worker_cluster.num_nodes == 1:
-        time = parameter_message_time(context)
     if context.node_links is not None:
         rounds = [[peers[:1] for peers in build_gossip_graph(context)]]
 
@@ -197,9 +190,7 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
     Concurrent messages share the ports at both ends. Of the workers on a node, only those with
     remote neighbours use its NICs.
     """
-    workers_per_node = (
-        1 if context.inter_worker_cluster.num_nodes == 1 else context.workers_per_port
-    )
+    workers_per_node = context.workers_per_port
     pairs = [(sender, receiver) for receiver, peers in enumerate(senders) for sender in peers]
     sends_by_worker = Counter(sender for sender, _ in pairs)
     node_pairs = [
@@ -209,13 +200,14 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
     ingress_by_node = Counter(b for a, b in node_pairs if a != b)
     exchange_times = []
     for worker_index, worker_senders in enumerate(senders):
+        if not worker_senders:
+            exchange_times.append(0.0)
+            continue
         max_concurrent = max(
-            [len(worker_senders), *(sends_by_worker[sender] for sender in worker_senders)]
+            len(worker_senders), *(sends_by_worker[peer] for peer in worker_senders)
         )
-        if workers_per_node == 1 or not worker_senders:
-            exchange_times.append(
-                parameter_message_time(context, max_concurrent) if worker_senders else 0.0
-            )
+        if workers_per_node == 1:
+            exchange_times.append(parameter_message_time(context, max_concurrent))
             continue
         local_node = worker_index // workers_per_node
         remote_nodes = {sender // workers_per_node for sender in worker_senders} - {local_node}
@@ -242,9 +234,9 @@ def parameter_message_time(context: RunContext, num_concurrent: Count = 1.0) -> 
 
 def _worker_connection_rate(context: RunContext) -> BytesPerSecond:
     """Return the maximum rate between two workers, with one connection per node."""
-    cluster = context.inter_worker_cluster
-    link = cluster.fabric if cluster.num_nodes == 1 else cluster.network
-    return connection_bandwidth(link, context.profile) * context.nodes_per_worker
+    return (
+        connection_bandwidth(context.inter_worker_link, context.profile) * context.nodes_per_worker
+    )
 
 
 def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
@@ -256,32 +248,27 @@ def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
 
 def message_latency(context: RunContext) -> Seconds:
     """Return the fixed latency of a message between workers, excluding per-hop latencies."""
-    cluster = context.inter_worker_cluster
-    link = cluster.fabric if cluster.num_nodes == 1 else cluster.network
-    return get_link_fit(link, context.profile).transfer
+    return get_link_fit(context.inter_worker_link, context.profile).transfer
 
 
 class StepCounter:
-    """Counts each worker's completed steps, so that others can wait for them."""
+    """Counts each worker's completed steps, so that others can wait for them.
+
+    Fields:
+        completed: The number of steps that each worker has completed.
+        next_step: For each worker, the event that it completes another step.
+    """
 
     def __init__(self, env: Clock, num_workers: int) -> None:
         self._env = env
-        self._completed = [0] * num_workers
-        self._next_step_events = [env.event() for _ in range(num_workers)]
+        self.completed = [0] * num_workers
+        self.next_step = [env.event() for _ in range(num_workers)]
 
     def finish(self, worker_index: int) -> None:
         """Record that a worker has completed a step."""
-        self._completed[worker_index] += 1
-        self._next_step_events[worker_index].succeed()
-        self._next_step_events[worker_index] = self._env.event()
-
-    def completed(self, worker_index: int) -> int:
-        """Return the number of steps that a worker has completed."""
-        return self._completed[worker_index]
-
-    def next_step(self, worker_index: int) -> simpy.Event:
-        """Return the event of a worker completing its next step."""
-        return self._next_step_events[worker_index]
+        self.completed[worker_index] += 1
+        self.next_step[worker_index].succeed()
+        self.next_step[worker_index] = self._env.event()
 
 
 class BackgroundAverager:
@@ -294,9 +281,9 @@ class BackgroundAverager:
         versions: Updates of each worker's model, from its steps and from exchanges.
     """
 
-    def __init__(self, run: RunSimulation, context: RunContext, graph: NeighborLists) -> None:
+    def __init__(self, run: RunSimulation, graph: NeighborLists) -> None:
         """Start the exchange processes."""
-        env = run.env
+        env, context = run.env, run.context
         self._locks = [simpy.Resource(env) for _ in graph]  # one exchange at a time
         self._counted_until: dict[int, Seconds] = {}  # for bytes in flight
         self._uncounted_bytes: dict[int, Bytes] = {}
@@ -304,7 +291,6 @@ class BackgroundAverager:
         self._env, self._context, self._run = env, context, run
         self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
         self._exchange_time = parameter_message_time(context) + self._averaging_time
-        self._workers = run.workers
         even_neighbors = {
             worker_index: [peer for peer in graph[worker_index] if peer % 2 == 0]
             for worker_index in range(1, len(graph), 2)
@@ -346,7 +332,7 @@ class BackgroundAverager:
                     self._run.record_event("swap", worker_index, target=peer)
             for member in pair:
                 self.versions[member] += 1
-                self._workers[member].record_exchange(self._uncounted_bytes.pop(member))
+                self._run.workers[member].record_exchange(self._uncounted_bytes.pop(member))
 
     def count_in_flight(self, worker: SimulatedWorker) -> None:
         """Add the bytes sent so far in a worker's unfinished exchange to its traffic counters."""

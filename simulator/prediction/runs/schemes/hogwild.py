@@ -45,7 +45,7 @@ class HogwildScheme(SchemeTiming):
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
-        num_threads, memory = context.workers.num_workers, context.median_step.memory
+        num_threads, memory = context.num_workers, context.median_step.memory
         line_time = context.sync.latency
         if line_time is None:
             line_time = mean_line_transfer_time(num_threads, context.cluster.devices_per_node)
@@ -55,12 +55,12 @@ class HogwildScheme(SchemeTiming):
         self.steps_per_update = 1.0
         self.collisions = (num_threads - 1) * context.sync.support**2 * context.num_parameters
         per_thread_bytes = memory.total - memory.weights - memory.optimizer - memory.overhead
-        self.buffer_bytes: Bytes = (context.cluster.device.num_units - 1) * per_thread_bytes
+        self.buffer_bytes = (context.cluster.device.num_units - 1) * per_thread_bytes
 
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, 1)
-        weights = SharedWeights(simulation.env, self._context.workers.num_workers)
+        weights = SharedWeights(simulation.env, self._context.num_workers)
         loops_by_mode = {
             "free": self._lock_free_loop,
             "in-turn": self._round_robin_loop,
@@ -147,7 +147,7 @@ def contended_lines_per_step(context: RunContext) -> Count:
     This is (p - 1) / p · N / w · (1 - (1 - s)^(w b)) for p threads, N weights, w weights per line
     and b samples per step, each touching a fraction s (`support`) of the weights.
     """
-    num_threads = context.workers.num_workers
+    num_threads = context.num_workers
     weights_per_line = _CACHE_LINE_BYTES / get_dtype_bytes(context.plan.training.precision)
     samples_per_thread = context.plan.batch.global_ / num_threads
     accesses_per_line = weights_per_line * samples_per_thread

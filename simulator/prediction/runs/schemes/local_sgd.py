@@ -45,7 +45,7 @@ from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, Si
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
-from rehearsal.topologies.units import Bytes, Count, PerSecond
+from rehearsal.topologies.units import Count, PerSecond
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -76,10 +76,10 @@ class LocalSgdScheme(SchemeTiming):
             )
         cycle_steps, synchronous_fraction = sync.period * sync.global_period, sync.synchronous_share
         averages_per_cycle = cycle_steps * synchronous_fraction + 1 - synchronous_fraction
-        self.steps_per_update = cycle_steps * context.workers.num_workers / averages_per_cycle
+        self.steps_per_update = cycle_steps * context.num_workers / averages_per_cycle
         num_parameter_copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
-        buffer_bytes = num_parameter_copies * context.parameter_bytes * context.shard_fraction
-        self.buffer_bytes: Bytes = buffer_bytes / sync.fragments
+        buffer_bytes = num_parameter_copies * context.device_parameter_bytes
+        self.buffer_bytes = buffer_bytes / sync.fragments
 
     @override
     def simulate(self) -> RunSimulation:
@@ -110,7 +110,7 @@ class LocalSgdScheme(SchemeTiming):
     def _comm_table(self) -> Iterator[CommTableRow]:
         """Yield the count and bytes of the parameter all-reduces in one synchronization cycle."""
         context, sync = self._context, self._context.sync
-        if context.workers.num_workers == 1:
+        if context.num_workers == 1:
             return
         synchronous_count, num_periods = synchronous_period_fraction(sync).as_integer_ratio()
         num_averages = (sync.global_period - 1) * (sync.groups or 1) + 1
@@ -147,7 +147,7 @@ class LocalSgdScheme(SchemeTiming):
         group_size = self._group_averaging.group_size
         group_averagers = [
             self._group_averaging.create_averagers(simulation.env)
-            for _ in range(self._context.workers.num_workers // group_size)
+            for _ in range(self._context.num_workers // group_size)
         ]
 
         def worker_loop(worker: SimulatedWorker) -> SimProcess:

@@ -30,7 +30,6 @@ from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,
     PushPayload,
     effective_server_count,
-    get_server_cpu,
     node_bandwidth,
     server_memory_rate,
 )
@@ -39,6 +38,7 @@ from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerSche
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
+from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -51,7 +51,7 @@ class ProjectAdamScheme(ParameterServerScheme):
     has_optimizer: ClassVar[bool] = False
 
     def __init__(self, context: RunContext) -> None:
-        sync, num_workers = context.sync, context.workers.num_workers
+        sync, num_workers = context.sync, context.num_workers
         super().__init__(context)
         self._n_push = sync.n_push
         num_images = sync.n_push * context.plan.batch.global_ / num_workers
@@ -60,7 +60,7 @@ class ProjectAdamScheme(ParameterServerScheme):
         )
         self.steps_per_update = float(sync.n_push)
         buffer_bytes = self._payload.size + context.parameter_bytes
-        self.buffer_bytes: Bytes = buffer_bytes * context.shard_fraction
+        self.buffer_bytes = buffer_bytes * context.shard_fraction
 
     @property
     @override
@@ -144,7 +144,7 @@ class ParameterReplicator:
         # Updates that arrive during a replication are sent together in the next.
         while version != self._servers.version:
             version = self._servers.version
-            yield self._env.timeout(self._servers.enqueue(self._memory_time))
+            yield self._env.timeout(self._servers.queue.enqueue(self._memory_time))
             yield self._env.timeout(self._send_time)
         self._is_writing = False
 
@@ -166,8 +166,8 @@ def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
 
 def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
     """Return the time in which a server computes its shard of the weight gradients."""
-    cpu = get_server_cpu(context)
-    assert cpu is not None, "checked with the plan"
+    assert context.sync.server_device is not None, "checked with the plan"
+    cpu = get_device(context.sync.server_device)
     peak = cpu.peak["fp32"]
     device_rates = DeviceRates(cpu, load_profile(cpu.profile), peak, peak)
     shard = ShardSpec(samples=num_images, dtype_bytes=_FP32_BYTES, grad_dtype_bytes=_FP32_BYTES)

@@ -32,32 +32,25 @@ from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, Si
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.topologies.units import Seconds
 
 
 class SandblasterScheme(ParameterServerScheme):
     """DistBelief's Sandblaster: a coordinator assigns portions of one batch to free replicas."""
 
     has_optimizer: ClassVar[bool] = False
-    buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
         self._num_portions = context.steps_per_batch
-        self._optimizer_time = sharded_optimizer_time(context)
         self.steps_per_update = float(self._num_portions)
 
     @override
     def simulate(self) -> RunSimulation:
-        period = self._num_portions // self._context.workers.num_workers
+        period = self._num_portions // self._context.num_workers
         simulation = RunSimulation(self._context, period, is_lockstep=True)
         servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
-        coordinator = SandblasterCoordinator(
-            simulation.env,
-            self._num_portions,
-            self._context.sync.backup_portions,
-            self._optimizer_time,
-        )
+        coordinator = SandblasterCoordinator(simulation.env, self._context)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, coordinator), stagger=False
         )
@@ -65,7 +58,7 @@ class SandblasterScheme(ParameterServerScheme):
 
     @override
     def _count_pulls_and_pushes(self) -> tuple[int, int]:
-        return self._context.workers.num_workers, self._num_portions
+        return self._context.num_workers, self._num_portions
 
     def _worker_loop(
         self,
@@ -119,14 +112,12 @@ def _push_in_background(
 class SandblasterCoordinator:
     """Assigns portions of a batch to replicas, and runs the optimizer once all are done."""
 
-    def __init__(
-        self, env: simpy.Environment, num_portions: int, num_backups: int, optimizer_time: Seconds
-    ) -> None:
-        """Start the first batch. Each portion may run on `num_backups` extra replicas."""
-        self._env, self._optimizer_time = env, optimizer_time
-        self._num_portions, self._num_backups = num_portions, num_backups
-        self._num_outstanding = num_portions
-        self.batch = PortionQueue(env, num_portions, num_backups)
+    def __init__(self, env: simpy.Environment, context: RunContext) -> None:
+        """Start the first batch. Each portion may run on `backup_portions` extra replicas."""
+        self._env, self._optimizer_time = env, sharded_optimizer_time(context)
+        self._num_portions = self._num_outstanding = context.steps_per_batch
+        self._num_backups = context.sync.backup_portions
+        self.batch = PortionQueue(env, self._num_portions, self._num_backups)
 
     def receive(self, num_portions: int) -> SimProcess:
         """Count batch portions whose gradients arrived; after the last, run the optimizer step."""

@@ -23,25 +23,23 @@ from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServe
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes
 
 
 class StaleSynchronousScheme(ParameterServerScheme):
     """Stale synchronous parallel: a worker may lead the slowest by a bounded number of steps."""
 
     has_optimizer: ClassVar[bool] = False
-    buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
         self._bound = context.sync.bound
-        self.steps_per_update = float(context.workers.num_workers)
+        self.steps_per_update = float(context.num_workers)
 
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, self._bound + 1)
         servers = ParameterServers(simulation.env, self._context)
-        ssp_clock = SspClock(simulation.env, self._context.workers.num_workers)
+        ssp_clock = SspClock(simulation.env, self._context.num_workers)
         worker_loop = partial(self._worker_loop, simulation, servers, ssp_clock)
         simulation.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
         return simulation

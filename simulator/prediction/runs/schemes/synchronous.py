@@ -17,23 +17,21 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import Barrier, RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes
 
 
 class SynchronousScheme(SchemeTiming):
     """Workers that wait for all others in every step."""
 
     has_optimizer: ClassVar[bool] = True
-    buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
-        self.steps_per_update = float(context.workers.num_workers)
+        self.steps_per_update = float(context.num_workers)
 
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, 1)
-        barrier = Barrier(simulation.env, self._context.workers.num_workers)
+        barrier = Barrier(simulation.env, self._context.num_workers)
         simulation.run_workers(
             partial(_worker_loop, simulation, barrier), stagger=False, cycle_steps=1
         )
