@@ -17,10 +17,10 @@ import numpy as np
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.page.html_report import choose_variant_method
-from rehearsal.simulator.output.page.sensitivity import build_sensitivity_requests
+from rehearsal.simulator.output.page.sensitivity import list_single_changes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
-from rehearsal.simulator.prediction.sweeping.point_evaluation import evaluate_request
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest, evaluate_request
 
 MODELS_AND_PARALLELISM: tuple[tuple[str, dict[str, Any]], ...] = (
     ("llama3-70b", {"tensor": 8, "pipeline": 4, "zero": 1}),
@@ -79,17 +79,18 @@ def main() -> None:
         if not isinstance(estimate, FastEstimate):
             continue
         num_estimated += 1
-        for variant in build_sensitivity_requests(resolve_plan(plan), estimate, MAX_CHANGES):
+        for variant in list_single_changes(resolve_plan(plan), MAX_CHANGES):
             times = []
             for name, method in zip(cpu_time, (estimate, "event"), strict=True):
                 start = process_time()
-                metrics = evaluate_request(variant._replace(method=method)).measures
+                request = PointRequest(plan, variant.changes, variant.overrides(plan), method, None)
+                metrics = evaluate_request(request).measures
                 cpu_time[name] += process_time() - start
                 times += [metrics.step_time_s] if metrics else []
             if times:
                 errors.append(times[0] / times[1] - 1)
                 if abs(errors[-1]) > 0.02:
-                    print(f"plan {plan_index}, {variant.settings}: {errors[-1]:+.1%}")
+                    print(f"plan {plan_index}, {variant.changes}: {errors[-1]:+.1%}")
     median, p90, worst = np.percentile(np.abs(errors), (50, 90, 100))
     print(f"{num_estimated} of {options.plans} pages use estimates; {len(errors)} variants")
     print(f"error: median {median:.2%}, 90 % within {p90:.2%}, worst {worst:.1%}")

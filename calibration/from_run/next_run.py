@@ -84,11 +84,11 @@ def suggest_next_run(
         if gain > best_gain:
             expected = _expected_times(posterior, response, forecast, causes)
             best = NextRun(
-                probe.changes,
+                dict(probe.variant.changes),
                 min(width, 1.0),
                 base_name,
                 probe.plan.source,
-                probe.purpose,
+                probe.variant.label,
                 expected,
                 one_rank_first,
             )

@@ -13,33 +13,33 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.variants import Variant
 
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
 _MAX_TARGET_NODES = 512
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
 _SHORT_SEQUENCE, _MEDIUM_SEQUENCE, _LONG_SEQUENCE = 128, 1024, 32768
 _LARGE_MICRO_BATCH = 16
-_FEW_LAYERS = (None, 4, 2)
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
     *("pipeline", "virtual_stages", "schedule"),
 )
 
 _Changes = dict[str, Any]
+_DEPTHS: tuple[_Changes, ...] = ({}, {"model.layers": 4}, {"model.layers": 2})  # until one fits
 
 
 class Probe(NamedTuple):
-    """A variant of a job: the keys that make it, the plan, and what sets it apart in words."""
+    """A variant of a job, whose label says what it exposes, and the changed plan."""
 
-    changes: _Changes
+    variant: Variant
     plan: ResolvedPlan
-    purpose: str
 
 
 def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
     """Return a variant with the same micro-batch size and other automatic defaults."""
     # Not resolved again: new choices would make it another job than the measured one.
-    return freeze_plan(plan.source.replace({**automatic_values(plan), **overrides}))
+    return freeze_plan(Variant({**automatic_values(plan), **overrides}).apply(plan.source))
 
 
 def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
@@ -48,14 +48,14 @@ def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
     factor = max(min(_DEFAULT_SCALE_UP, _MAX_TARGET_NODES // nodes), 1)
     changes = {"cluster.nodes": factor * nodes, "batch.global": factor * plan.batch.global_}
     with suppress(RehearsalError):
-        return vary_plan(plan, {**changes, "parallelism.data": None})
+        return vary_plan(plan, changes)
     return plan
 
 
 def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     """Yield variants of a job on at most `max_nodes` nodes that may fit in memory."""
     probes = [*_iter_smaller_jobs(plan, max_nodes), *_iter_stress_tests(plan, max_nodes)]
-    yield from {repr(sorted(probe.changes.items())): probe for probe in reversed(probes)}.values()
+    yield from {probe.variant.key: probe for probe in reversed(probes)}.values()
 
 
 def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
@@ -105,8 +105,9 @@ def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
         tests.append((offloaded | sized(_SHORT_SEQUENCE), "little work exposes offloading", 1))
         tests.append((copies, "offloaded activations expose PCIe", 2))
     for changes, purpose, num_microbatches in tests:
-        variants = (changes | ({"model.layers": n} if n else {}) for n in _FEW_LAYERS)
-        probes = (_make_probe(plan, variant, purpose, num_microbatches) for variant in variants)
+        probes = (
+            _make_probe(plan, changes | depth, purpose, num_microbatches) for depth in _DEPTHS
+        )
         if probe := next(filter(None, probes), None):
             yield probe
 
@@ -130,12 +131,13 @@ def _make_probe(
         num_replicas = max(changes["cluster.nodes"] * num_gpus // replica_size, 1)
         batch = changes.get("batch.micro", plan.batch.micro) * num_replicas
         changes["batch.global"] = batch * (num_microbatches or degrees["pipeline"])
-        variant = freeze_plan(plan.source.replace(changes))
-        job = partition_plan(variant)
+        variant = Variant(changes, purpose)
+        changed_plan = freeze_plan(variant.apply(plan.source))
+        job = partition_plan(changed_plan)
     except RehearsalError:
         return None
     fits = fit_verdict(find_step_peak(job).breakdown, job.cluster.device.memory) != "no"
-    return Probe(changes, variant, purpose) if fits else None
+    return Probe(variant, changed_plan) if fits else None
 
 
 def _differs(plan: ResolvedPlan, key: str, value: object) -> bool:

@@ -1,6 +1,8 @@
 """Apply the edits of a panel to a plan, and unset the keys that they make obsolete.
 
 Edits always apply to the original plan, so undoing one brings back every key that it unset.
+An edit unsets more than a `Variant` does, because the user adopts the edited plan and is told
+which keys it lost.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.exploring.controls import dump_written_keys
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.variants import DEVICE_KEYS, DP_SIZE_KEY
 
 _ARCHITECTURE_KEYS = tuple(
     f"model.{name}"
@@ -30,7 +33,8 @@ _OBSOLETE_KEYS = {
     "training.precision": _MEASUREMENTS,
     "batch.micro": ("stage_times",),
     "cluster.device": (
-        *("cluster.profile", "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
+        *DEVICE_KEYS,
+        *("cluster.topology_file", "run.price", "run.power"),
         *_MEASUREMENTS,
     ),
     "cluster.network.link": ("cluster.network.bandwidth", "cluster.network.latency"),
@@ -52,7 +56,6 @@ _FIXED_KEYS = frozenset(
         *(f"cluster.network.{name}" for name in ("topology", "link", "adapters_per_node")),
     }
 )
-_DP_SIZE_KEY = "parallelism.data"
 
 
 class EditedPlan(NamedTuple):
@@ -97,13 +100,13 @@ def apply_edits(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
                 return EditedPlan(error, overrides, unset)
             unset[conflict[0]] = conflict[1]
         else:
-            unset.pop(_DP_SIZE_KEY, None)  # it is derived again, so nothing is lost
+            unset.pop(DP_SIZE_KEY, None)  # it is derived again, so nothing is lost
             return EditedPlan(plan, overrides, unset)
 
 
 def _iter_conflicts(error: PlanError) -> Iterator[tuple[str, str]]:
     """Yield the keys that may cause an error, each with its problem; the likeliest first."""
-    yield _DP_SIZE_KEY, ""
+    yield DP_SIZE_KEY, ""
     yield from ((issue.key, issue.problem) for issue in error.faults)
     yield from ((key, issue.problem) for issue in error.faults for key in issue.related_keys)
 

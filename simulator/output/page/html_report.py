@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from html import escape
 from pathlib import Path
 from typing import NamedTuple
@@ -12,15 +11,15 @@ from rehearsal.simulator.output.page import report_sections
 from rehearsal.simulator.output.page.html_elements import render_section
 from rehearsal.simulator.output.page.sensitivity import (
     Sensitivity,
-    build_sensitivity_requests,
     key_label,
+    list_single_changes,
     rank_sensitivities,
 )
 from rehearsal.simulator.output.page.what_if_sliders import (
     SliderGrid,
     build_slider_grid,
-    build_slider_requests,
     choose_sliders,
+    list_slider_variants,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -30,7 +29,8 @@ from rehearsal.simulator.prediction.sweeping.methods import (
     extract_metrics,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
 
@@ -65,11 +65,13 @@ def predict_variants(result: Prediction) -> PlanVariants:
     num_spans = max(len(result.timeline.spans), 1)
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
-    single_changes = build_sensitivity_requests(plan, prediction_method, max_variants)
-    requests = [*single_changes, *build_slider_requests(plan, sliders, prediction_method)]
-    points = _predict_points(result, requests)
+    single_changes = list_single_changes(plan, max_variants)
+    variants = [*single_changes, *list_slider_variants(plan, sliders)]
+    points = _predict_points(result, variants, prediction_method)
     return PlanVariants(
-        rank_sensitivities(result, points[: len(single_changes)], _MAX_SENSITIVITY_KEYS),
+        rank_sensitivities(
+            result, zip(single_changes, points, strict=False), _MAX_SENSITIVITY_KEYS
+        ),
         build_slider_grid(plan, sliders, points[len(single_changes) :]),
         _ESTIMATE_CAVEAT if isinstance(prediction_method, FastEstimate) else "",
     )
@@ -86,34 +88,30 @@ def choose_variant_method(result: Prediction) -> PredictionMethod:
     return result.engine
 
 
-def _predict_points(result: Prediction, requests: list[PointRequest]) -> list[SweepPoint]:
-    """Predict each requested plan variant, simulating identical variants only once."""
-    change_keys = [frozenset(request.changes.items()) for request in requests]
-    unique_requests = dict(zip(change_keys, requests, strict=True))
-    points: dict[frozenset[tuple[str, object]], SweepPoint] = {}
-    if unchanged := unique_requests.pop(frozenset(), None):
-        points[frozenset()] = SweepPoint(
-            settings=unchanged.settings,
-            devices=unchanged.devices,
-            plan=result.plan,
-            status=result.status,
-            reason="",
-            measures=extract_metrics(result),
-        )
-    pending_keys, num_cached = list(unique_requests), len(points)
-    with (
-        Progress("simulating variants", len(pending_keys)) as progress,
-        SweepExecutor() as worker_pool,
-    ):
-        for index, point in PointEvaluator(result.plan, worker_pool).evaluate(
-            [*unique_requests.values()]
-        ):
-            points[pending_keys[index]] = point
-            progress.update(len(points) - num_cached, format_settings(point.settings))
-    return [
-        replace(points[change_key], settings=request.settings)
-        for change_key, request in zip(change_keys, requests, strict=True)
+def _predict_points(
+    result: Prediction, variants: list[Variant], method: PredictionMethod
+) -> list[SweepPoint]:
+    """Predict the variants as a sweep: in parallel, with a cache, and equal ones only once."""
+    plan = result.plan
+    unchanged = SweepPoint(
+        settings={},
+        devices=None,
+        plan=plan,
+        status=result.status,
+        reason="",
+        measures=extract_metrics(result),
+    )
+    pending = list({variant.key: variant for variant in variants if variant.changes}.values())
+    requests = [
+        PointRequest(plan, variant.changes, variant.overrides(plan), method, None)
+        for variant in pending
     ]
+    points = {}
+    with Progress("simulating variants", len(pending)) as progress, SweepExecutor() as worker_pool:
+        for index, point in PointEvaluator(plan, worker_pool).evaluate(requests):
+            points[pending[index].key] = point
+            progress.update(len(points), pending[index].label)
+    return [points[variant.key] if variant.changes else unchanged for variant in variants]
 
 
 def render_page(result: Prediction) -> str:

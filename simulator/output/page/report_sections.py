@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from html import escape
-from math import log
 
 from rehearsal.simulator.output.page.html_elements import (
     BarRow,
@@ -15,7 +14,7 @@ from rehearsal.simulator.output.page.html_elements import (
     render_paragraph,
     render_section,
 )
-from rehearsal.simulator.output.page.sensitivity import Sensitivity, key_label
+from rehearsal.simulator.output.page.sensitivity import Sensitivity
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -245,12 +244,11 @@ def render_memory(result: Prediction) -> str:
 def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str:
     """Render a bar chart of the settings that change the training time most."""
     max_log_change = max(
-        (abs(log(1 + sensitivity.time_change)) for sensitivity in sensitivities), default=1.0
+        (abs(sensitivity.log_change) for sensitivity in sensitivities), default=1.0
     )
     bar_rows = []
     for sensitivity in sensitivities:
-        # On a log scale, halving and doubling the time give bars of equal length.
-        end = 0.5 + 0.5 * log(1 + sensitivity.time_change) / max_log_change
+        end = 0.5 + 0.5 * sensitivity.log_change / max_log_change
         change_text = f"{sensitivity.time_change:+.0%}".replace("-", "−")
         values_text = f"{sensitivity.before} → {sensitivity.after}"
         if not sensitivity.fits:
@@ -258,7 +256,7 @@ def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str
         start, end = sorted((0.5, end))
         is_slower = sensitivity.time_change > 0
         bar_rows.append(
-            BarRow(key_label(sensitivity.key), (change_text,), start, end, is_slower, values_text)
+            BarRow(sensitivity.label, (change_text,), start, end, is_slower, values_text)
         )
     if not bar_rows:
         return ""

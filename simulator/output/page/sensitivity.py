@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import log
 from typing import Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
-from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
 
@@ -44,9 +43,6 @@ _LABELS = {
     "synchronization.overlap": "DP communication overlap",
 }
 _LINKS = ("ethernet-10", "ethernet-100", "infiniband-hdr", "infiniband-ndr")
-# Overrides that unset derived keys, which would conflict with the change.
-RESET_DP_SIZE = {"parallelism.data": None}
-RESET_DEVICE_KEYS = {"cluster.fabric": None, "cluster.profile": None}
 _MIN_RELATIVE_CHANGE: Ratio = 0.015  # smaller effects on the time are not shown
 
 
@@ -60,49 +56,41 @@ class Sensitivity:
         fits: Whether the changed plan fits in memory.
     """
 
-    key: str
+    label: str
     before: str
     after: str
     time_change: Ratio
     fits: bool
 
+    @property
+    def log_change(self) -> float:
+        """The log of the time ratio, on which halving and doubling are equally large."""
+        return log(1 + self.time_change)
 
-def build_sensitivity_requests(
-    plan: ResolvedPlan, method: PredictionMethod, max_requests: int
-) -> list[PointRequest]:
-    """Return up to `max_requests` prediction requests, each with one plan key changed."""
-    requests = [
-        PointRequest(plan.source, {key: value}, {**dependent_changes, key: value}, method, None)
-        for key, value, dependent_changes in _iter_changes(plan)
+
+def list_single_changes(plan: ResolvedPlan, max_variants: int) -> list[Variant]:
+    """Return up to `max_variants` variants, each with one plan key changed."""
+    variants = [
+        Variant({key: value}, key_label(key))
+        for key, values in _iter_values_to_try(plan)
+        for value in values
         if value != get_plan_value(plan, key)
     ]
-    return requests[:max_requests]
+    return variants[:max_variants]
 
 
-def _iter_changes(plan: ResolvedPlan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
-    """Yield `(plan key, new value, other overrides it needs)` for each change to try."""
+def _iter_values_to_try(plan: ResolvedPlan) -> Iterator[tuple[str, Iterable[Any]]]:
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
-        for device in reversed(CLOUD_GPUS):
-            yield "cluster.device", device, RESET_DEVICE_KEYS
-    for plan_key in _SCALED_KEYS:
-        if value := get_plan_value(plan, plan_key):
-            dependent_changes = {} if plan_key.startswith("batch") else RESET_DP_SIZE
-            yield plan_key, 2 * value, dependent_changes
-            yield plan_key, value // 2 or value, dependent_changes
+        yield "cluster.device", reversed(CLOUD_GPUS)
+    for key in _SCALED_KEYS:
+        if value := get_plan_value(plan, key):
+            yield key, (2 * value, value // 2 or value)
     if links := candidate_links(plan):
         index = links.index(get_plan_value(plan, "cluster.network.link"))
-        for link in links[max(index - 1, 0) : index + 2]:
-            yield "cluster.network.link", link, {}
-    yield from (
-        (plan_key, choice, {}) for plan_key, values in _CHOICES.items() for choice in values
-    )
+        yield "cluster.network.link", links[max(index - 1, 0) : index + 2]
+    yield from _CHOICES.items()
     if plan.parallelism.pipeline == 1:
-        for zero_stage in range(4):
-            yield (
-                "parallelism.zero",
-                zero_stage,
-                overrides_for_zero_stage(plan.parallelism, zero_stage),
-            )
+        yield "parallelism.zero", range(4)
 
 
 def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
@@ -134,38 +122,28 @@ def get_plan_value(plan: ResolvedPlan, key: str) -> Any:
 
 
 def rank_sensitivities(
-    result: Prediction, points: Sequence[SweepPoint], max_keys: int
+    result: Prediction, points: Iterable[tuple[Variant, SweepPoint]], max_keys: int
 ) -> list[Sensitivity]:
     """Return the `max_keys` plan keys that change the time most, with one new value each.
 
-    `points` are the results of `build_sensitivity_requests`.
+    `points` are the variants of `list_single_changes` with their predictions. Changes that fit in
+    memory come first. Among the values of one key, one that saves time is preferred.
     """
-    best_by_key: dict[str, Sensitivity] = {}
-    for point in points:
+    candidates_by_key: dict[str, list[Sensitivity]] = defaultdict(list)
+    for variant, point in points:
         if point.measures is None:
             continue
-        ((key, value),) = point.settings.items()
-        old_value = get_plan_value(get_resolved_plan(result), key)
+        ((key, value),) = variant.changes.items()
+        before, after = map(_format_value, (get_plan_value(get_resolved_plan(result), key), value))
         time_change = result.samples_per_s / point.measures.samples_per_s - 1
-        sensitivity = Sensitivity(
-            key, _format_value(old_value), _format_value(value), time_change, point.is_feasible
-        )
-        incumbent = best_by_key.get(key)
-        if abs(time_change) >= _MIN_RELATIVE_CHANGE and (
-            incumbent is None or _preference_key(sensitivity) > _preference_key(incumbent)
-        ):
-            best_by_key[key] = sensitivity
-    return sorted(best_by_key.values(), key=_magnitude_sort_key, reverse=True)[:max_keys]
-
-
-def _magnitude_sort_key(sensitivity: Sensitivity) -> tuple[bool, float]:
-    """Rank changes that fit in memory first, then by the absolute log of the time ratio."""
-    return sensitivity.fits, abs(log(1 + sensitivity.time_change))
-
-
-def _preference_key(sensitivity: Sensitivity) -> tuple[bool, bool, float]:
-    """Rank the new values of one plan key: those that fit, then those that save time."""
-    return sensitivity.fits, sensitivity.time_change < 0, abs(log(1 + sensitivity.time_change))
+        if abs(time_change) >= _MIN_RELATIVE_CHANGE:
+            sensitivity = Sensitivity(variant.label, before, after, time_change, point.is_feasible)
+            candidates_by_key[key].append(sensitivity)
+    best = (
+        max(candidates, key=lambda s: (s.fits, s.time_change < 0, abs(s.log_change)))
+        for candidates in candidates_by_key.values()
+    )
+    return sorted(best, key=lambda s: (s.fits, abs(s.log_change)), reverse=True)[:max_keys]
 
 
 def _format_value(value: Any) -> str:

@@ -11,8 +11,6 @@ from typing import Any
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.page.sensitivity import (
     CLOUD_GPUS,
-    RESET_DEVICE_KEYS,
-    RESET_DP_SIZE,
     candidate_links,
     get_plan_value,
 )
@@ -21,9 +19,8 @@ from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
-from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
+from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,
@@ -84,29 +81,23 @@ def _nearby_values(value: int) -> tuple[int, ...]:
     return (*([value // 2] if value % 2 == 0 else []), value, 2 * value, 4 * value)
 
 
-def build_slider_requests(
-    plan: ResolvedPlan, sliders: Sequence[Slider], method: PredictionMethod
-) -> list[PointRequest]:
-    """Return a prediction request per combination of slider values, last slider fastest."""
-    slider_keys = [slider.key for slider in sliders]
-    requests = []
+def list_slider_variants(plan: ResolvedPlan, sliders: Sequence[Slider]) -> list[Variant]:
+    """Return a variant per combination of slider values, last slider fastest."""
+    variants = []
     for values in product(*(slider.values for slider in sliders)):
-        settings = dict(zip(slider_keys, values, strict=True))
         changes = {
-            key: value for key, value in settings.items() if value != get_plan_value(plan, key)
+            slider.key: value
+            for slider, value in zip(sliders, values, strict=True)
+            if value != get_plan_value(plan, slider.key)
         }
-        if changes:
-            changes |= RESET_DP_SIZE
-        if "cluster.device" in changes:
-            changes |= RESET_DEVICE_KEYS
-        requests.append(PointRequest(plan.source, settings, changes, method, None))
-    return requests
+        variants.append(Variant(changes, format_settings(changes)))
+    return variants
 
 
 def build_slider_grid(
     plan: ResolvedPlan, sliders: tuple[Slider, ...], points: Sequence[SweepPoint]
 ) -> SliderGrid:
-    """Build the `SliderGrid` from the predictions for `build_slider_requests`, in order."""
+    """Build the `SliderGrid` from the predictions for `list_slider_variants`, in order."""
     metric_names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
     if plan.run:
         metric_names += ["full run", "cost"]

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_comment, toml_value
-from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.variants import Variant, predict_variant
 from rehearsal.topologies.units import Seconds, format_quantity
 
 _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text
@@ -71,13 +70,10 @@ def predict_on_ethernet(result: Prediction) -> dict[str, Seconds]:
     guessed_keys = [guess.key for guess in plan.imported.guesses] if plan.imported else []
     if LINK_KEY not in guessed_keys or plan.cluster.nodes == 1:
         return {}
-    profile = get_resolved_plan(result).explicit_profile
     step_times = {}
     for link in (SLOW_ETHERNET, FAST_ETHERNET):
-        changes = {LINK_KEY: link, NICS_KEY: 1, "cluster.network.bandwidth": None}
-        try:
-            variant = predict(plan.replace(changes), engine=result.engine, profile=profile)
-        except RehearsalError:  # such as a rail-optimized network, which needs its NICs
-            continue
-        step_times[link] = variant.step_time_s
+        variant = Variant({LINK_KEY: link, NICS_KEY: 1, "cluster.network.bandwidth": None}, link)
+        # It cannot run on a rail-optimized network, for example, which needs all its NICs.
+        if prediction := predict_variant(result, variant):
+            step_times[variant.label] = prediction.step_time_s
     return step_times

@@ -1,0 +1,66 @@
+"""Variants of a plan: labelled changes, and their predictions.
+
+The HTML report's sensitivity chart and sliders, the OOM remedies, the suggested calibration runs
+and the warnings about guessed values all ask what would happen with other settings. Each lists its
+`Variant`s. This module knows which other keys a change makes obsolete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+
+DP_SIZE_KEY = "parallelism.data"
+DEVICE_KEYS = ("cluster.profile", "cluster.fabric")
+"""Keys that describe one kind of GPU, and that default to the right value for another."""
+
+
+class Variant(NamedTuple):
+    """A labelled change of a plan.
+
+    Fields:
+        changes: New values by dotted key, as a user would set them. None unsets a key.
+        label: What a report calls the change.
+    """
+
+    changes: Mapping[str, Any]
+    label: str = ""
+
+    @property
+    def key(self) -> frozenset[tuple[str, Any]]:
+        """A dictionary key that is equal for variants with the same changes."""
+        return frozenset(self.changes.items())
+
+    def overrides(self, plan: Plan) -> dict[str, Any]:
+        """Return the changes, after those that unset the keys of `plan` that they make obsolete."""
+        resets: dict[str, Any] = {}
+        if self.changes and plan.is_written(DP_SIZE_KEY):
+            resets[DP_SIZE_KEY] = None  # it is derived again from the other sizes
+        if "cluster.device" in self.changes:
+            resets |= dict.fromkeys(DEVICE_KEYS)
+        if (zero_stage := self.changes.get("parallelism.zero")) is not None:
+            resets |= overrides_for_zero_stage(plan.parallelism, zero_stage)
+        return {**resets, **self.changes}
+
+    def apply(self, plan: Plan) -> Plan:
+        """Return the changed plan. Its automatic defaults are not yet chosen.
+
+        Raises:
+            PlanError: The changed plan is invalid.
+        """
+        return plan.replace(self.overrides(plan))
+
+
+def predict_variant(result: Prediction, variant: Variant) -> Prediction | None:
+    """Predict a variant with the engine and profile of `result`; None if it cannot run."""
+    profile = get_resolved_plan(result).explicit_profile
+    try:
+        return predict(variant.apply(result.plan), engine=result.engine, profile=profile)
+    except RehearsalError:
+        return None
