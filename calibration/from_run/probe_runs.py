@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.step.job import partition_plan
-from rehearsal.simulator.prediction.variants import Variant
 
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
 _MAX_TARGET_NODES = 512

@@ -14,6 +14,7 @@ model states alone do not fit.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from math import inf
 from typing import Any, NamedTuple
 
@@ -26,7 +27,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory_savers import (
     TRAINING_KEYS,
@@ -116,56 +117,66 @@ class _RemedySearch:
 
     def __init__(self, plan: ResolvedPlan, max_utilization: Ratio) -> None:
         self._resolved, self._max_utilization = plan, max_utilization
-        self._plan = _without_written_defaults(plan.source.replace())  # nor automatic choices
+        # `replace` drops the automatic choices.
+        self._plan = _without_written_defaults(plan.source.replace())
         self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
         self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
-        self._step_time: Seconds | None = None
+
+    @cached_property
+    def _step_time(self) -> Seconds:
+        return _time_ideal_step(self._resolved)
 
     def iter_groups(self) -> Iterator[list[Change]]:
         """Yield the changes that fit, for each of the groups of `find_remedies`."""
         library = self._plan.training.library
         savers = MemorySavers(self._plan, self._resolved, library)
         adjustments = savers.list_adjustments()
-        adjusted = [*self._iter_completed([{}], adjustments)]
+        adjusted = [*self._iter_adjusted_rungs([{}], adjustments)]
         zero_stages, sizes = savers.list_zero_stages(), savers.list_parallel_sizes()
         # A new layout that also needs adjustments can only be faster than recomputation.
         is_cheap = any("parallelism.recompute" not in change for change in adjusted)
-        layouts = self._iter_climbed([zero_stages, *sizes], [] if is_cheap else adjustments)
+        layouts = self._iter_first_fits([zero_stages, *sizes], [] if is_cheap else adjustments)
         changes = [*adjusted, *layouts]
         if adjusted:
-            yield [*changes, *self._iter_climbed(adjustments, [])]
+            yield [*changes, *self._iter_first_fits(adjustments, [])]
             return
         # What does not fit alone may fit on top of ZeRO, or of the first parallel size.
         sharded = [zero_stages, *adjustments] if zero_stages else adjustments
-        changes = changes or [*self._iter_climbed(sizes, sharded)]
-        changes = changes or [*self._iter_climbed(sizes[1:], [*sizes[:1], *adjustments])]
-        yield [*changes, *self._iter_climbed([savers.list_offloads()], adjustments)]
+        changes = changes or [*self._iter_first_fits(sizes, sharded)]
+        changes = changes or [*self._iter_first_fits(sizes[1:], [*sizes[:1], *adjustments])]
+        yield [*changes, *self._iter_first_fits([savers.list_offloads()], adjustments)]
         alternatives = (
             LIBRARIES[library].get_memory_options(self._plan).alternatives if library else ()
         )
-        yield [] if changes else [c for name in alternatives for c in self._iter_switched(name)]
-        yield [*self._iter_climbed(savers.list_training_changes(), sharded)]
+        yield (
+            []
+            if changes
+            else [c for name in alternatives for c in self._iter_fits_under_library(name)]
+        )
+        yield [*self._iter_first_fits(savers.list_training_changes(), sharded)]
 
-    def _iter_switched(self, library: str) -> Iterator[Change]:
+    def _iter_fits_under_library(self, library: str) -> Iterator[Change]:
         """Yield the changes that fit under another library, without offloading if possible."""
         savers = MemorySavers(self._plan, self._resolved, library)
         for ladder in (savers.list_zero_stages(), savers.list_offloads()):
             rungs: Ladder = [{"training.library": library, **rung} for rung in ladder]
-            if changes := [*self._iter_climbed([rungs], savers.list_adjustments())]:
+            if changes := [*self._iter_first_fits([rungs], savers.list_adjustments())]:
                 yield from changes
                 return
 
-    def _iter_climbed(
+    def _iter_first_fits(
         self, ladders: Iterable[Ladder], adjustments: Sequence[Ladder]
     ) -> Iterator[Change]:
         """Yield each ladder's first rung that fits with adjustments, and the first without."""
         for ladder in ladders:
-            if first := next(self._iter_completed(ladder, adjustments), None):
+            if first := next(self._iter_adjusted_rungs(ladder, adjustments), None):
                 yield first
                 if adjustments:
-                    yield from self._iter_climbed([ladder], [])
+                    yield from self._iter_first_fits([ladder], [])
 
-    def _iter_completed(self, rungs: Ladder, adjustments: Sequence[Ladder]) -> Iterator[Change]:
+    def _iter_adjusted_rungs(
+        self, rungs: Ladder, adjustments: Sequence[Ladder]
+    ) -> Iterator[Change]:
         """Yield each rung that can be made to fit, with the least adjustments that it needs."""
         for rung in rungs:
             chosen = [ladder[-1] for ladder in adjustments]
@@ -183,20 +194,13 @@ class _RemedySearch:
             if change := _merge(rung, chosen):
                 yield change
 
-    def _apply(self, change: Change) -> Plan:
-        """Return the changed plan, without the keys that depended on the old layout."""
-        parallelism = self._plan.parallelism
-        zero_stage = change.get("parallelism.zero", parallelism.zero)
-        resets = {"parallelism.data": None, **overrides_for_zero_stage(parallelism, zero_stage)}
-        return self._plan.replace({**resets, **change})
-
     def _utilization(self, change: Change) -> Ratio:
         """Return the fullest GPU's peak over its capacity; infinite if the change is invalid."""
         key = frozenset(change.items())
         if key not in self._utilizations:
             try:
-                plan = self._apply({"batch.micro": self._resolved.batch.micro, **change})
-                self._utilizations[key] = self._estimate_utilization(plan)
+                variant = Variant({"batch.micro": self._resolved.batch.micro, **change})
+                self._utilizations[key] = self._estimate_utilization(variant.apply(self._plan))
             except RehearsalError:
                 self._utilizations[key] = inf
         return self._utilizations[key]
@@ -225,18 +229,19 @@ class _RemedySearch:
 
     def _evaluate(self, change: Change) -> Remedy | None:
         # The user's edited plan would get new automatic defaults, so this one must too.
-        plan = resolve_plan(self._apply(change), self._resolved.explicit_profile)
+        plan = resolve_plan(Variant(change).apply(self._plan), self._resolved.explicit_profile)
         peak, device = find_worst_device(plan)
         if peak.breakdown.total >= self._max_utilization * device.memory:
             return None
-        if self._step_time is None:
-            self._step_time = _time_ideal_step(self._resolved)
         ratio = _time_ideal_step(plan) / self._step_time
+        host_bytes = 0.0
+        if plan.training.offloads:
+            host_bytes = estimate_host_memory(add_schedule(partition_plan(plan))).total
         return Remedy(
             dict(change),
             _format_options(change, plan.source),
             peak.breakdown.total,
-            _estimate_host_bytes(plan),
+            host_bytes,
             fit_verdict(peak.breakdown, device.memory),
             ratio if 0 < ratio < inf else None,
         )
@@ -257,21 +262,15 @@ def _without_written_defaults(plan: Plan) -> Plan:
     ]
     try:
         bare = plan.replace({f"{name}.{key}": None for name, key in written})
-        idle_keys = {
+        redundant_keys = {
             f"{name}.{key}"
             for name, key in written
             if getattr(getattr(bare, name), key) == getattr(getattr(plan, name), key)
         }
-        stripped = plan.replace(dict.fromkeys(idle_keys - bare.automatic_keys))
+        stripped = plan.replace(dict.fromkeys(redundant_keys - bare.automatic_keys))
     except RehearsalError:
         return plan
     return stripped if stripped == plan else plan
-
-
-def _estimate_host_bytes(plan: ResolvedPlan) -> Bytes:
-    if not plan.training.offloads:
-        return 0.0
-    return estimate_host_memory(add_schedule(partition_plan(plan))).total
 
 
 def _time_ideal_step(plan: ResolvedPlan) -> Seconds:

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
+from rehearsal.simulator.prediction.results.prediction import (
+    ENGINES,
+    Engine,
+    Prediction,
+    get_resolved_plan,
+)
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -44,3 +51,12 @@ def predict(  # noqa: PLR0913 - a plan and five options
     from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_rollout  # noqa: PLC0415 - only RL needs it
 
     return predict_rollout(resolved, predict_one_step, seed)
+
+
+def predict_variant(result: Prediction, variant: Variant) -> Prediction | None:
+    """Predict a variant with the engine and profile of `result`; None if it cannot run."""
+    profile = get_resolved_plan(result).explicit_profile
+    try:
+        return predict(variant.apply(result.plan), engine=result.engine, profile=profile)
+    except RehearsalError:
+        return None

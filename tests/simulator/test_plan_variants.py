@@ -4,7 +4,8 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.page.html_report import predict_variants
-from rehearsal.simulator.prediction.variants import Variant, predict_variant
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.predict import predict_variant
 
 PLAN = Plan.from_mapping(
     {

@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.exploring.controls import dump_written_keys
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.variants import DEVICE_KEYS, DP_SIZE_KEY
+from rehearsal.simulator.planning.variants import DEVICE_KEYS, DP_SIZE_KEY
 
 _ARCHITECTURE_KEYS = tuple(
     f"model.{name}"

@@ -21,6 +21,7 @@ from rehearsal.simulator.output.page.what_if_sliders import (
     choose_sliders,
     list_slider_variants,
 )
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
@@ -30,7 +31,6 @@ from rehearsal.simulator.prediction.sweeping.methods import (
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
 

@@ -9,9 +9,9 @@ from math import log
 from typing import Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
 

@@ -17,10 +17,10 @@ from rehearsal.simulator.output.page.sensitivity import (
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
-from rehearsal.simulator.prediction.variants import Variant
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,

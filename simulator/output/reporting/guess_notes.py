@@ -8,8 +8,9 @@ from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_K
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_comment, toml_value
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.predict import predict_variant
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.variants import Variant, predict_variant
 from rehearsal.topologies.units import Seconds, format_quantity
 
 _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
-from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.predict import predict_variant
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.topologies.units import Ratio, Seconds, format_duration, format_quantity
 
@@ -30,11 +28,8 @@ def sample_length_warnings(result: Prediction) -> list[str]:
         assumption = "it is taken as half of the mean length"
     else:
         return []
-    changes: dict[str, Any] = {key: value, "batch.micro": batch.micro}
-    try:
-        profile = get_resolved_plan(result).explicit_profile
-        variant = predict(plan.replace(changes), engine=result.engine, profile=profile)
-    except RehearsalError:
+    variant = predict_variant(result, Variant({key: value, "batch.micro": batch.micro}))
+    if variant is None:
         return []
     time, other_time = _total_time(result), _total_time(variant)
     if 1 / _MIN_CHANGE < other_time / time < _MIN_CHANGE:

@@ -1,8 +1,8 @@
-"""Variants of a plan: labelled changes, and their predictions.
+"""Variants of a plan: labelled changes, applied without the keys that they make obsolete.
 
 The HTML report's sensitivity chart and sliders, the OOM remedies, the suggested calibration runs
 and the warnings about guessed values all ask what would happen with other settings. Each lists its
-`Variant`s. This module knows which other keys a change makes obsolete.
+`Variant`s. `prediction.predict.predict_variant` predicts one.
 """
 
 from __future__ import annotations
@@ -10,11 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 
 DP_SIZE_KEY = "parallelism.data"
 DEVICE_KEYS = ("cluster.profile", "cluster.fabric")
@@ -55,12 +52,3 @@ class Variant(NamedTuple):
             PlanError: The changed plan is invalid.
         """
         return plan.replace(self.overrides(plan))
-
-
-def predict_variant(result: Prediction, variant: Variant) -> Prediction | None:
-    """Predict a variant with the engine and profile of `result`; None if it cannot run."""
-    profile = get_resolved_plan(result).explicit_profile
-    try:
-        return predict(variant.apply(result.plan), engine=result.engine, profile=profile)
-    except RehearsalError:
-        return None
