@@ -27,7 +27,9 @@ from rehearsal.calibration.fitting.observed_step_times import (
     Observation,
     is_fast_to_simulate,
     iter_observations,
+    pick_evenly,
 )
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
 from rehearsal.calibration.from_run.posterior import infer_posterior
@@ -57,7 +59,6 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import default_parameter_values
 
-_PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _NUM_CALIBRATION_RUNS = 3
 _MAX_TEST_RUNS = 8
 _DECIMAL_PLACES = 3
@@ -83,18 +84,17 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
     test_runs = runs[len(calibration_runs) :]
     initial_values = load_held_out_values().get(runs[0].file.organisation, {})
-    measured_times = [run.measured_time() for run in calibration_runs]
     measurements = [
-        make_measured_run(run.plan, RunMeasurement(step_time=measured_time))
-        for run, measured_time in zip(calibration_runs, measured_times, strict=True)
+        make_measured_run(run.plan, RunMeasurement(step_time=run.measured_time()))
+        for run in calibration_runs
     ]
     prior_values = {**default_parameter_values(), **initial_values}
     responses = [Response(run.plan, prior_values, run.record) for run in measurements]
     fit = fit_parameters(infer_posterior(responses))
     record = record_fit(measurements, fit, initial_values)
+    measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
-    num_tests = min(_MAX_TEST_RUNS, len(test_runs))
-    for run in (test_runs[int((k + 0.5) * len(test_runs) / num_tests)] for k in range(num_tests)):
+    for run in pick_evenly(test_runs, _MAX_TEST_RUNS):
         plan, measured = run.plan, run.measured_time()
         time_before = step_time_at(plan, initial_values)
         factors = workload_factors(plan.source, plan.built_model, record)
@@ -170,7 +170,7 @@ def _command(files: Sequence[Path], dry_run: bool) -> None:
     The errors are written to calibration/fits/after-calibration.json, which takes about two CPU
     minutes. With score FILES, only those are evaluated and nothing is written.
     """
-    rows = evaluate_files(files or [_PUBLISHED_DIR])
+    rows = evaluate_files(files or [PUBLISHED_DIR])
     if not rows:
         raise click.UsageError("no file has two timed transformer runs on one kind of GPU")
     if not (dry_run or files):

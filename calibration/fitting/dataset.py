@@ -34,6 +34,11 @@ class FitDataset:
     measured_times: FloatArray
     file_indices: IntArray
 
+    @property
+    def all_rows(self) -> RowMask:
+        """The mask that selects every run."""
+        return np.ones(len(self.ids), dtype=bool)
+
     def weights(self, mask: RowMask) -> FloatArray:
         """Return a weight per run, with equal totals per score file and zero outside `mask`."""
         weights = np.zeros(len(self.ids))

@@ -5,11 +5,10 @@ The P100, V100 and Titan X profiles were fitted to every third FP32 row.
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import Direction, KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import (
@@ -21,7 +20,7 @@ from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, parse_quantity
 
-DEEPBENCH_FILE = Path(__file__).parents[1] / "published" / "deepbench-convolution.csv"
+DEEPBENCH_FILE = PUBLISHED_DIR / "deepbench-convolution.csv"
 ALGORITHMS_BY_DEVICE = {"titan-x-maxwell": CUDNN_5_0_ALGORITHMS, "m40": CUDNN_5_0_ALGORITHMS}
 """The algorithms of devices that were benchmarked before cuDNN had newer ones.
 
@@ -46,11 +45,12 @@ class MeasuredConvolution(NamedTuple):
     measured_time: Seconds
 
 
-def read_deepbench(path: Path = DEEPBENCH_FILE) -> Iterator[MeasuredConvolution]:
+def read_deepbench() -> Iterator[MeasuredConvolution]:
     """Yield the measured forward, dgrad and wgrad pass of each DeepBench convolution."""
-    lines = path.read_text("utf-8").splitlines()
-    for row in csv.DictReader(line for line in lines if not line.startswith("#")):
-        rates = _convolution_rates(row["device"], row["peak"])
+    for row in read_csv_rows(DEEPBENCH_FILE):
+        device = get_device(row["device"])
+        peak = device.peak[row["peak"]]
+        rates = DeviceRates(device, load_profile(device.profile), peak, peak).convolution_rates
         operator = _build_convolution(row, _CHANNEL_ALIGNMENT if rates.uses_tensor_cores else 1)
         shard = ShardSpec(float(row["samples"]), dtype_bytes=float(row["element"]))
         kernels_by_pass = (
@@ -69,7 +69,7 @@ def read_deepbench(path: Path = DEEPBENCH_FILE) -> Iterator[MeasuredConvolution]
                 )
 
 
-def _build_convolution(row: dict[str, str], alignment: int) -> Convolution:
+def _build_convolution(row: CsvRow, alignment: int) -> Convolution:
     height, width = int(row["height"]), int(row["width"])
     kernel_height, kernel_width = int(row["kernel_height"]), int(row["kernel_width"])
     stride, padding = int(row["stride"]), int(row["padding"])
@@ -87,9 +87,3 @@ def _build_convolution(row: dict[str, str], alignment: int) -> Convolution:
         ),
         input_elements=in_channels * height * width,
     )
-
-
-def _convolution_rates(device_name: str, peak_dtype: str) -> ConvRates:
-    datasheet = get_device(device_name)
-    profile, rate = load_profile(datasheet.profile), datasheet.peak[peak_dtype]
-    return DeviceRates(datasheet, profile, rate, rate).convolution_rates

@@ -12,7 +12,6 @@ import json
 import re
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import click
@@ -20,6 +19,7 @@ import click
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting import after_calibration
 from rehearsal.calibration.fitting.observed_step_times import Observation, sample_observations
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
@@ -37,7 +37,6 @@ from rehearsal.topologies import layers
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio
 
-PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _LINEARIZATION_TOLERANCE: Ratio = 0.015  # error of the linearization against a full prediction
 _MAX_REFINEMENT_PASSES = 4
 _SLOW_HOST_FACTOR = 2.5  # on host times; puts most runs in the launch-bound regime

@@ -18,9 +18,9 @@ ignored.
 
 from __future__ import annotations
 
-import csv
 import sys
 import tomllib
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -33,6 +33,7 @@ from scipy.optimize import least_squares
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset
 from rehearsal.calibration.fitting.deepbench import ALGORITHMS_BY_DEVICE, read_deepbench
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.error_statistics import ErrorStats, summarize
 from rehearsal.models.flash_attention import FlashAttention
@@ -48,7 +49,6 @@ from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Flop, Seconds, parse_quantity
 
 KERNEL_FITS_DIR = Path(__file__).parents[1] / "fits" / "kernels"
-PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _LOSS_SCALE_BY_KIND = {"convolution": 0.1}  # larger residuals count linearly
 _DEFAULT_LOSS_SCALE = 0.02
 _ACCUMULATION_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
@@ -83,11 +83,6 @@ class KernelFitProblem:
     profile: Profile
     kernels: tuple[MeasuredKernel, ...]
 
-    def constant_names(self, kind: str) -> list[str]:
-        """Return the constants that are fitted to this kind of kernel."""
-        fitted = self.config.get("fitted", {})
-        return [name for name, bounds in fitted.items() if bounds["on"] == kind]
-
     def with_constants(self, values: Mapping[str, float]) -> Profile:
         """Return the base profile with these constants replaced."""
         return replace(self.profile, **values)  # type: ignore[arg-type]  # floats
@@ -107,7 +102,7 @@ class KernelFitProblem:
 
     def fit(self, kind: str) -> dict[str, float]:
         """Fit the constants of one kind of kernel."""
-        names = self.constant_names(kind)
+        names = _group_constants(self.config)[kind]
         fit_kernels = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
         measured = np.array([kernel.time for kernel in fit_kernels])
         initial, low, high = (
@@ -129,7 +124,7 @@ class KernelFitProblem:
 
     def errors(self, values: Mapping[str, float]) -> dict[tuple[str, bool], ErrorStats]:
         """Return the kernel-time error statistics by kernel kind and fitted/held-out split."""
-        times = self.predict_times(self.kernels, values)
+        times = self.predict_times(self.kernels, values) if self.kernels else ()
         groups: dict[tuple[str, bool], list[tuple[str, float]]] = {}
         for kernel, time in zip(self.kernels, times, strict=True):
             group = groups.setdefault((kernel.kind, kernel.is_fit), [])
@@ -149,9 +144,8 @@ def load_kernel_problem(name: str) -> KernelFitProblem:
 
 def fit_all_constants(problem: KernelFitProblem) -> dict[str, float]:
     """Fit constants to each kind of kernel in turn, then the rest to measured step times."""
-    kinds = dict.fromkeys(bounds["on"] for bounds in problem.config.get("fitted", {}).values())
     values: dict[str, float] = {}
-    for kind in kinds:
+    for kind in _group_constants(problem.config):
         values |= problem.fit(kind)
     if "steps" in problem.config:
         steps_config = problem.config["steps"]
@@ -160,20 +154,26 @@ def fit_all_constants(problem: KernelFitProblem) -> dict[str, float]:
     return values
 
 
+def _group_constants(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return the names of a config's constants by the kind of kernel that they are fitted to."""
+    names_by_kind = defaultdict(list)
+    for name, bounds in config.get("fitted", {}).items():
+        names_by_kind[bounds["on"]].append(name)
+    return names_by_kind
+
+
 def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
     """Yield the kernels in the fit config's benchmark CSV, skipping very short ones."""
     min_time = parse_quantity(config["shortest"], "s")
     min_fit_time = parse_quantity(config.get("fit_from", config["shortest"]), "s")
-    lines = (PUBLISHED_DIR / config["table"]).read_text("utf-8").splitlines()
-    fitted_kinds = {bounds["on"] for bounds in config.get("fitted", {}).values()}
-    index_by_kind: dict[str, int] = {}
+    fitted_kinds, counts = _group_constants(config), Counter[str]()
     dtype_bytes = get_dtype_bytes(config["precision"])
     row_filter = {
         "device": config["device"],
         "peak": config["precision"],
         "element": f"{dtype_bytes:g}",
     }
-    for row in csv.DictReader(line for line in lines if not line.startswith("#")):
+    for row in read_csv_rows(PUBLISHED_DIR / config["table"]):
         if any(row.get(key, value) != value for key, value in row_filter.items()):
             continue
         kind = row.get("kind", "product")
@@ -184,8 +184,8 @@ def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]
         time = measured_time(row, flop)
         if time < min_time:
             continue
-        index_by_kind[kind] = index_by_kind.get(kind, -1) + 1
-        is_fit = kind in fitted_kinds and index_by_kind[kind] % config["fit_every"] == 0
+        is_fit = kind in fitted_kinds and counts[kind] % config["fit_every"] == 0
+        counts[kind] += 1
         if is_fit and time < min_fit_time:
             continue
         yield MeasuredKernel(row["id"], kind, is_fit, kernel_works, time)
@@ -193,7 +193,7 @@ def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]
 
 def _read_convolutions(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
     """Yield the device's DeepBench convolutions, if any constant is fitted to them."""
-    if "convolution" not in {bounds["on"] for bounds in config.get("fitted", {}).values()}:
+    if "convolution" not in _group_constants(config):
         return
     precision = config["precision"]
     group_key = (config["device"], f"{get_dtype_bytes(precision):g}", precision)
@@ -206,14 +206,14 @@ def _read_convolutions(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
         )
 
 
-def measured_time(row: Mapping[str, str], flop: Flop) -> Seconds:
+def measured_time(row: CsvRow, flop: Flop) -> Seconds:
     """Return a benchmark row's kernel time, given directly or derived from TFLOP/s [s]."""
     if "ms" in row:
         return parse_quantity(f"{row['ms']} ms", "s")
     return flop / parse_quantity(f"{row['tflops']} TFLOP/s", "FLOP/s")
 
 
-def parse_gemm_row(row: Mapping[str, str], dtype_bytes: Bytes) -> tuple[tuple[KernelWork], Flop]:
+def parse_gemm_row(row: CsvRow, dtype_bytes: Bytes) -> tuple[tuple[KernelWork], Flop]:
     """Return a row's GEMM and the FLOP count that its reported rate assumes."""
     m, n, k = (float(row[key]) for key in ("rows", "columns", "inner"))
     batch = float(row.get("batch", "1"))
@@ -226,7 +226,7 @@ def parse_gemm_row(row: Mapping[str, str], dtype_bytes: Bytes) -> tuple[tuple[Ke
     return (replace(kernel, bytes_accessed=kernel.bytes_accessed + extra_bytes),), kernel.flop
 
 
-def parse_attention_row(row: Mapping[str, str]) -> tuple[tuple[KernelWork, ...], Flop]:
+def parse_attention_row(row: CsvRow) -> tuple[tuple[KernelWork, ...], Flop]:
     """Return a row's attention kernels and the FLOP that its reported rate assumes."""
     num_heads, seq_len, key_dim, value_dim, num_kv_heads = (
         int(row[key]) for key in ("heads", "tokens", "key_width", "value_width", "kv_heads")
@@ -270,7 +270,7 @@ def fit_steps(
     config: Mapping[str, Any], profile: Profile, rows: FitDataset, mask: RowMask | None = None
 ) -> dict[str, float]:
     """Fit the constants that `config` lists to measured step times; others stay fixed."""
-    selected = np.ones(len(rows.ids), dtype=bool) if mask is None else mask
+    selected = rows.all_rows if mask is None else mask
     names = list(config["constants"])
 
     def residuals(log_values: FloatArray) -> FloatArray:
@@ -301,20 +301,6 @@ def leave_one_out_ranges(
     }
 
 
-def _format_leave_one_out_ranges(
-    problem: KernelFitProblem, values: Mapping[str, float]
-) -> dict[str, str]:
-    """Return a TOML comment for each constant fitted to whole steps."""
-    if "steps" not in problem.config:
-        return {}
-    steps_config, profile = problem.config["steps"], problem.with_constants(values)
-    ranges = leave_one_out_ranges(steps_config, profile, load_step_dataset(steps_config, profile))
-    return {
-        name: f"  # leave-one-out range {low:.4g} to {high:.4g}"
-        for name, (low, high) in ranges.items()
-    }
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
     return run_program(_fit_command, arguments)
@@ -329,18 +315,19 @@ def _fit_command(name: str) -> None:
     """Fit the kernel model NAME, and print its constants and errors."""
     problem = load_kernel_problem(name)
     values = fit_all_constants(problem)
-    ranges = _format_leave_one_out_ranges(problem, values)
-    lines = [
-        f'{constant} = "{value:.4g}"{ranges.get(constant, "")}'
-        for constant, value in values.items()
-    ]
-    errors_by_kind = problem.errors(values) if problem.kernels else {}
-    for (kind, is_fit), errors in errors_by_kind.items():
-        lines.append(
+    lines = {constant: f'{constant} = "{value:.4g}"' for constant, value in values.items()}
+    if steps_config := problem.config.get("steps"):
+        profile = problem.with_constants(values)
+        rows = load_step_dataset(steps_config, profile)
+        for constant, (low, high) in leave_one_out_ranges(steps_config, profile, rows).items():
+            lines[constant] += f"  # leave-one-out range {low:.4g} to {high:.4g}"
+    for line in lines.values():
+        click.echo(line)
+    for (kind, is_fit), errors in problem.errors(values).items():
+        click.echo(
             f"{kind}, {'fitted' if is_fit else 'held out'}: {errors.rows} rows, MAPE "
             f"{errors.mape:.1%}, bias {errors.bias:+.1%}"
         )
-    click.echo("\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -15,6 +15,8 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +25,7 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.command_runner import run_program
+from rehearsal.calibration.nccl_tests.protocol_fitting import base_profile_name
 from rehearsal.calibration.score_files.parser import read_score_file
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -61,10 +64,6 @@ class LinkFitProblem:
             if not isinstance(bound, str)
         }
 
-    def initial_values(self) -> list[float]:
-        """Return the initial guesses of the free constants."""
-        return [_parse_value(name, _initial_text(self.config, name)) for name in self.bounds]
-
     def fill_template(self, values: Sequence[float], digits: int = _FULL_DIGITS) -> dict[str, Any]:
         """Return a copy of the config with `values` for the free constants."""
         filled_config = deepcopy(dict(self.config))
@@ -72,9 +71,7 @@ class LinkFitProblem:
         for name, bound in self.config["bounds"].items():
             value = value_by_name[bound if isinstance(bound, str) else name]
             *path, constant = name.split(".")
-            section = filled_config
-            for key in path:
-                section = section[key]
+            section = reduce(getitem, path, filled_config)
             section[constant] = format_quantity(value, _LINK_CONSTANT_UNITS[constant], digits)
         return filled_config
 
@@ -87,10 +84,6 @@ class LinkFitProblem:
         profile = self.build_profile(values)
         return np.array([predict_collective(plan, profile).time_s for plan in self.plans])
 
-    def residuals(self, log_values: FloatArray) -> FloatArray:
-        """Return log(predicted / measured) for every collective."""
-        return np.log(self.predict_times(np.exp(log_values).tolist()) / self.measured_times)
-
 
 def load_link_problem(name: str) -> LinkFitProblem:
     """Load the fit described by `calibration/fits/links/NAME.toml`."""
@@ -100,7 +93,7 @@ def load_link_problem(name: str) -> LinkFitProblem:
         score_file = read_score_file(_find_score_file(score_file_name))
         for row in score_file.rows:
             plan = build_row_plan(score_file, row)
-            if row.is_fit and isinstance(plan, CollectivePlan) and _uses_profile(plan, name):
+            if row.is_fit and isinstance(plan, CollectivePlan) and base_profile_name(plan) == name:
                 plans.append(plan)
                 measured.append(row.measured["collective_time_s"])
     return LinkFitProblem(name, config, tuple(plans), np.array(measured))
@@ -114,11 +107,18 @@ def _find_score_file(name: str) -> Path:
 
 def fit_links(problem: LinkFitProblem) -> list[float]:
     """Return the best-fitting values of the free constants."""
-    bounds = problem.bounds
-    low, high = np.log(np.array(list(bounds.values())).T)
+    low, high = np.log(list(problem.bounds.values())).T
+    initial = [
+        _parse_value(name, str(reduce(getitem, name.split("."), problem.config)))
+        for name in problem.bounds
+    ]
+
+    def residuals(log_values: FloatArray) -> FloatArray:
+        return np.log(problem.predict_times(np.exp(log_values).tolist()) / problem.measured_times)
+
     solution = least_squares(
-        problem.residuals,
-        np.clip(np.log(problem.initial_values()), low, high),
+        residuals,
+        np.clip(np.log(initial), low, high),
         bounds=(low, high),
         loss="soft_l1",
         f_scale=problem.config.get("loss_scale", _LOSS_SCALE),
@@ -147,20 +147,8 @@ def format_profile(problem: LinkFitProblem, values: Sequence[float]) -> str:
     return to_toml({**profile_sections, "fit": fit_info}, heading)
 
 
-def _initial_text(config: Mapping[str, Any], name: str) -> str:
-    value: Any = config
-    for key in name.split("."):
-        value = value[key]
-    return str(value)
-
-
 def _parse_value(name: str, text: str) -> float:
     return parse_quantity(text, _LINK_CONSTANT_UNITS[name.rsplit(".", maxsplit=1)[-1]])
-
-
-def _uses_profile(plan: CollectivePlan, profile_name: str) -> bool:
-    plan_profile = plan.cluster.profile or plan.build_cluster().device.profile
-    return plan_profile == profile_name
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

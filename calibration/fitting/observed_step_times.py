@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -82,10 +82,13 @@ def sample_observations(files: Iterable[ScoreFile]) -> Iterator[Observation]:
         )
         if candidates and median(map(_pipeline_size, candidates)) >= _SLOW_PIPELINE_SIZE:
             num_samples = _ROWS_PER_SLOW_TABLE
-        num_samples = min(num_samples, len(candidates))
-        yield from (
-            candidates[int((k + 0.5) * len(candidates) / num_samples)] for k in range(num_samples)
-        )
+        yield from pick_evenly(candidates, num_samples)
+
+
+def pick_evenly(runs: Sequence[Observation], max_count: int) -> list[Observation]:
+    """Return up to `max_count` evenly spaced runs."""
+    count = min(max_count, len(runs))
+    return [runs[int((k + 0.5) * len(runs) / count)] for k in range(count)]
 
 
 def is_fast_to_simulate(observation: Observation) -> bool:

@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
+from itertools import compress
 from pathlib import Path
 from platform import python_version
 
@@ -54,7 +55,7 @@ _BOUND_MARGIN = 0.0002  # the solver must start strictly inside the bounds
 _CONVERGENCE_TOLERANCE = 0.0005  # between rounds
 _SOLVER_TOLERANCE = 1e-8  # within a round
 _TRUST_RADIUS = 0.5  # of the linearization
-_MAX_ROUNDS = 12
+_MAX_ROUNDS = 13
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -70,134 +71,55 @@ class LogLinearModel:
     log_times: FloatArray
     slopes: FloatArray
 
-    def step_times(self, log_values: FloatArray, mask: RowMask) -> FloatArray:
-        """Return step times of the selected rows, one column per point [s]."""
-        delta = self.slopes[mask] @ (log_values - self.log_values).T
+    def step_times(self, points: FloatArray, mask: RowMask) -> FloatArray:
+        """Return step times of the selected rows, one column per row of `points` [s]."""
+        delta = self.slopes[mask] @ (points - self.log_values).T
         return np.asarray(np.exp(self.log_times[mask][:, np.newaxis] + delta))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class LeastSquaresSolution:
-    """The optimum of a profile fit.
-
-    Fields:
-        log_values: Logs of the constants, in the order of `FitConfig.fitted`.
-        cost: Half the sum of the squared weighted residuals.
-        jacobian: Derivatives of those residuals, one column per constant.
-        num_evaluations: How often all runs were predicted.
-    """
-
-    log_values: FloatArray
-    cost: float
-    jacobian: FloatArray
-    linear_model: LogLinearModel
-    num_evaluations: int
+def _list_neighbours(log_values: FloatArray) -> FloatArray:
+    """Return the points of a finite difference, each with one constant raised."""
+    return log_values + _FINITE_DIFF_STEP * np.eye(len(log_values))
 
 
-class LeastSquaresProblem:
-    """The weighted step-time residuals as a function of the constants' logarithms."""
+def _linearize(config: FitConfig, rows: FitDataset, log_values: FloatArray) -> LogLinearModel:
+    """Linearize the log step times at `log_values` by finite differences."""
+    points = np.vstack([log_values, _list_neighbours(log_values)])
+    names = [fitted.name for fitted in config.fitted]
+    values = config.all_values(dict(zip(names, np.exp(points).T, strict=True)))
+    profile = with_constants(config.initial_profile(), values)
+    log_times = np.log(rows.step_times(profile, len(points), rows.all_rows))
+    slopes = (log_times[:, 1:] - log_times[:, :1]) / _FINITE_DIFF_STEP
+    return LogLinearModel(log_values, log_times[:, 0], slopes)
 
-    def __init__(
-        self,
-        config: FitConfig,
-        rows: FitDataset,
-        mask: RowMask,
-        linear_model: LogLinearModel | None = None,
-    ) -> None:
-        self._config, self._rows, self._mask = config, rows, mask
-        self._linear_model = linear_model
-        self._base_profile = config.initial_profile()
-        self._weights = np.sqrt(rows.weights(mask)[mask])
-        self._cached_log_values = np.empty(0)
-        self._cached_residuals = np.empty(0)
-        self.num_evaluations = 0
 
-    def step_times(self, log_values: FloatArray) -> FloatArray:
-        """Return step times, one column per row of `log_values` [s]."""
-        if self._linear_model is not None:
-            return self._linear_model.step_times(log_values, self._mask)
-        names = [fitted.name for fitted in self._config.fitted]
-        values = dict(zip(names, np.exp(log_values).T, strict=True))
-        profile = with_constants(self._base_profile, self._config.all_values(values))
-        self.num_evaluations += len(log_values)
-        return self._rows.step_times(profile, len(log_values), self._mask)
+def _solve_linearized(
+    config: FitConfig, rows: FitDataset, mask: RowMask, linear_model: LogLinearModel
+) -> OptimizeResult:
+    """Fit the constants to the runs in `mask`, predicting step times with `linear_model`."""
+    weights = np.sqrt(rows.weights(mask)[mask])[:, np.newaxis]
+    measured = rows.measured_times[mask][:, np.newaxis]
 
-    def linearize(self, log_values: FloatArray) -> LogLinearModel:
-        """Linearize the log step times at `log_values` by finite differences."""
-        points = np.vstack([log_values, log_values + _FINITE_DIFF_STEP * np.eye(len(log_values))])
-        log_times = np.log(self.step_times(points))
-        return LogLinearModel(
-            log_values, log_times[:, 0], (log_times[:, 1:] - log_times[:, :1]) / _FINITE_DIFF_STEP
-        )
-
-    def weighted_residuals(self, log_values: FloatArray) -> FloatArray:
-        """Return each run's residual, scaled so that its square is the weighted soft_l1 loss.
+    def residuals(points: FloatArray) -> FloatArray:
+        """Return each run's residual by point. Its square is the weighted soft_l1 loss.
 
         That is sign(u) √(w ρ(u)), where w is the run's weight, u = log(predicted / measured) /
         loss_scale and ρ(u) = 2 (√(1 + u²) - 1).
         """
-        times = self.step_times(log_values)
-        measured = self._rows.measured_times[self._mask][:, np.newaxis]
-        u = np.log(times / measured) / self._config.loss_scale
+        u = np.log(linear_model.step_times(points, mask) / measured) / config.loss_scale
         loss = 2 * (np.sqrt(1 + u**2) - 1)
-        weighted: FloatArray = self._weights[:, np.newaxis] * np.sign(u) * np.sqrt(loss)
-        return weighted
+        return np.asarray(weights * np.sign(u) * np.sqrt(loss))
 
-    def residuals(self, log_values: FloatArray) -> FloatArray:
-        """Return the weighted residuals at one point, cached for `jacobian`."""
-        if not np.array_equal(log_values, self._cached_log_values):
-            self._cached_log_values = log_values.copy()
-            self._cached_residuals = self.weighted_residuals(log_values[np.newaxis])[:, 0]
-        return self._cached_residuals
+    def jacobian(log_values: FloatArray) -> FloatArray:
+        changes = residuals(_list_neighbours(log_values)) - residuals(log_values[np.newaxis])
+        return changes / _FINITE_DIFF_STEP
 
-    def jacobian(self, log_values: FloatArray) -> FloatArray:
-        """Return the Jacobian of the weighted residuals, one column per constant."""
-        base = self.residuals(log_values)
-        perturbed = log_values + _FINITE_DIFF_STEP * np.eye(len(log_values))
-        return (self.weighted_residuals(perturbed) - base[:, np.newaxis]) / _FINITE_DIFF_STEP
-
-
-def solve_least_squares(
-    config: FitConfig, rows: FitDataset, initial: FloatArray
-) -> LeastSquaresSolution:
-    """Fit the constants to all measured step times, starting from the logs `initial`.
-
-    Log step times are almost linear in the log constants. Each round therefore solves a linearized
-    problem within a trust region, until the constants converge.
-    """
-    all_rows = np.ones(len(rows.ids), dtype=bool)
-    low, high = log_bounds(config)
-    problem = LeastSquaresProblem(config, rows, all_rows)
-    linear_model = problem.linearize(np.clip(initial, low + _BOUND_MARGIN, high - _BOUND_MARGIN))
-    optimum = solve_linearized(config, rows, all_rows, linear_model)
-    for _ in range(_MAX_ROUNDS):
-        if np.abs(optimum.x - linear_model.log_values).max() < _CONVERGENCE_TOLERANCE:
-            break
-        linear_model = problem.linearize(optimum.x)
-        optimum = solve_linearized(config, rows, all_rows, linear_model)
-    return LeastSquaresSolution(
-        log_values=optimum.x,
-        cost=float(optimum.cost),
-        jacobian=optimum.jac,
-        linear_model=linear_model,
-        num_evaluations=problem.num_evaluations,
-    )
-
-
-def solve_linearized(
-    config: FitConfig, rows: FitDataset, mask: RowMask, linear_model: LogLinearModel
-) -> OptimizeResult:
-    """Fit the constants to the runs in `mask`, predicting step times with `linear_model`."""
-    low, high = log_bounds(config)
-    problem = LeastSquaresProblem(config, rows, mask, linear_model)
+    start, (low, high) = linear_model.log_values, _log_bounds(config)
     return least_squares(
-        problem.residuals,
-        linear_model.log_values,
-        jac=problem.jacobian,
-        bounds=(
-            np.maximum(low, linear_model.log_values - _TRUST_RADIUS),
-            np.minimum(high, linear_model.log_values + _TRUST_RADIUS),
-        ),
+        lambda log_values: residuals(log_values[np.newaxis])[:, 0],
+        start,
+        jac=jacobian,
+        bounds=(np.maximum(low, start - _TRUST_RADIUS), np.minimum(high, start + _TRUST_RADIUS)),
         method="trf",
         x_scale=1.0,
         xtol=_SOLVER_TOLERANCE,
@@ -205,11 +127,9 @@ def solve_linearized(
     )
 
 
-def log_bounds(config: FitConfig) -> tuple[FloatArray, FloatArray]:
-    """Return the logs of the lower and upper bounds of the fitted constants."""
-    low: FloatArray = np.array([math.log(constant.low) for constant in config.fitted])
-    high: FloatArray = np.array([math.log(constant.high) for constant in config.fitted])
-    return low, high
+def _log_bounds(config: FitConfig) -> FloatArray:
+    """Return the logs of the lower and of the upper bounds of the fitted constants, as two rows."""
+    return np.array([(math.log(c.low), math.log(c.high)) for c in config.fitted]).T
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -221,6 +141,8 @@ class ProfileFit:
         covariance: Of the log values that have a standard error.
         errors: predicted / measured - 1 for each row.
         held_out_errors: measured / predicted - 1 for each row, when held out.
+        cost: Half the sum of the squared weighted residuals.
+        num_evaluations: How often all runs were predicted.
     """
 
     config: FitConfig
@@ -231,7 +153,8 @@ class ProfileFit:
     errors: FloatArray
     held_out_errors: FloatArray
     rows: FitDataset
-    solution: LeastSquaresSolution
+    cost: float
+    num_evaluations: int
 
     def interval(self) -> tuple[float, float]:
         """Return the 90 % interval of the held-out errors, weighting files equally."""
@@ -243,60 +166,56 @@ class ProfileFit:
 
 
 def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
-    """Fit the constants to the measured step times and cross-validate them."""
-    all_rows = np.ones(len(rows.ids), dtype=bool)
-    initial = np.log([fitted.initial for fitted in config.fitted])
-    solution = solve_least_squares(config, rows, initial)
-    linear_model = solution.linear_model
+    """Fit the constants to the measured step times and cross-validate them.
+
+    Log step times are almost linear in the log constants. Each round therefore solves a linearized
+    problem within a trust region, until the constants converge.
+    """
+    low, high = _log_bounds(config)
+    log_values = np.log([fitted.initial for fitted in config.fitted])
+    log_values = log_values.clip(low + _BOUND_MARGIN, high - _BOUND_MARGIN)
+    num_evaluations = 0
+    for _ in range(_MAX_ROUNDS):
+        linear_model = _linearize(config, rows, log_values)
+        num_evaluations += 1 + len(log_values)
+        optimum = _solve_linearized(config, rows, rows.all_rows, linear_model)
+        log_values = optimum.x
+        if np.abs(log_values - linear_model.log_values).max() < _CONVERGENCE_TOLERANCE:
+            break
     held_out_errors = np.empty(len(rows.ids))
     for fold in make_folds(rows, config.num_folds):
-        fold_optimum = solve_linearized(config, rows, ~fold, linear_model)
+        fold_optimum = _solve_linearized(config, rows, ~fold, linear_model)
         times = linear_model.step_times(fold_optimum.x[np.newaxis], fold)
         held_out_errors[fold] = rows.measured_times[fold] / times[:, 0] - 1
-    times = linear_model.step_times(solution.log_values[np.newaxis], all_rows)
-    low, high = log_bounds(config)
-    is_free = (solution.log_values > low + _AT_BOUND_TOLERANCE) & (
-        solution.log_values < high - _AT_BOUND_TOLERANCE
-    )
-    covariance = _covariance(solution, is_free)
+    times = linear_model.step_times(log_values[np.newaxis], rows.all_rows)
+    is_free = (log_values > low + _AT_BOUND_TOLERANCE) & (log_values < high - _AT_BOUND_TOLERANCE)
+    covariance = _covariance(optimum.jac[:, is_free], optimum.cost)
     names = [fitted.name for fitted in config.fitted]
-    free_names = [name for name, keep in zip(names, is_free, strict=True) if keep]
-    standard_errors = dict(zip(free_names, np.sqrt(np.diag(covariance)), strict=True))
+    deviations = np.sqrt(np.diag(covariance)).tolist()
+    standard_errors = dict(zip(compress(names, is_free), deviations, strict=True))
     return ProfileFit(
         config=config,
-        values=dict(zip(names, map(float, np.exp(solution.log_values)), strict=True)),
-        standard_errors={
-            name: float(standard_errors[name]) if name in standard_errors else None
-            for name in names
-        },
+        values=dict(zip(names, np.exp(log_values).tolist(), strict=True)),
+        standard_errors={name: standard_errors.get(name) for name in names},
         covariance=covariance,
-        at_bound=tuple(name for name in names if name not in free_names),
+        at_bound=tuple(compress(names, ~is_free)),
         errors=times[:, 0] / rows.measured_times - 1,
         held_out_errors=held_out_errors,
         rows=rows,
-        solution=solution,
+        cost=float(optimum.cost),
+        num_evaluations=num_evaluations,
     )
 
 
-def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
-    """Return the covariance of the log constants that are not at a bound.
+def _covariance(jacobian: FloatArray, cost: float) -> FloatArray:
+    """Return the covariance of the log constants, given the Jacobian J of the residuals.
 
-    It is s² (JᵀJ)⁻¹, with Jacobian J and residual variance s² = 2 · cost / (rows - constants).
+    It is s² (JᵀJ)⁻¹, with residual variance s² = 2 · cost / (rows - constants).
     """
-    jacobian = solution.jacobian[:, is_free]
     num_rows, num_constants = jacobian.shape
-    variance = 2 * solution.cost / max(1, num_rows - num_constants)
+    variance = 2 * cost / max(1, num_rows - num_constants)
     # Pseudo-inverse, because constants that no row distinguishes make JᵀJ singular.
-    inverse = np.linalg.pinv(jacobian.T @ jacobian)
-    return np.asarray(variance * inverse, dtype=np.float64)
-
-
-def fit_named_profile(name: str) -> ProfileFit:
-    """Run the fit described by `calibration/fits/NAME.toml`."""
-    config = read_fit_config(name)
-    score_files = read_score_files(config.score_files)
-    dataset = build_dataset(score_files, config.initial_profile())
-    return fit(config, dataset)
+    return np.asarray(variance * np.linalg.pinv(jacobian.T @ jacobian))
 
 
 def format_summary(profile_fit: ProfileFit) -> str:
@@ -319,8 +238,8 @@ def format_summary(profile_fit: ProfileFit) -> str:
     low, high = profile_fit.interval()
     lines.append(
         f"held-out interval, measured time relative to predicted: {_format_percent(low)} to "
-        f"{_format_percent(high)}; loss {profile_fit.solution.cost:.2f} after "
-        f"{profile_fit.solution.num_evaluations} evaluations"
+        f"{_format_percent(high)}; loss {profile_fit.cost:.2f} after "
+        f"{profile_fit.num_evaluations} evaluations"
     )
     return "\n".join(lines) + "\n"
 
@@ -337,11 +256,12 @@ def format_constant(name: str, value: float) -> str:
 def format_profile(profile_fit: ProfileFit, date: str) -> str:
     """Format the fitted profile as TOML. `date` is the ISO date of the fit."""
     config = profile_fit.config
-    formatted_constants = _format_constants(profile_fit)
-    num_rows, num_constants = len(profile_fit.rows.ids), len(profile_fit.values)
-    basis = (
-        f"{num_constants} constants fitted on {num_rows} rows of {_describe_score_files(config)}"
-    )
+    constants = {fixed.name: fixed.text for fixed in config.fixed}
+    constants |= {name: format_constant(name, value) for name, value in profile_fit.values.items()}
+    constants |= {name: constants[source] for name, source in config.tied.items()}
+    num_rows, tables = len(profile_fit.rows.ids), [path.stem for path in config.score_files]
+    is_listed = len(tables) < _MIN_FILES_TO_ABBREVIATE
+    tables_text = " and ".join(tables) if is_listed else f"{len(tables)} tables"
     free_names = [name for name in profile_fit.values if name not in profile_fit.at_bound]
     fit_info = {
         "date": date,
@@ -352,7 +272,7 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
         ],
         "loss": ("soft_l1 on log(predicted / measured), with equal total weight per file"),
         "loss_scale": config.loss_scale,
-        "cost": round(profile_fit.solution.cost, 3),
+        "cost": round(profile_fit.cost, 3),
         "folds": config.num_folds,
         "held_out": [round(error, _DIGITS) for error in profile_fit.interval()],
         "at_bound": list(profile_fit.at_bound),
@@ -361,11 +281,14 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
     }
     sections = {
         "title": config.title,
-        "basis": basis,
+        "basis": f"{len(profile_fit.values)} constants fitted on {num_rows} rows of {tables_text}",
         "algorithms": config.algorithms,
-        **config.to_profile_tables(formatted_constants),
+        **config.to_profile_tables({name: constants[name] for name in config.names()}),
         "reasons": config.reasons(),
-        "standard_errors_of_logs": _standard_errors(profile_fit),
+        "standard_errors_of_logs": {
+            name: "at its bound" if error is None else round(error, _DIGITS)
+            for name, error in profile_fit.standard_errors.items()
+        },
         "covariance_of_logs": {
             "names": free_names,
             "rows": TomlMatrix(profile_fit.covariance.tolist(), ".3e"),
@@ -379,31 +302,6 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
     text = to_toml(sections, heading)
     parse_profile(config.profile_name, tomllib.loads(text))  # validates the output
     return text
-
-
-def _format_constants(profile_fit: ProfileFit) -> dict[str, str]:
-    """Format every constant, in profile file order."""
-    formatted_constants = {fixed.name: fixed.text for fixed in profile_fit.config.fixed}
-    formatted_constants |= {
-        name: format_constant(name, value) for name, value in profile_fit.values.items()
-    }
-    formatted_constants |= {
-        name: formatted_constants[source] for name, source in profile_fit.config.tied.items()
-    }
-    order = profile_fit.config.names()
-    return {name: formatted_constants[name] for name in order}
-
-
-def _standard_errors(profile_fit: ProfileFit) -> dict[str, str | float]:
-    return {
-        name: "at its bound" if error is None else round(error, _DIGITS)
-        for name, error in profile_fit.standard_errors.items()
-    }
-
-
-def _describe_score_files(config: FitConfig) -> str:
-    names = [path.stem for path in config.score_files]
-    return " and ".join(names) if len(names) < _MIN_FILES_TO_ABBREVIATE else f"{len(names)} tables"
 
 
 def _format_versions() -> str:
@@ -425,13 +323,15 @@ def _format_versions() -> str:
 @click.option("--dry-run", is_flag=True, help="Print the profile instead of writing it.")
 def _fit_command(name: str, output: Path | None, dry_run: bool) -> None:
     """Fit a stand-alone profile's constants to published step times."""
-    profile_fit = fit_named_profile(name)
+    config = read_fit_config(name)
+    rows = build_dataset(read_score_files(config.score_files), config.initial_profile())
+    profile_fit = fit(config, rows)
     text = format_profile(profile_fit, datetime.now(tz=UTC).date().isoformat())
     sys.stderr.write(format_summary(profile_fit))
     if dry_run:
         sys.stdout.write(text)
         return
-    path = output or Path(f"{profile_fit.config.profile_name}-fitted.toml")
+    path = output or Path(f"{config.profile_name}-fitted.toml")
     write_text(path, text)
     sys.stderr.write(f"wrote {path}\n")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from itertools import starmap
 from typing import Any
 
 import numpy as np
@@ -119,37 +120,20 @@ class LoweredPlan:
             kernel_times: A cache shared with other plans under the same profile.
         """
         base_model = build_cost_model(self.job.resolved.with_profile(profile))
-        cost_model = _CachingCostModel(
-            cluster=base_model.cluster,
-            profile=base_model.profile,
-            peak_flops=base_model.peak_flops,
-            dims=base_model.dims,
-            dp_algorithm=base_model.dp_algorithm,
-            low_precision_peak_flops=base_model.low_precision_peak_flops,
-            servers=base_model.servers,
-            measured_scale=base_model.measured_scale,
-            straggler_factor=base_model.straggler_factor,
-            kernel_table=base_model.kernel_table,
-            kernel_times={} if kernel_times is None else kernel_times,
-        )
-        timings = [cost_model.sequence_timing(sequence) for sequence in self.sequences]
-        field_values = [
-            np.array(
-                [
-                    np.broadcast_to(getattr(timing, timing_field.name), num_profiles)
-                    for timing in timings
-                ],
-                dtype=float,
-            ).T.tolist()
-            for timing_field in fields(OpTiming)
-        ]
+        arguments = {f.name: getattr(base_model, f.name) for f in fields(CostModel) if f.init}
+        cache = {} if kernel_times is None else kernel_times
+        cost_model = _CachingCostModel(**arguments, kernel_times=cache)
+        # By kernel sequence, field of `OpTiming` and profile.
+        table = np.empty((len(self.sequences), len(fields(OpTiming)), num_profiles))
+        for rows, sequence in zip(table, self.sequences, strict=True):
+            timing = cost_model.sequence_timing(sequence)
+            for row, timing_field in zip(rows, fields(OpTiming), strict=True):
+                row[:] = getattr(timing, timing_field.name)
         slowdowns = np.broadcast_to(profile.overlap_slowdown, num_profiles).tolist()
         return np.array(
             [
-                self._step_time(
-                    [OpTiming(*values) for values in zip(*timing_fields, strict=True)], slowdown
-                )
-                for *timing_fields, slowdown in zip(*field_values, slowdowns, strict=True)
+                self._step_time(list(starmap(OpTiming, table[:, :, index].tolist())), slowdown)
+                for index, slowdown in enumerate(slowdowns)
             ]
         )
 
@@ -176,27 +160,19 @@ def lower_for_retiming(plan: ResolvedPlan) -> LoweredPlan:
     )
     index_by_content: dict[tuple[Any, ...], int] = {}
     sequences: list[KernelSequence] = []
-    index_by_sequence: dict[KernelSequence, int] = {}
-    for sequence in dict.fromkeys(op.sequence for job in jobs for op in job.workload.ops):
-        content_key = (sequence.phase, sequence.items)
-        if content_key not in index_by_content:
-            index_by_content[content_key] = len(sequences)
-            sequences.append(sequence)
-        index_by_sequence[sequence] = index_by_content[content_key]
-    step_graphs = tuple(
-        StepGraph(
-            job,
-            build_op_graph(job.workload, job.timings),
-            tuple(
-                index_by_sequence[sequence]
-                for sequence in get_workload_order(job.workload).sequences
-            ),
-        )
-        for job in jobs
-    )
+    step_graphs = []
+    for job in jobs:
+        indices = []
+        for sequence in get_workload_order(job.workload).sequences:
+            index = index_by_content.setdefault((sequence.phase, sequence.items), len(sequences))
+            if index == len(sequences):
+                sequences.append(sequence)
+            indices.append(index)
+        graph = build_op_graph(job.workload, job.timings)
+        step_graphs.append(StepGraph(job, graph, tuple(indices)))
     # `steady_state.extra_rounds` counts from the second graph, which is one round longer.
     extra_rounds = steady_state.extra_rounds + 1 if steady_state else 0
-    return LoweredPlan(step_graphs, extra_rounds, tuple(sequences))
+    return LoweredPlan(tuple(step_graphs), extra_rounds, tuple(sequences))
 
 
 def _simulate_job(job: Job) -> SimulatedStep:

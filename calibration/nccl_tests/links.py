@@ -19,6 +19,7 @@ from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster,
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog, parse_nccl_log
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
+    base_profile_name,
     bottleneck_link,
     fit_link,
     relative_errors,
@@ -67,8 +68,8 @@ def fit_log(
     if len(samples) < _MIN_SAMPLES:
         message = f"has {len(samples)} message sizes, but a fit needs at least {_MIN_SAMPLES}"
         raise PlanError([PlanIssue("file", message, "", 1, 1)], str(paths[0]))
-    base_profile_name = _base_profile_name(samples[0].plan)
-    profile, test_samples = load_profile(base_profile_name), samples[1::2]
+    base_name = base_profile_name(samples[0].plan)
+    profile, test_samples = load_profile(base_name), samples[1::2]
     half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
     held_out_errors, baseline_errors = (
         np.abs(relative_errors(test_samples, candidate))
@@ -79,7 +80,7 @@ def fit_log(
     profile_sections = {
         "format": PROFILE_FORMAT_VERSION,
         "basis": f"links fitted to {len(samples)} sizes of {log_names}",
-        "base": base_profile_name,
+        "base": base_name,
         "links": format_link_tables(links),
     }
     # Report the errors of the rounded values that are written.
@@ -137,7 +138,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
         issue = PlanIssue("file", message, "run the test on two GPUs or more", 1, 1)
         raise PlanError([issue], str(path))
     line_rate_fraction = required_line_rate_fraction(
-        largest, load_profile(_base_profile_name(largest.plan))
+        largest, load_profile(base_profile_name(largest.plan))
     )
     if line_rate_fraction <= _MAX_LINE_RATE_FRACTION:
         return samples
@@ -155,10 +156,6 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
         f" link, {link.name}; specify the actual links with --set {keys}"
     )
     return samples
-
-
-def _base_profile_name(plan: CollectivePlan) -> str:
-    return plan.cluster.profile or plan.build_cluster().device.profile
 
 
 def _build_samples(log: NcclTestLog, cluster: Mapping[str, Any]) -> list[CollectiveSample]:

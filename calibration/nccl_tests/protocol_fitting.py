@@ -54,6 +54,11 @@ def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> Fl
     return np.array([predict_collective(plan, profile).time_s / time - 1 for plan, time in samples])
 
 
+def base_profile_name(plan: CollectivePlan) -> str:
+    """Return the name of the profile that a collective is predicted with."""
+    return plan.cluster.profile or plan.build_cluster().device.profile
+
+
 def bottleneck_link(plan: CollectivePlan) -> Link:
     """Return the network for a multi-node collective, or the intra-node link for one node."""
     cluster = plan.build_cluster()

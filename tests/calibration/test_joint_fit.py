@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.fitting.joint import PUBLISHED_DIR, replace_layer_values
+from rehearsal.calibration.fitting.joint import replace_layer_values
 from rehearsal.calibration.fitting.observed_step_times import iter_observations
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,

@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR
 from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
 from rehearsal.calibration.fitting.microbenchmarks.gemm import iter_gemm_problems
-from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters, read_csv_rows
+from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters
 from rehearsal.calibration.fitting.microbenchmarks.published import iter_published_problems
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, read_csv_rows
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -174,9 +174,7 @@ def test_all_reduce_time_matches_held_out_nccl_tests():
 
 
 def test_inherited_gemm_rates_match_published_a100_pcie_timings():
-    ((benchmark, _),) = iter_published_problems(
-        "kernels-a100-pcie.csv", "product", "a100-pcie-80gb"
-    )
+    (benchmark,) = iter_published_problems("kernels-a100-pcie.csv", "product", "a100-pcie-80gb")
     errors = (
         benchmark.predict_times(build_profile(benchmark.device), {}) / benchmark.measured_times - 1
     )

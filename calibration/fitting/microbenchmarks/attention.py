@@ -10,9 +10,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import mode
 from typing import Any
 
 import numpy as np
@@ -34,7 +36,6 @@ from rehearsal.calibration.fitting.microbenchmarks.harness import (
 )
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     ParamRange,
     ParamValues,
@@ -42,11 +43,10 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
     group_rows,
     held_out_mask,
     median_times,
-    read_csv_rows,
 )
+from rehearsal.calibration.fitting.microbenchmarks.published import predict_kernel_times
+from rehearsal.calibration.fitting.published_tables import CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import AttentionWork, KernelWork, ShardSpec
-from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
-from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.attention import (
@@ -94,10 +94,7 @@ _HOLD_OUT_EVERY = 3
 def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem]:
     """Yield all attention problems, inference first. The caller fits each into `rates`."""
     yield from _iter_inference_problems(folder)
-    inference_rates = {
-        device_name: {name: dict(section) for name, section in sections.items()}
-        for device_name, sections in rates.items()
-    }
+    inference_rates = deepcopy(rates)
     groups: dict[tuple[str, str], list[AttentionTiming]] = {}
     for timing in read_attention_timings(folder):
         groups.setdefault((timing.device, timing.kernel), []).append(timing)
@@ -112,11 +109,9 @@ def _attention_work(rows: Sequence[CsvRow]) -> KernelWork:
     for row in rows:
         operator = attention_operator({**row, "key_width": row["width"], "value_width": "0"})
         kernels += operator.forward(ShardSpec(float(row["batch"])))
-    attention_works = [kernel.attention for kernel in kernels]
     fields = ("heads", "unmasked_fraction", "flop", "special_ops", "exposed_bytes", "head_dim")
     stacked: Any = {
-        key: np.array([getattr(attention_work, key) for attention_work in attention_works])
-        for key in fields
+        key: np.array([getattr(kernel.attention, key) for kernel in kernels]) for key in fields
     }
     seq_len = column(rows, "tokens")
     return replace(kernels[0], rows=seq_len, columns=seq_len, attention=AttentionWork(**stacked))
@@ -186,6 +181,7 @@ def _build_training_problem(
     if all(timing.operator.head_dim < _REFERENCE_HEAD_DIM for timing in timings):
         constants = constants | dict.fromkeys(_FACTORS_BY_CASE["both", _HEAD_DIM_STEP], 1.0)
     precision = "tf32" if kernel == FP32_KERNEL else "bf16"
+    kernels_by_row = [timing.kernel_works for timing in timings]
     return BenchmarkProblem(
         device=device.name,
         section=kernel,
@@ -198,7 +194,7 @@ def _build_training_problem(
         },
         setup={},
         predict_times=partial(
-            _training_times, device, precision, [timing.kernel_works for timing in timings]
+            predict_kernel_times, device.name, kernels_by_row, precision=precision
         ),
         measured_times=np.array([timing.time for timing in timings]),
         is_held_out=_hold_out_rows(timings),
@@ -214,19 +210,6 @@ def _has_inference_twin(device: Device, kernel: str, inference_rates: FittedRate
     return any(
         kernel in sections and get_device(name).peak == device.peak
         for name, sections in inference_rates.items()
-    )
-
-
-def _training_times(
-    device: Device,
-    precision: str,
-    kernels_by_row: Sequence[Sequence[KernelWork]],
-    profile: Profile,
-    _: ParamValues,
-) -> Any:
-    rates = DeviceRates(device, profile, device.peak[precision], 0.0)
-    return np.array(
-        [sum(analytical_kernel_time(kernel, rates) for kernel in row) for row in kernels_by_row]
     )
 
 
@@ -257,13 +240,12 @@ def _fitted_names(timings: Sequence[AttentionTiming]) -> set[str]:
 def _hold_out_rows(timings: Sequence[AttentionTiming]) -> NDArray[np.bool_]:
     """Hold out every third timing of each case, so that every constant keeps some."""
     counts: Counter[tuple[str, int]] = Counter()
-    is_held_out = []
-    for timing in timings:
-        counts[_case(timing)] += 1
-        is_held_out.append(counts[_case(timing)] % _HOLD_OUT_EVERY == 0)
+    cases, is_held_out = list(map(_case, timings)), []
+    for case in cases:
+        counts[case] += 1
+        is_held_out.append(counts[case] % _HOLD_OUT_EVERY == 0)
     if not any(is_held_out):
-        most_timed = counts.most_common(1)[0][0]
-        is_held_out[[*map(_case, timings)].index(most_timed)] = True
+        is_held_out[cases.index(mode(cases))] = True
     return np.array(is_held_out)
 
 

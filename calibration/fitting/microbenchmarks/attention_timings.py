@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR, measured_time, parse_attention_row
+from rehearsal.calibration.fitting.kernels import measured_time, parse_attention_row
 from rehearsal.calibration.fitting.microbenchmarks.harness import BF16_BYTES, FP32_BYTES
-from rehearsal.calibration.fitting.microbenchmarks.problem import MICROSECOND, CsvRow, read_csv_rows
+from rehearsal.calibration.fitting.microbenchmarks.problem import row_time
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.topologies.kernel_rates.attention import FP32_KERNEL
@@ -106,7 +107,7 @@ def _iter_collected_timings(folder: Path) -> Iterator[AttentionTiming]:
             for pattern, name in _KERNEL_BY_SOFTWARE.items()
             if re.fullmatch(pattern, row["software"])
         )
-        yield _build_timing({**row, "kernel": kernel}, float(row["time_us"]) * MICROSECOND)
+        yield _build_timing({**row, "kernel": kernel}, row_time(row))
 
 
 def _iter_extract() -> Iterator[AttentionTiming]:

@@ -16,7 +16,6 @@ from rehearsal.calibration.fitting.microbenchmarks.harness import AICONFIGURATOR
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     ParamRange,
     ParamValues,
@@ -25,8 +24,8 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
     group_rows,
     held_out_mask,
     range_in_unit,
-    read_csv_rows,
 )
+from rehearsal.calibration.fitting.published_tables import CsvRow, read_csv_rows
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -83,15 +82,15 @@ def _predict_times(
 ) -> FloatArray:
     """Predict collective times with the simulator's cost model [s]."""
     profile = replace(profile, algorithms=load_profile(get_device(device_name).profile).algorithms)
-    times = np.empty(len(rows))
-    row_keys = [(row["pattern"], row["ranks"]) for row in rows]
-    for (pattern, num_ranks), matching_rows in group_rows(rows, "pattern", "ranks").items():
-        cost_model = _build_cost_model(device_name, profile, int(num_ranks))
-        times[[row_key == (pattern, num_ranks) for row_key in row_keys]] = [
-            cost_model.message_time(Message("", pattern, "data", size))  # type: ignore[arg-type]  # a valid pattern
-            for size in column(matching_rows, "bytes").tolist()
-        ]
-    return times
+    cost_models = {
+        ranks: _build_cost_model(device_name, profile, int(ranks))
+        for ranks in {row["ranks"] for row in rows}
+    }
+    times = []
+    for row in rows:
+        message = Message("", row["pattern"], "data", float(row["bytes"]))  # type: ignore[arg-type]  # a valid pattern
+        times.append(cost_models[row["ranks"]].message_time(message))
+    return np.array(times)
 
 
 def _group_link_constants(fabric: str, values: ParamValues) -> dict[str, dict[str, Any]]:
@@ -123,26 +122,12 @@ def _group_link_constants(fabric: str, values: ParamValues) -> dict[str, dict[st
     return constants_by_link
 
 
-def _read_nvlink_rows(folder: Path) -> dict[str, list[CsvRow]]:
-    rows_by_device = group_rows(read_csv_rows(folder / "kernels/nccl-one-node.csv"), "device")
-    return {
-        device_name: benchmark_rows
-        for (device_name,), benchmark_rows in rows_by_device.items()
-        if get_link(get_device(device_name).fabric).kind == "nvlink"
-    }
-
-
-def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Fit NVLink latency and efficiency per NCCL protocol; yield the values per device."""
-    rows_by_device = _read_nvlink_rows(folder)
+def _fit_nvlink(rows_by_device: Mapping[str, Sequence[CsvRow]], rates: FittedRates) -> None:
+    """Fit NVLink's latency and efficiency per NCCL protocol into `rates`."""
     for fabric in sorted({get_device(device_name).fabric for device_name in rows_by_device}):
         device_names = [name for name in rows_by_device if get_device(name).fabric == fabric]
-        benchmark_rows = [
-            row for device_name in device_names for row in rows_by_device[device_name]
-        ]
-        benchmark_rows = list(
-            compress(benchmark_rows, ~held_out_mask(benchmark_rows, *_SHAPE_COLUMNS))
-        )
+        rows = [row for name in device_names for row in rows_by_device[name]]
+        rows = list(compress(rows, ~held_out_mask(rows, *_SHAPE_COLUMNS)))
         base_profile = load_profile(get_device(device_names[0]).profile)
         ranges = {"own_part": _LOCAL_COPY_RANGE, "all-to-all.own_part": _LOCAL_COPY_RANGE}
         for protocol, (start, hop, efficiency) in _PROTOCOL_PRIORS.items():
@@ -154,14 +139,10 @@ def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
                     ),
                     f"{protocol}.efficiency": ParamRange(efficiency, 0.05, 0.95),
                 }
-        values = fit_parameters(
-            ranges, partial(_time_ratios, device_names[0], benchmark_rows, base_profile)
-        )
+        values = fit_parameters(ranges, partial(_time_ratios, device_names[0], rows, base_profile))
         for device_name in device_names:
-            yield (
-                device_name,
-                {"source": AICONFIGURATOR_SOURCE, **_group_link_constants(fabric, values)},
-            )
+            links = {"source": AICONFIGURATOR_SOURCE, **_group_link_constants(fabric, values)}
+            rates.setdefault(device_name, {})["links"] = links
 
 
 def _time_ratios(
@@ -190,8 +171,8 @@ def _build_scoring_problem(
     )
 
 
-def _fit_xgmi(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield the xGMI efficiencies of large collectives; latencies are the profile's."""
+def _fit_xgmi(folder: Path, rates: FittedRates) -> None:
+    """Fit the xGMI efficiencies of large collectives into `rates`; latencies are the profile's."""
     rows = read_csv_rows(folder / "components/collectives-network.csv")
     by_device = group_rows((row for row in rows if row["nodes"] == "1"), "device", "source")
     for (device_name, source), device_rows in by_device.items():
@@ -208,14 +189,20 @@ def _fit_xgmi(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
                 links[f"{fabric.name}.all-to-all"] = {**constants, **names}
             else:
                 links[fabric.name] = constants
-        yield device_name, links
+        rates.setdefault(device_name, {})["links"] = links
 
 
 def iter_problems(folder: Path, rates: FittedRates) -> Iterator[BenchmarkProblem]:
     """Fit NVLink, xGMI and PCIe into `rates`, and yield the NCCL benchmarks for scoring."""
-    for device_name, links in (*fit_nvlink(folder), *_fit_xgmi(folder)):
-        rates.setdefault(device_name, {})["links"] = dict(links)
-    for device_name, benchmark_rows in _read_nvlink_rows(folder).items():
+    one_node = group_rows(read_csv_rows(folder / "kernels/nccl-one-node.csv"), "device")
+    nvlink_rows = {
+        name: rows
+        for (name,), rows in one_node.items()
+        if get_link(get_device(name).fabric).kind == "nvlink"
+    }
+    _fit_nvlink(nvlink_rows, rates)
+    _fit_xgmi(folder, rates)
+    for device_name, benchmark_rows in nvlink_rows.items():
         yield _build_scoring_problem(device_name, "NVLink collectives", benchmark_rows)
     echo_rows = read_csv_rows(folder / "kernels/nccl-a100-nodes.csv")
     for (device_name,), benchmark_rows in group_rows(echo_rows, "device").items():

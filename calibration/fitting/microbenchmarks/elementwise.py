@@ -19,15 +19,15 @@ from rehearsal.calibration.fitting.microbenchmarks.harness import (
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     ParamRange,
     ParamValues,
     column,
     group_rows,
     held_out_mask,
-    read_csv_rows,
+    row_time,
 )
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models import elementwise_costs as costs
 from rehearsal.models.attention_softmax import scores_kernel_kind
 from rehearsal.models.kernel_work import KernelKind, KernelWork, memory_kernel
@@ -46,7 +46,7 @@ from rehearsal.topologies.memory_pass_rate import MemoryPassRate
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import parse_quantity
 
-_KERNELS_FILE = Path(__file__).parents[2] / "published" / "elementwise-kernels.csv"
+_KERNELS_FILE = PUBLISHED_DIR / "elementwise-kernels.csv"
 _SOURCES = {
     "cudnn": "NVIDIA/cudnn-frontend @3929da2 (MIT)",
     "hta": "facebookresearch/HolisticTraceAnalysis @f4d0062 (MIT)",
@@ -140,9 +140,9 @@ def _read_timings(folder: Path) -> Iterator[_Timing]:
         elements = int(row["elements"])
         num_bytes = elements * float(row["bytes_per_element"])
         kernel = _single_kernel(row["pattern"], num_bytes, elements, int(row["launches"]))
-        yield _Timing(row["source"], row["device"], kernel, float(row["time_us"]) * MICROSECOND)
+        yield _Timing(row["source"], row["device"], kernel, row_time(row))
     for row in read_csv_rows(folder / "components/elementwise.csv"):
-        kernel, time = _operator_kernel(row), float(row["time_us"]) * MICROSECOND
+        kernel, time = _operator_kernel(row), row_time(row)
         is_long = int(row["rows"]) * int(row["columns"]) >= _MIN_FITTED_ELEMENTS
         # The cache serves an unknown part of the loss's repeated reads.
         if is_long and not row["operator"].startswith("cross-entropy"):
@@ -156,9 +156,7 @@ def _read_timings(folder: Path) -> Iterator[_Timing]:
             kernel = _single_kernel("softmax" if is_softmax else _STREAMING, num_bytes, elements, 1)
             # Memory limits the L4's softmax, so it says nothing about the cycles.
             if not (is_softmax and row["device"] == "l4"):
-                yield _Timing(
-                    "neusight", row["device"], kernel, float(row["time_us"]) * MICROSECOND
-                )
+                yield _Timing("neusight", row["device"], kernel, row_time(row))
 
 
 def _predict_times(

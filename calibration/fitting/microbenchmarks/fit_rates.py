@@ -19,18 +19,14 @@ from rehearsal.calibration.fitting.microbenchmarks import (
     gemm,
     grouped,
 )
+from rehearsal.calibration.fitting.microbenchmarks.harness import build_profile
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
     FittedRates,
     ParamValues,
     fit_parameters,
 )
-from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.kernel_rates.profile_fields import (
-    microbenchmark_profile_fields,
-    replace_profile_fields,
-)
 from rehearsal.topologies.kernel_rates.references import (
     COMPONENTS,
     FORMAT_VERSION,
@@ -38,7 +34,6 @@ from rehearsal.topologies.kernel_rates.references import (
     read_rates_file,
 )
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
 
 _PROBLEMS_BY_COMPONENT: Mapping[str, Callable[[Path, FittedRates], Iterator[BenchmarkProblem]]] = {
     "links": collectives.iter_problems,
@@ -70,18 +65,6 @@ class BenchmarkScore(NamedTuple):
     other_sources: float
 
 
-def _build_profile(problem: BenchmarkProblem, rates: KernelRates) -> Profile:
-    """Build the calibration profile for a benchmark's device, dtype and kernel."""
-    device = get_device(problem.device)
-    fields = microbenchmark_profile_fields(device, rates=rates, **problem.profile_options)
-    return replace_profile_fields(load_profile(device.profile), fields)
-
-
-def _time_ratios(problem: BenchmarkProblem, profile: Profile, setup: ParamValues) -> FloatArray:
-    ratios: FloatArray = problem.predict_times(profile, setup) / problem.measured_times
-    return ratios
-
-
 def _fit_rows(
     problem: BenchmarkProblem, profile: Profile, is_fitted: NDArray[np.bool_]
 ) -> tuple[ParamValues, FloatArray]:
@@ -89,7 +72,7 @@ def _fit_rows(
 
     def ratios(values: ParamValues) -> FloatArray:
         fields: dict[str, Any] = {**problem.fixed, **{key: values[key] for key in problem.ranges}}
-        return _time_ratios(problem, replace(profile, **fields), values)
+        return problem.time_ratios(replace(profile, **fields), values)
 
     ranges = {**problem.ranges, **problem.setup}
     values = fit_parameters(ranges, lambda values: ratios(values)[is_fitted])
@@ -103,11 +86,11 @@ def _fit_benchmark(problem: BenchmarkProblem, rates: FittedRates) -> tuple[Param
     """
     if not problem.ranges and not problem.setup:
         return {}, math.nan
-    profile, row_sources = _build_profile(problem, rates), np.array(problem.row_sources)
+    profile = build_profile(problem.device, rates, **problem.profile_options)
     values, _ = _fit_rows(problem, profile, ~problem.is_held_out)
     error = math.nan
     if len(sources := sorted(set(problem.row_sources))) > 1:
-        masks = (row_sources == source for source in sources)
+        masks = (np.array(problem.row_sources) == source for source in sources)
         error = _median_error(
             np.concatenate([_fit_rows(problem, profile, ~mask)[1][mask] for mask in masks])
         )
@@ -166,24 +149,20 @@ def _score_problem(
     problem: BenchmarkProblem, setup: ParamValues, other_sources: float, rates: KernelRates
 ) -> BenchmarkScore:
     other_devices = {name: sections for name, sections in rates.items() if name != problem.device}
-    profile = _build_profile(problem, rates)
-    inherited_profile = _build_profile(problem, other_devices)
-    fitted_ratios, in_step_ratios, inherited_ratios = (
-        _time_ratios(problem, variant, values)[problem.is_held_out]
-        for variant, values in (
-            (profile, setup),
-            (profile, {**setup, "burst": 0.0}),
-            (inherited_profile, setup),
-        )
+    profile, inherited = (
+        build_profile(problem.device, known_rates, **problem.profile_options)
+        for known_rates in (rates, other_devices)
     )
+    held_out = problem.is_held_out
+    fitted_ratios = problem.time_ratios(profile, setup)[held_out]
     return BenchmarkScore(
         label=problem.label,
         device=problem.device,
         num_rows=len(fitted_ratios),
         error=_median_error(fitted_ratios),
         bias=_median(fitted_ratios - 1),
-        in_step=_median_error(in_step_ratios),
-        inherited=_median_error(inherited_ratios),
+        in_step=_median_error(problem.time_ratios(profile, {**setup, "burst": 0.0})[held_out]),
+        inherited=_median_error(problem.time_ratios(inherited, setup)[held_out]),
         other_sources=other_sources,
     )
 

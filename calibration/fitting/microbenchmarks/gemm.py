@@ -28,19 +28,18 @@ from rehearsal.calibration.fitting.microbenchmarks.harness import (
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     ParamValues,
     column,
     group_rows,
     held_out_mask,
     median_times,
-    read_csv_rows,
 )
 from rehearsal.calibration.fitting.microbenchmarks.published import (
     SIMUMAX_TABLES,
     iter_published_problems,
 )
+from rehearsal.calibration.fitting.published_tables import CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import (
     KernelWork,
     gemm_kernel,
@@ -82,10 +81,10 @@ def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     )
     for (dtype, device_name), all_rows in rows_by_dtype_and_device.items():
         device_rows = _per_tensor_rows(all_rows) if dtype == "fp8" else all_rows
-        shape = [column(device_rows, key) for key in ("rows", "columns", "inner")]
+        m, n, k = (column(device_rows, key) for key in ("rows", "columns", "inner"))
         times_and_split = median_times(device_rows), held_out_mask(device_rows, "columns", "inner")
         if dtype == "bf16":
-            predict = partial(_bf16_gemm_times, device_name, _gemm_work(*shape))
+            predict = partial(_bf16_gemm_times, device_name, _gemm_work(m, n, k))
             yield BenchmarkProblem(
                 device_name,
                 "gemm",
@@ -98,7 +97,7 @@ def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             )
             continue
         section = dtype.replace("_", "-")
-        kernel = _gemm_work(shape[0], shape[1], shape[2], OPERAND_BYTES[section])
+        kernel = _gemm_work(m, n, k, OPERAND_BYTES[section])
         predict = partial(_low_precision_gemm_times, device_name, peak_dtype_for(section), kernel)
         label, setup = f"GEMM {section}", BURST_RANGES | HARNESS_RANGES
         yield BenchmarkProblem(
@@ -158,5 +157,4 @@ def iter_problems(folder: Path, _: FittedRates) -> Iterator[BenchmarkProblem]:
     yield from sweeps
     yield from iter_table_problems(folder, {problem.device for problem in sweeps})
     for csv_name, device_name in SIMUMAX_TABLES.items():
-        for problem, _rows in iter_published_problems(csv_name, "product", device_name):
-            yield problem
+        yield from iter_published_problems(csv_name, "product", device_name)

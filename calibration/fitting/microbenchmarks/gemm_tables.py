@@ -9,18 +9,16 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR
 from rehearsal.calibration.fitting.microbenchmarks.harness import BF16_BYTES, FP32_BYTES
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
-    CsvRow,
     ParamRange,
     ParamValues,
     column,
     group_rows,
     range_in_unit,
-    read_csv_rows,
 )
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import KernelWork, gemm_kernel
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time

@@ -14,20 +14,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR, measured_time, parse_gemm_row
+from rehearsal.calibration.fitting.kernels import measured_time, parse_gemm_row
 from rehearsal.calibration.fitting.microbenchmarks.harness import (
     AICONFIGURATOR_SOURCE,
     BF16_BYTES,
     BURST_RANGES,
     HARNESS_RANGES,
+    build_profile,
     burst_kernel_time,
     device_rates,
     harness_time,
 )
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
-    MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     ParamRange,
     ParamValues,
@@ -36,12 +35,13 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
     held_out_mask,
     median_times,
     range_in_unit,
-    read_csv_rows,
+    row_time,
 )
 from rehearsal.calibration.fitting.microbenchmarks.published import (
     SIMUMAX_TABLES,
     iter_published_problems,
 )
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import (
     Direction,
     KernelWork,
@@ -55,16 +55,10 @@ from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.section_registry import ModelSection
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.moe_host import CUBLAS_CALL
-from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates.grouped import grouped_section
-from rehearsal.topologies.kernel_rates.profile_fields import (
-    microbenchmark_profile_fields,
-    replace_profile_fields,
-)
 from rehearsal.topologies.moe_software import GroupedGemmKernel, MoeSoftware
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds
 
 GROUPED_GEMM_RANGES = {
@@ -204,8 +198,7 @@ def _iter_gemm_timings(folder: Path) -> Iterator[_Timing]:
             kernels.append(memory_kernel("", _ACCUMULATION_BYTES * num_gradients))
         if row["direction"] == "both":
             kernels.append(memory_kernel("", _MSE_LOSS_BYTES * rows * columns))
-        time = float(row["time_us"]) * MICROSECOND
-        yield _Timing(row["source"], row["device"], implementation, kernels, time)
+        yield _Timing(row["source"], row["device"], implementation, kernels, row_time(row))
 
 
 def _build_expert_operators(row: CsvRow, kernels: str) -> Sequence[Operator]:
@@ -230,8 +223,7 @@ def _iter_layer_timings(folder: Path) -> Iterator[_Timing]:
         if is_liger and row["direction"] == "backward":
             num_weights = sum(operator.parameters for operator in operators)
             kernels.append(memory_kernel("", _LIGER_WEIGHT_BYTES * num_weights))
-        time = float(row["time_us"]) * MICROSECOND
-        yield _Timing(row["source"], row["device"], implementation, kernels, time)
+        yield _Timing(row["source"], row["device"], implementation, kernels, row_time(row))
 
 
 def _iter_simumax_timings(rates: FittedRates) -> Iterator[_Timing]:
@@ -240,10 +232,8 @@ def _iter_simumax_timings(rates: FittedRates) -> Iterator[_Timing]:
     The offset is the error on the dense GEMMs of the same table.
     """
     for csv_name, device_name in SIMUMAX_TABLES.items():
-        device = get_device(device_name)
-        fields = microbenchmark_profile_fields(device, rates=rates)
-        profile = replace_profile_fields(load_profile(device.profile), fields)
-        dense, _ = next(iter_published_problems(csv_name, "product", device_name))
+        profile = build_profile(device_name, rates)
+        dense = next(iter_published_problems(csv_name, "product", device_name))
         offset = float(np.median(dense.measured_times / dense.predict_times(profile, {})))
         for row in read_csv_rows(PUBLISHED_DIR / csv_name):
             if row["kind"] == "grouped":

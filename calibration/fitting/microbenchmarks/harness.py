@@ -23,7 +23,13 @@ from rehearsal.models.kernel_work import (
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.kernel_rates.profile_fields import (
+    microbenchmark_profile_fields,
+    replace_profile_fields,
+)
+from rehearsal.topologies.kernel_rates.references import KernelRates
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import load_profile
 
 AICONFIGURATOR_SOURCE = "ai-dynamo/aiconfigurator @095f58a5 (Apache-2.0)"
 VIDUR_SOURCE = "microsoft/vidur @7d47513 (MIT)"
@@ -36,12 +42,19 @@ HARNESS_RANGES = {
 BF16_BYTES, FP32_BYTES = 2.0, 4.0
 
 
+def build_profile(device_name: str, rates: KernelRates, **options: str) -> Profile:
+    """Build a device's profile from `rates`, for the precision and kernels in `options`."""
+    device = get_device(device_name)
+    fields = microbenchmark_profile_fields(device, rates=rates, **options)
+    return replace_profile_fields(load_profile(device.profile), fields)
+
+
 def device_rates(
     device_name: str, profile: Profile, low_precision_dtype: str = "bf16"
 ) -> DeviceRates:
     """Return the BF16 rates of a catalogue device under a profile."""
-    peaks = get_device(device_name).peak
-    return DeviceRates(get_device(device_name), profile, peaks["bf16"], peaks[low_precision_dtype])
+    device = get_device(device_name)
+    return DeviceRates(device, profile, device.peak["bf16"], device.peak[low_precision_dtype])
 
 
 def burst_kernel_time(kernel: KernelWork, rates: DeviceRates, burst: float) -> Any:

@@ -12,12 +12,11 @@ from pathlib import Path
 import numpy as np
 
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
-    MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     group_rows,
-    read_csv_rows,
+    row_time,
 )
+from rehearsal.calibration.fitting.published_tables import CsvRow, read_csv_rows
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -69,7 +68,7 @@ def _time_ratios(row: CsvRow) -> list[float]:
             for name, fit in profile.links.items()
         }
         time = predict_collective(plan, replace(profile, links=links)).time_s
-        ratios.append(time / (float(row["time_us"]) * MICROSECOND))
+        ratios.append(time / row_time(row))
     return ratios
 
 

@@ -19,12 +19,11 @@ from rehearsal.calibration.fitting.microbenchmarks.network import scored_ratios
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
     BenchmarkProblem,
-    CsvRow,
     FittedRates,
     column,
     group_rows,
-    read_csv_rows,
 )
+from rehearsal.calibration.fitting.published_tables import CsvRow, read_csv_rows
 from rehearsal.simulator.planning.pcie_hosts import (
     PCIE_SECTION,
     PCIE_SECTION_DEVICE,

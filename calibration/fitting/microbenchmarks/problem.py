@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import csv
 import statistics
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -14,11 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
+from rehearsal.calibration.fitting.published_tables import CsvRow
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.topologies.units import Seconds, parse_quantity
 
-CsvRow = Mapping[str, str]
 ParamValues = Mapping[str, float]
 FittedRates = dict[str, dict[str, dict[str, Any]]]
 """The coefficients fitted so far, by device name and section."""
@@ -65,17 +63,15 @@ class BenchmarkProblem(NamedTuple):
     profile_options: Mapping[str, str] = MappingProxyType({})
     row_sources: Sequence[str] = ()
 
+    def time_ratios(self, profile: Profile, setup: ParamValues) -> FloatArray:
+        """Return predicted / measured time for each row."""
+        return np.asarray(self.predict_times(profile, setup) / self.measured_times)
+
 
 def range_in_unit(unit: str, initial: float, low: float, high: float) -> ParamRange:
     """Convert a range from `us` or `GB/s` to SI units."""
     scale = parse_quantity(f"1 {unit}", "B/s" if unit.endswith("/s") else "s")
     return ParamRange(initial * scale, low * scale, high * scale)
-
-
-def read_csv_rows(path: Path) -> list[CsvRow]:
-    """Read a CSV file, skipping comment lines."""
-    lines = path.read_text("utf-8").splitlines()
-    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
 def group_rows(rows: Iterable[CsvRow], *column_names: str) -> dict[tuple[str, ...], list[CsvRow]]:
@@ -89,6 +85,11 @@ def group_rows(rows: Iterable[CsvRow], *column_names: str) -> dict[tuple[str, ..
 def column(rows: Sequence[CsvRow], key: str) -> Any:
     """Return one CSV column as a float array."""
     return np.array([float(row[key]) for row in rows])
+
+
+def row_time(row: CsvRow) -> Seconds:
+    """Return the time in a row's `time_us` column [s]."""
+    return float(row["time_us"]) * MICROSECOND
 
 
 def median_times(rows: Sequence[CsvRow]) -> FloatArray:

@@ -8,20 +8,19 @@ from functools import partial
 import numpy as np
 
 from rehearsal.calibration.fitting.kernels import (
-    PUBLISHED_DIR,
     measured_time,
     parse_gemm_row,
 )
-from rehearsal.calibration.fitting.microbenchmarks.harness import BF16_BYTES, device_rates
+from rehearsal.calibration.fitting.microbenchmarks.harness import BF16_BYTES
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
-    CsvRow,
     ParamValues,
     group_rows,
-    read_csv_rows,
 )
+from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, CsvRow, read_csv_rows
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
+from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
@@ -36,9 +35,11 @@ def predict_kernel_times(
     kernels_by_row: Sequence[Sequence[KernelWork]],
     profile: Profile,
     _: ParamValues,
+    precision: str = "bf16",
 ) -> FloatArray:
-    """Return the total time of each row's kernels [s]."""
-    rates = device_rates(device_name, profile)
+    """Return the total time of each row's kernels, none of which has low precision [s]."""
+    device = get_device(device_name)
+    rates = DeviceRates(device, profile, device.peak[precision], device.peak[precision])
     return np.array(
         [
             sum(analytical_kernel_time(kernel, rates) for kernel in kernels)
@@ -54,8 +55,8 @@ def _parse_benchmark_row(row: CsvRow) -> tuple[Sequence[KernelWork], float]:
 
 def iter_published_problems(
     csv_name: str, kind: str, default_device: str = ""
-) -> Iterator[tuple[BenchmarkProblem, list[CsvRow]]]:
-    """Yield a problem that only scores one kind of kernel, and its rows, for each device."""
+) -> Iterator[BenchmarkProblem]:
+    """Yield a problem that only scores one kind of kernel for each device."""
     all_rows = (
         {"device": default_device, **row} for row in read_csv_rows(PUBLISHED_DIR / csv_name)
     )
@@ -67,7 +68,7 @@ def iter_published_problems(
     for (device_name,), rows in group_rows(long_rows, "device").items():
         if attention_kernels(get_device(device_name)):
             kernels_by_row, times = zip(*map(_parse_benchmark_row, rows), strict=True)
-            problem = BenchmarkProblem(
+            yield BenchmarkProblem(
                 device=device_name,
                 section="",
                 label=f"{csv_name} {kind}",
@@ -78,4 +79,3 @@ def iter_published_problems(
                 measured_times=np.array(times),
                 is_held_out=np.ones(len(rows), bool),
             )
-            yield problem, rows
