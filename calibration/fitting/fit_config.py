@@ -151,8 +151,8 @@ class FitConfig:
 
 def nest_constants(formatted_constants: Mapping[str, str]) -> dict[str, Any]:
     """Group dotted constant names into a profile file's `constants` and `links` sections."""
-    links: dict[str, dict[str, str]] = Field(default_factory=dict)
-    constants: dict[str, str] = Field(default_factory=dict)
+    links: dict[str, dict[str, str]] = {}
+    constants: dict[str, str] = {}
     for name, text in formatted_constants.items():
         if name.startswith("links."):
             link, _, constant = name.removeprefix("links.").rpartition(".")
