@@ -13,10 +13,10 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.references import (
     KernelRates,
+    get_devices,
     measured_vendor,
     merge_section,
 )
@@ -56,7 +56,7 @@ def memory_pass_rates(device: Device, rates: KernelRates) -> Mapping[str, Memory
             abs(math.log(device.memory_bandwidth / other.memory_bandwidth)),
         )
 
-    nearest_last = sorted(map(catalogue.get_device, rates), key=dissimilarity, reverse=True)
+    nearest_last = sorted(get_devices(*rates), key=dissimilarity, reverse=True)
     pass_rates = {
         name.removeprefix(PATTERN_PREFIX): MemoryPassRate(
             **{key: value for key, value in section.items() if key != "source"}

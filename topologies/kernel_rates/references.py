@@ -70,6 +70,12 @@ def has_cut_down_tensor_cores(device: Device) -> bool:
     return peak_16_bit(device) < _MIN_FULL_TENSOR_CORE_GAIN * device.peak.get("fp32", 0.0)
 
 
+@cache
+def get_devices(*names: str) -> tuple[Device, ...]:
+    """Return the data sheets of the microbenchmarked devices, given the keys of their rates."""
+    return tuple(map(catalogue.get_device, names))
+
+
 def reference_devices(device: Device, rates: KernelRates) -> list[Device]:
     """Return the microbenchmarked devices of the same vendor, sorted by similarity to `device`."""
     vendor = measured_vendor(device)
@@ -92,8 +98,7 @@ def reference_devices(device: Device, rates: KernelRates) -> list[Device]:
             abs(math.log(device.memory_bandwidth / other.memory_bandwidth)),
         )
 
-    measured_devices = map(catalogue.get_device, rates)
-    same_vendor = (other for other in measured_devices if measured_vendor(other) == vendor)
+    same_vendor = (other for other in get_devices(*rates) if measured_vendor(other) == vendor)
     return sorted(same_vendor, key=dissimilarity)
 
 

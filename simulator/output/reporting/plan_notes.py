@@ -78,7 +78,7 @@ def _iter_release_settings(plan: ResolvedPlan) -> Iterator[str]:
     """Yield plan settings that match older or newer releases of the training software."""
     model, cluster = plan.built_model, plan.cluster
     has_default_profile = "profile" not in cluster.model_fields_set
-    device = catalogue.get_device(cluster.device)
+    device = plan.built_cluster.device
     is_attention_set = "attention" in plan.model.model_fields_set
     if materializes_attention_scores(model):
         if not is_attention_set and "bf16" in device.peak:
