@@ -31,8 +31,7 @@ from rehearsal.simulator.lowering.library_parallelism import (
 from rehearsal.simulator.lowering.stage_partition import (
     ParamCounts,
     PipelineStage,
-    count_expert_params,
-    count_layer_params,
+    count_local_params,
     partition_model,
     sum_by_zero_stage,
 )
@@ -140,15 +139,10 @@ def lower_stages(
     parallelism = plan.parallelism
     model = shard_embedding_tables(plan.built_model, parallelism.num_replicas)
     model = without_unused_input_gradient(plan, model)
-    shard = plan.timing_shard_spec
-    placement = parallelism.placement
-    grad_dtype_bytes = plan.grad_dtype_bytes
-    passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
-    has_tied_copy = plan.has_tied_embedding_copy
-    params_by_layer = {
-        layer: _count_layer_params(plan, layer, has_tied_copy=has_tied_copy)
-        for layer in passes_by_layer
+    passes_by_layer = {
+        layer: lower_layer(plan, layer, plan.timing_shard_spec) for layer in set(model.layers)
     }
+    params_by_layer = {layer: count_local_params(plan, layer) for layer in passes_by_layer}
     dense_chunks = build_dense_chunks(plan)
     replicated_model = without_dense_layers(model, dense_chunks)
     receive_items = _build_receive_items(plan) if parallelism.num_stages > 1 else ()
@@ -157,7 +151,7 @@ def lower_stages(
     stages = partition_model(
         replicated_model, parallelism.num_stages, blocks_per_stage or parallelism.stages
     )
-    for stage, ranks in zip(stages, placement, strict=True):
+    for stage, ranks in zip(stages, parallelism.placement, strict=True):
         is_first, is_last = stage is stages[0], stage is stages[-1]
         cache_key = (stage.layers, is_first, is_last)
         # A profiled pass is not cloned, because its time depends on the stage's rank.
@@ -167,7 +161,7 @@ def lower_stages(
         layer_runs = stage.layer_runs()
         passes = tuple((passes_by_layer[layer], count) for layer, count in layer_runs)
         params_by_zero_stage = sum_by_zero_stage(
-            (params_by_layer[layer][0], params_by_layer[layer][1].times(count))
+            (plan.layer_settings(layer).zero_stage, params_by_layer[layer].times(count))
             for layer, count in layer_runs
         )
         replicated_params = reduce(ParamCounts.plus, params_by_zero_stage.values(), ParamCounts())
@@ -185,7 +179,7 @@ def lower_stages(
             passes,
             replicated_params.num_params + dense_params.num_params,
             # Model-parallel dense layers have no replicas, so their gradients are not reduced.
-            grad_dtype_bytes * replicated_params.num_params,
+            plan.grad_dtype_bytes * replicated_params.num_params,
             replicated_params.num_expert_params,
             sum_by_zero_stage([*params_by_zero_stage.items(), (parallelism.zero, dense_params)]),
             dense_chunks,
@@ -240,18 +234,6 @@ def _clone_stage(
         for kind, sequence in lowered.sequences.items()
     }
     return replace(lowered, stage=stage, ranks=ranks, sequences=sequences)
-
-
-def _count_layer_params(
-    plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
-) -> tuple[int, ParamCounts]:
-    """Return a layer's ZeRO stage and its parameter counts per TP rank."""
-    settings = plan.layer_settings(layer)
-    parallel_sizes = plan.parallelism.tensor, settings.ep_size
-    return settings.zero_stage, ParamCounts(
-        count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy),
-        count_expert_params(layer, *parallel_sizes),
-    )
 
 
 def sends_activation_shards(plan: ResolvedPlan) -> bool:
@@ -316,9 +298,8 @@ def lower_layer(
         gathers_logits=plan.training.loss_parallel is False and parallelism.tensor > 1,
         resends_tokens=resends_moe_tokens(plan),
     )
-    recompute_mode = recompute or settings.recompute
     shard = apply_layer_overrides(plan, layer, shard)
-    passes = build_layer_passes(layer, shard, recompute_mode, options)
+    passes = build_layer_passes(layer, shard, recompute or settings.recompute, options)
     return add_offload_copies(plan, layer, shard, passes)
 
 

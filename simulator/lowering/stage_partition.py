@@ -23,6 +23,7 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.quantization import Dequantize
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 
 
@@ -133,6 +134,15 @@ def count_expert_params(layer: Layer, tp_size: float, ep_size: float) -> float:
     if ep_size <= 1:
         return 0.0
     return layer.expert_parameters / (tp_size * ep_size)
+
+
+def count_local_params(plan: ResolvedPlan, layer: Layer) -> ParamCounts:
+    """Return a layer's parameters on one TP and EP rank of a plan, before ZeRO sharding."""
+    parallel_sizes = plan.parallelism.tensor, plan.layer_settings(layer).ep_size
+    return ParamCounts(
+        count_layer_params(layer, *parallel_sizes, is_tied_copy=plan.has_tied_embedding_copy),
+        count_expert_params(layer, *parallel_sizes),
+    )
 
 
 def frozen_weight_bytes(

@@ -74,11 +74,8 @@ def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Se
 
     T = micro-batches · Σ over layers (forward + backward) + optimizer
     """
-    plan_shard = plan.shard_spec
     shard = ShardSpec(
-        plan.batch.micro,
-        dtype_bytes=plan_shard.dtype_bytes,
-        grad_dtype_bytes=plan_shard.grad_dtype_bytes,
+        plan.batch.micro, dtype_bytes=plan.dtype_bytes, grad_dtype_bytes=plan.grad_dtype_bytes
     )
     model = plan.built_model
     passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}

@@ -220,8 +220,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
         effective_servers = effective_num_servers(variable_numels, num_servers)
     dims = plan.parallelism.parallel_dims
     replicas_per_node = count_replicas_per_node(dims, cluster)
-    dtype_bytes = plan.grad_dtype_bytes
-    gradients = GradBuffer(sum(variable_numels), dtype_bytes)
+    gradients = GradBuffer(sum(variable_numels), plan.grad_dtype_bytes)
     gradient_bytes = gradients.num_elements * gradients.dtype_bytes
     kernels = compression_kernels(synchronization, gradients)
     return ParameterServers(

@@ -111,9 +111,7 @@ def _emit_bucketed_backward(
     plan, lowered = step.plan, step.stages[action.stage]
     parallelism = plan.parallelism
     layer_items = [passes.items(action.kind) for passes in reversed(lowered.passes_per_layer())]
-    buckets_by_layer = assign_buckets(
-        plan, lowered.stage.layers[::-1], has_tied_copy=plan.has_tied_embedding_copy
-    )
+    buckets_by_layer = assign_buckets(plan, lowered.stage.layers[::-1])
     is_profiled = plan.stage_times is not None
     items = list(lowered.prologue(action.kind))
     ready_buckets: list[GradBucket] = []

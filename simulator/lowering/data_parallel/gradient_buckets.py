@@ -18,8 +18,8 @@ Source: torch 2.13, c10/d/reducer.cpp, compute_bucket_assignment_by_size.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
@@ -27,13 +27,15 @@ from rehearsal.simulator.lowering.library_parallelism import (
     first_bucket_bytes,
     has_projection_modules,
 )
-from rehearsal.simulator.lowering.stage_partition import count_expert_params, count_layer_params
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import (
+    ParamCounts,
+    count_expert_params,
+    count_local_params,
+)
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.topologies.units import Bytes, Count
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.topologies.units import Bytes
 
 
 class GradBucket(NamedTuple):
@@ -46,9 +48,7 @@ class GradBucket(NamedTuple):
     expert_bytes: Bytes
 
 
-def assign_buckets(
-    plan: ResolvedPlan, layers: Sequence[Layer], *, has_tied_copy: bool
-) -> list[tuple[GradBucket, ...]]:
+def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[GradBucket, ...]]:
     """Return the gradient buckets that each layer fills; `layers` are in backward order."""
     grad_dtype_bytes = plan.grad_dtype_bytes
     is_ddp = plan.traits.uses_torch_ddp
@@ -58,10 +58,7 @@ def assign_buckets(
     num_params, num_expert_params = 0.0, 0.0
     limit = first_bucket_bytes(plan)
     # Identical blocks are one `Layer`, so the groups are computed once for all of them.
-    groups_by_layer = {
-        layer: list(_iter_param_groups(plan, layer, has_tied_copy=has_tied_copy))
-        for layer in set(layers)
-    }
+    groups_by_layer = {layer: _list_param_groups(plan, layer) for layer in set(layers)}
     for layer in layers:
         layer_buckets: list[GradBucket] = []
         for group_params, group_expert_params in groups_by_layer[layer]:
@@ -74,9 +71,9 @@ def assign_buckets(
                 num_params, num_expert_params = 0.0, 0.0
         buckets_by_layer.append(tuple(layer_buckets))
     if is_ddp:
-        parallelism = plan.parallelism
+        tp_size = plan.parallelism.tensor
         num_expert_params = sum(
-            count_expert_params(layer, parallelism.tensor, plan.layer_settings(layer).ep_size)
+            count_expert_params(layer, tp_size, plan.layer_settings(layer).ep_size)
             for layer in layers
         )
         num_params += num_expert_params
@@ -98,26 +95,21 @@ def _partition_bucket(plan: ResolvedPlan, bucket: GradBucket) -> list[GradBucket
 
 def all_grads_as_bucket(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> GradBucket:
     """Return all gradients of `stages` as one bucket."""
-    grad_dtype_bytes = plan.grad_dtype_bytes
     return GradBucket(
         sum(lowered.grad_bytes for lowered in stages),
-        grad_dtype_bytes * sum(lowered.num_expert_params for lowered in stages),
+        plan.grad_dtype_bytes * sum(lowered.num_expert_params for lowered in stages),
     )
 
 
-def _iter_param_groups(
-    plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
-) -> Iterator[tuple[Count, Count]]:
-    """Yield `(parameters, expert parameters)` of each unit that a bucket cannot split."""
-    parallelism = plan.parallelism
-    parallel_sizes = parallelism.tensor, plan.layer_settings(layer).ep_size
-    num_params = count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy)
-    num_expert_params = count_expert_params(layer, *parallel_sizes)
+def _list_param_groups(plan: ResolvedPlan, layer: Layer) -> list[ParamCounts]:
+    """Return the parameters of each part of a layer that a bucket cannot split."""
     if not plan.traits.uses_torch_ddp:
-        yield num_params, num_expert_params
-        return
-    is_split = has_projection_modules(plan)
-    for size in layer_param_sizes(
-        layer, *parallel_sizes, is_tied_copy=has_tied_copy, splits_projections=is_split
-    ):
-        yield size, 0.0
+        return [count_local_params(plan, layer)]
+    sizes = layer_param_sizes(
+        layer,
+        plan.parallelism.tensor,
+        plan.layer_settings(layer).ep_size,
+        is_tied_copy=plan.has_tied_embedding_copy,
+        splits_projections=has_projection_modules(plan),
+    )
+    return [ParamCounts(size) for size in sizes]

@@ -37,7 +37,6 @@ from rehearsal.models.operators import Linear, Operator
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.planning.layer_settings import (
-    first_neuron_split_rule,
     get_dense_linear,
     neuron_split_layers,
 )
@@ -106,7 +105,7 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     layers = neuron_split_layers(plan.parallelism, plan.built_model)
     if not layers:
         return None
-    rule = first_neuron_split_rule(plan.parallelism, plan.built_model)
+    rule = plan.layer_settings(layers[0]).neuron_split_rule
     assert rule is not None, "some layers are split by neurons"
     scheme, dp_size = rule.scheme or "in-turn", plan.parallelism.data
     is_single_chunk = scheme == "all-at-once"

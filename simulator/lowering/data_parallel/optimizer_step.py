@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Mapping
 from functools import partial
 from itertools import chain
 
@@ -40,7 +40,7 @@ from rehearsal.simulator.primitives.workload import (
     Message,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.topologies.units import Bytes
 
 
 def emit_gradient_sync(
@@ -132,9 +132,8 @@ def _reduced_grad_bytes(
     scheme: DataParallelScheme, plan: ResolvedPlan, params_by_zero_stage: Mapping[int, ParamCounts]
 ) -> Bytes:
     """Return the bytes of one GPU's shard of the reduced gradients."""
-    dtype_bytes = plan.grad_dtype_bytes
     return sum(
-        dtype_bytes * counts.num_params / scheme.num_grad_shards(zero_stage)
+        plan.grad_dtype_bytes * counts.num_params / scheme.num_grad_shards(zero_stage)
         for zero_stage, counts in params_by_zero_stage.items()
     )
 
@@ -206,49 +205,39 @@ def _build_optimizer_items(
     scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
 ) -> tuple[SequenceItem, ...]:
     """Build the kernels and CPU work of one rank's optimizer step."""
+    if plan.stage_times is not None and plan.stage_times.optimizer is not None:
+        return (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
+    training, params_by_zero_stage = plan.training, count_params_by_zero_stage(rank_stages)
     stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
     # Dense layers that update after every chunk have already done so.
-    num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
+    num_params = scheme.num_updated_params(params_by_zero_stage) - sum(
         dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
     )
-    bytes_accessed = plan.optimizer.bytes_accessed * num_params
-    items: tuple[SequenceItem, ...] = (
-        HostTask("step", "step"),
-        memory_kernel("optimizer", bytes_accessed, function=f"{plan.training.optimizer} optimizer"),
-        *(iter_muon_items(plan, rank_stages) if plan.training.optimizer == "muon" else ()),
-    )
-    if plan.training.has_cpu_optimizer:
-        items = (HostTask("step", "step"), build_cpu_optimizer_step(plan, num_params))
-    if not scheme.updates_on_devices:
-        items = (HostTask("step", "step"),)
-    items = (
-        *items,
-        *_iter_ema_update(scheme, plan, rank_stages),
-        *iter_embedding_update_kernels(plan, [lowered.stage for lowered in rank_stages]),
-    )
-    if plan.stage_times is not None and plan.stage_times.optimizer is not None:
-        items = (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
-    return items
+    items: list[SequenceItem] = [HostTask("step", "step")]
+    if scheme.updates_on_devices and training.has_cpu_optimizer:
+        items.append(build_cpu_optimizer_step(plan, num_params))
+    elif scheme.updates_on_devices:
+        bytes_accessed = plan.optimizer.bytes_accessed * num_params
+        function = f"{training.optimizer} optimizer"
+        items.append(memory_kernel("optimizer", bytes_accessed, function=function))
+        if training.optimizer == "muon":
+            items += iter_muon_items(plan, rank_stages)
+    if training.ema:
+        items.append(_build_ema_update(scheme, plan, params_by_zero_stage))
+    items += iter_embedding_update_kernels(plan, [lowered.stage for lowered in rank_stages])
+    return tuple(items)
 
 
-def _iter_ema_update(
-    scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
-) -> Iterator[SequenceItem]:
-    """Yield the `lerp` that reads the weights and their moving average, and writes the average."""
-    if not plan.training.ema:
-        return
-    bytes_accessed = 3 * ema_bytes(plan) * _count_stored_params(scheme, rank_stages)
-    if plan.training.offload_parameters:
-        yield HostTask("EMA update", "update", host_bytes_accessed=bytes_accessed)
-    else:
-        yield memory_kernel("EMA update", bytes_accessed)
-
-
-def _count_stored_params(
-    scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
-) -> Count:
-    """Return the trainable parameters that one GPU stores, which only ZeRO-3 shards."""
-    return sum(
+def _build_ema_update(
+    scheme: DataParallelScheme, plan: ResolvedPlan, params_by_zero_stage: Mapping[int, ParamCounts]
+) -> SequenceItem:
+    """Build the `lerp` that reads the weights and their moving average, and writes the average."""
+    # Only ZeRO-3 shards the stored weights.
+    num_stored = sum(
         scheme.num_updated_params({zero_stage: counts}) if zero_stage == 3 else counts.num_params
-        for zero_stage, counts in count_params_by_zero_stage(rank_stages).items()
+        for zero_stage, counts in params_by_zero_stage.items()
     )
+    bytes_accessed = 3 * ema_bytes(plan) * num_stored
+    if plan.training.offload_parameters:
+        return HostTask("EMA update", "update", host_bytes_accessed=bytes_accessed)
+    return memory_kernel("EMA update", bytes_accessed)

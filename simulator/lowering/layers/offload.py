@@ -25,7 +25,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.primitives.workload import HostTask, SequenceItem
+from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Bytes
 
 
@@ -39,8 +39,11 @@ def add_offload_copies(
         return passes
     # Weights that are not resharded are still on the GPU for the backward pass.
     refetched_bytes = weight_bytes * plan.layer_settings(layer).reshard
-    forward_copy = _offload_copy(passes.forward, activation_bytes, weight_bytes)
-    backward_copy = _offload_copy(passes.backward, 0.0, activation_bytes + refetched_bytes)
+    forward_copy = HostTask(
+        "host copies", "copy", activation_bytes, weight_bytes, overlapped=passes.forward
+    )
+    fetched_bytes = activation_bytes + refetched_bytes
+    backward_copy = HostTask("host copies", "copy", 0.0, fetched_bytes, overlapped=passes.backward)
     dgrad_copy = replace(backward_copy, overlapped=passes.backward_input)
     return replace(
         passes,
@@ -49,12 +52,6 @@ def add_offload_copies(
         backward_input=(*passes.backward_input, dgrad_copy),
         operator_backwards=(*passes.operator_backwards, ((backward_copy,), ())),
     )
-
-
-def _offload_copy(
-    overlapped_items: tuple[SequenceItem, ...], d2h_bytes: Bytes, h2d_bytes: Bytes
-) -> HostTask:
-    return HostTask("host copies", "copy", d2h_bytes, h2d_bytes, overlapped=overlapped_items)
 
 
 def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:

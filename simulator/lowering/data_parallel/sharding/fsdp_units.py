@@ -21,8 +21,7 @@ from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding,
 from rehearsal.simulator.lowering.library_parallelism import shares_frozen_table
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import (
-    count_expert_params,
-    count_layer_params,
+    count_local_params,
     count_operator_params,
     frozen_weight_bytes,
 )
@@ -315,7 +314,6 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     parallelism = plan.parallelism
     settings = plan.layer_settings(layer)
     tp_size, ep_size = parallelism.tensor, settings.ep_size
-    has_tied_copy = plan.has_tied_embedding_copy
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
     is_separate = not (shares_frozen_table(plan) and has_root_embeddings(plan))
@@ -329,13 +327,13 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     if layer.measurements or (num_frozen and plan.has_dtensor_parameters):
         frozen_layer = replace(layer, operators=layer.frozen_operators)
         num_frozen += _fsdp_padding(plan, frozen_layer, settings)
-    num_expert_params = count_expert_params(layer, tp_size, ep_size)
+    num_params, num_expert_params = count_local_params(plan, layer)
     if ep_size == 1 and parallelism.has_unsharded_experts and plan.traits.gathers_moe_tokens:
         # The TP ranks alone form the EP group, and the experts are still a unit of their own.
         num_expert_params = layer.expert_parameters / tp_size
     return ShardingUnit(
         layer.name,
-        count_layer_params(layer, tp_size, ep_size, is_tied_copy=has_tied_copy),
+        num_params,
         num_expert_params,
         weight_sizes=_gathered_weight_sizes(plan, layer, settings),
         padding=_fsdp_padding(plan, layer, settings),
