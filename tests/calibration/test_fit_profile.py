@@ -197,6 +197,14 @@ def test_array_valued_constants_give_the_same_step_times_as_one_value_at_a_time(
         )
 
 
+def test_every_fitted_a100_constant_can_be_an_array(lowered_plans):
+    config = read_fit_config("a100")
+    profile, lowered_plan = config.initial_profile(), lowered_plans[0]
+    arrays = {fitted.name: np.full(2, fitted.initial) for fitted in config.fitted}
+    times = lowered_plan.step_times(with_constants(profile, arrays), 2)
+    assert times == pytest.approx(np.repeat(lowered_plan.step_times(profile), 2), rel=1e-12)
+
+
 def test_cross_validation_folds_hold_out_every_measurement_once(fit_config, lowered_plans):
     dataset = synthetic_dataset(lowered_plans, fit_config.initial_profile())
     masks = make_folds(replace(dataset, file_indices=np.arange(len(PLAN_OVERRIDES)) % 2), 3)

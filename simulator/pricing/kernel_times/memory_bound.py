@@ -26,9 +26,10 @@ def memory_bound_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
     that the user's profile states is final.
     """
     profile, efficiency_field = device_rates.profile, _EFFICIENCY_BY_KIND[kernel.kind]
-    if not getattr(profile, efficiency_field):
-        efficiency_field = "memory_efficiency"
-    bandwidth = getattr(profile, efficiency_field) * device_rates.device.memory_bandwidth
+    efficiency = getattr(profile, efficiency_field)
+    if isinstance(efficiency, float) and not efficiency:  # a fit passes arrays
+        efficiency_field, efficiency = "memory_efficiency", profile.memory_efficiency
+    bandwidth = efficiency * device_rates.device.memory_bandwidth
     time = memory_time(kernel.bytes_accessed, bandwidth)
     if efficiency_field in profile.stated:
         return time
