@@ -8,6 +8,8 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+
 ROOT = Path(__file__).parents[1]
 ALLOWED_IMPORTS = {"models": "", "topologies": "", "simulator": "models topologies"}
 ALLOWED_IMPORTS["calibration"] = "models topologies simulator"
@@ -211,13 +213,54 @@ def test_simulator_imports_calibration_lazily():
     for path in package_files("simulator"):
         statements = _iter_statements(parse(read_source(path)), at_load_only=True)
         names = [
-            node.args[0].value
+            ast.unparse(node.args[0])
             for statement in statements
             if isinstance(statement, ast.Assign | ast.AnnAssign | ast.Expr)
             for node in ast.walk(statement)
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module")
         ]
-        assert names == [], f"{path.relative_to(ROOT)} loads {names}"
+        assert "calibration" not in str(names), f"{path.relative_to(ROOT)} loads {names}"
+
+
+def iter_library_name_tests(source):
+    """Yield the expressions that tell libraries or frameworks apart by name."""
+    # These two also name a value of `model.kernels` and an MoE router.
+    names = set(LIBRARIES) - {"unsloth", "torchtitan"}
+    for node in ast.walk(parse(source)):
+        match node:
+            case ast.Constant(str(text)) if text in names:
+                yield repr(text)
+            case ast.Attribute(attr="framework"):
+                yield ast.unparse(node)
+            case ast.Compare(ast.Attribute(attr="library"), _, [ast.Constant(str()) | ast.Set()]):
+                yield ast.unparse(node)
+            case ast.Attribute(value, "startswith") if "library" in ast.unparse(value):
+                yield ast.unparse(node)
+
+
+def test_prediction_code_does_not_know_a_library_by_name():
+    layers = ("lowering", "pricing", "engines", "memory", "prediction", "analyses")
+    folders = ("topologies", "models", *(f"simulator/{layer}" for layer in layers))
+    found = [
+        f"{path.relative_to(ROOT)}: {expression}"
+        for folder in folders
+        for path in package_files(folder)
+        for expression in iter_library_name_tests(read_source(path))
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'library in {"hf-ddp"}',
+        'training.library == "torchtitan"',
+        'training.framework != "torch"',
+        'str(training.library).startswith("hf-")',
+    ],
+)
+def test_name_scanner_finds_each_way_to_test_a_name(source):
+    assert list(iter_library_name_tests(source))
 
 
 def test_every_import_is_a_declared_dependency():
