@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple, Protocol
 
-from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     dense_chunk_deps,
     emit_dense_chunks,
@@ -31,16 +31,15 @@ from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
-from rehearsal.topologies.units import Bytes, Ratio
+from rehearsal.simulator.primitives.workload import KernelSequence, Message
+from rehearsal.topologies.units import Bytes
 
 
 class StepContext(NamedTuple):
-    """The plan, stages, schedule and caches needed to emit the ops of one training step.
+    """The plan, stages and schedule needed to emit the ops of one training step.
 
     Fields:
         allows_compute_only: Whether passes may be emitted in bulk as `ComputeOnlyPasses`.
-        send_cache: Send messages by rank pair, direction and the layer before the stage boundary.
     """
 
     plan: ResolvedPlan
@@ -49,7 +48,6 @@ class StepContext(NamedTuple):
     pass_graph: PassGraph
     overlapped_pairs: OverlapPairs
     allows_compute_only: bool
-    send_cache: dict[Hashable, tuple[SequenceItem, ...]]
 
 
 def build_step_context(
@@ -60,9 +58,7 @@ def build_step_context(
     has_dense_chunks = any(lowered.dense_chunks for lowered in stages)
     allows_compute_only = not overlapped_pairs and not has_dense_chunks
     pass_graph = get_pass_graph(schedule)
-    return StepContext(
-        plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only, {}
-    )
+    return StepContext(plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only)
 
 
 class PassEmitter(Protocol):
@@ -214,30 +210,32 @@ class _RankEmitter(NamedTuple):
         cache_key = ("send", is_forward, action.stage, self.rank)
         if sequence := self.emitter.sequences.get(cache_key):
             return sequence
-        name = "send F" if is_forward else "send B"
         boundary = action.stage if is_forward else action.stage - 1
         lowered, rank_pair = step.stages[boundary], (self.rank, receiver)
         # The virtual stages of a rank send the same message, so it is timed once.
-        layer = lowered.stage.layers[-1]
-        items = step.send_cache.get((rank_pair, name, layer))
-        if items is None:
-            stage_times = step.plan.stage_times
-            transfer_time = None if stage_times is None else stage_times.transfer
-            send_bytes = boundary_activation_bytes(step.plan, lowered)
-            items = (Message(name, "send", "pipeline", send_bytes, rank_pair, transfer_time),)
-            if is_forward and stage_times is None and runs_reference_in_step(step.plan.training):
-                reference_bytes = _reference_width_ratio(step.plan, layer) * send_bytes
-                items = (Message(name, "send", "pipeline", reference_bytes, rank_pair), *items)
-            step.send_cache[rank_pair, name, layer] = items
-        name = f"{name} between stages {boundary} and {boundary + 1}"
+        items = self.emitter.get_or_build_items(
+            ("send", is_forward, rank_pair, lowered.stage.layers[-1]),
+            lambda: _build_sends(step.plan, lowered, rank_pair, is_forward=is_forward),
+        )
+        name = f"send {'F' if is_forward else 'B'} between stages {boundary} and {boundary + 1}"
         sequence = self.emitter.sequences[cache_key] = KernelSequence(name, "message", items)
         return sequence
 
 
-def _reference_width_ratio(plan: ResolvedPlan, boundary_layer: Layer) -> Ratio:
-    """Return the size of the reference model's hidden states relative to the policy's."""
+def _build_sends(
+    plan: ResolvedPlan, lowered: LoweredStage, rank_pair: tuple[int, int], *, is_forward: bool
+) -> tuple[Message, ...]:
+    """Build the messages of one micro-batch across the boundary after `lowered`."""
+    name, size = "send F" if is_forward else "send B", boundary_activation_bytes(plan, lowered)
+    if plan.stage_times is not None:
+        return (Message(name, "send", "pipeline", size, rank_pair, plan.stage_times.transfer),)
+    message = Message(name, "send", "pipeline", size, rank_pair)
+    if not is_forward or not runs_reference_in_step(plan.training):
+        return (message,)
+    # The reference model's hidden states go first, and may have another width.
     reference_block = derive_role_plan(plan, "reference").built_model.layers[1]
-    return reference_block.output_elements / boundary_layer.output_elements
+    width_ratio = reference_block.output_elements / lowered.stage.layers[-1].output_elements
+    return replace(message, num_bytes=width_ratio * size), message
 
 
 def _ddp_bucket_deps(
@@ -264,8 +262,6 @@ def boundary_activation_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Byte
     """Return the activation bytes that a TP rank sends to the next stage."""
     num_elements = lowered.stage.layers[-1].output_elements * plan.timing_shard_spec.samples
     activation_bytes = plan.dtype_bytes * num_elements
-    return (
-        activation_bytes / plan.parallelism.tensor
-        if sends_activation_shards(plan)
-        else activation_bytes
-    )
+    if sends_activation_shards(plan):
+        return activation_bytes / plan.parallelism.tensor
+    return activation_bytes

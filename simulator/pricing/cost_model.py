@@ -40,7 +40,6 @@ from rehearsal.simulator.pricing.group_placement import (
     CommGroup,
     build_all_to_all_group,
     build_comm_group,
-    compute_node_spread,
     compute_placement,
     group_ranks_per_node,
 )
@@ -458,15 +457,15 @@ class CostModel:
     def _build_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> CommGroup:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
-        node_spread = compute_node_spread(axis, self.dims, self.cluster.devices_per_node, pair)
+        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair)
         if axis == "pipeline" and pattern != "send":
-            axis = "embedding"  # also a collective of two stages, with the same limits
-        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, node_spread)
+            # The embedding's is also a collective of two stages, with the same limits.
+            placement = placement._replace(axis="embedding")
         group_cache = get_group_cache(IdentityKey(self.cluster), IdentityKey(self.profile))
         if placement not in group_cache:
             group = build_comm_group(placement, self.cluster, self.profile)
             # Without a model of the library's selection, tiny messages use the default protocol.
-            if axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
+            if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
                 group = replace(group, protocol_params=())
             group_cache[placement] = group
         return group_cache[placement]

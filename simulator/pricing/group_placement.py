@@ -159,16 +159,15 @@ def build_axis_group(
 
     For the `pipeline` axis, `pair` holds the PP ranks of sender and receiver.
     """
-    node_spread = compute_node_spread(axis, dims, cluster.devices_per_node, pair)
-    placement = compute_placement(axis, dims, cluster.devices_per_node, node_spread)
+    placement = compute_placement(axis, dims, cluster.devices_per_node, pair)
     return build_comm_group(placement, cluster, profile)
 
 
 def compute_placement(
-    axis: Axis, dims: ParallelDims, devices_per_node: int, spread: NodeSpread
+    axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
 ) -> GroupPlacement:
     """Return the node placement of the worst-placed process group of a mesh axis."""
-    group_size, crosses_nodes, num_flows = spread
+    group_size, crosses_nodes, num_flows = _compute_node_spread(axis, dims, devices_per_node, pair)
     joins_stages = axis in _P2P_AXES or axis == "model"
     return GroupPlacement(
         axis,
@@ -354,7 +353,7 @@ def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:
     return num_local_ranks if is_uniform else 1
 
 
-def compute_node_spread(
+def _compute_node_spread(
     axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
 ) -> NodeSpread:
     """Return how the worst-placed process group of a mesh axis is spread over nodes.

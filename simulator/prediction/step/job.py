@@ -119,7 +119,7 @@ def lower_and_time(
     route separately. This needs one simulated rank per stage. `build_job` describes the other
     arguments.
     """
-    plan = scheduled_plan.resolved
+    plan, cost_model = scheduled_plan.resolved, scheduled_plan.cost_model
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
     if not is_folded or plan.cluster.shared_cores:
         workload, may_merge = unfold_workload(workload, plan.parallelism.parallel_dims), False
@@ -146,19 +146,19 @@ def lower_and_time(
         num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
         routed_workload = route_workload(
             plan,
-            scheduled_plan.cost_model,
+            cost_model,
             workload,
             job_placement,
             num_microbatches,
             may_merge=may_merge,
         )
         workload = routed_workload.workload
-    timings = estimate_timings(scheduled_plan.cost_model, workload)
+    timings = estimate_timings(cost_model, workload)
     if routed_workload:
-        timings = estimate_routed_timings(scheduled_plan.cost_model, routed_workload, timings)
+        timings = estimate_routed_timings(cost_model, routed_workload, timings)
     return Job(
         plan,
-        scheduled_plan.cost_model,
+        cost_model,
         scheduled_plan.stages,
         scheduled_plan.schedule,
         workload,

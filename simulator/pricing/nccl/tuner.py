@@ -118,10 +118,8 @@ class TunerEstimate(NamedTuple):
         if not self.correction_factors:
             return size / self.bandwidth
         log_size = log2(max(size, _CORRECTION_BASE_BYTES) / _CORRECTION_BASE_BYTES)
-        lower_factor, upper_factor = (
-            self._correction_factor(size),
-            self._correction_factor(2 * size),
-        )
+        lower_factor = self._correction_factor(size)
+        upper_factor = self._correction_factor(2 * size)
         correction = lower_factor + (log_size - floor(log_size)) * (upper_factor - lower_factor)
         return size / (self.bandwidth * correction)
 
@@ -263,11 +261,8 @@ def _estimate_nvls(
 def _estimate_nvls_tree(comm: Communicator, nvls: NcclChannels) -> TunerEstimate:
     """Return NCCL's latency and bandwidth for NVLS within nodes and a tree across them."""
     bandwidth_limits = MAX_BANDWIDTHS[comm.generation]
-    num_channels, num_ranks, efficiency = (
-        nvls.num_channels,
-        comm.num_ranks,
-        bandwidth_limits.nvls_efficiency,
-    )
+    num_channels, num_ranks = nvls.num_channels, comm.num_ranks
+    efficiency = bandwidth_limits.nvls_efficiency
     intra_node_rate = 2 * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
     inter_node_rate = (2 if comm.num_nodes == 2 else 1) * nvls.inter_node_bw
     rate = min(intra_node_rate, inter_node_rate, bandwidth_limits.nvls_tree[comm.node_count_index])

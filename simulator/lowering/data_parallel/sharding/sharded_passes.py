@@ -74,9 +74,12 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     """Return the parameter all-gathers of an FSDP unit: one in total, or one per weight."""
     if unit.zero_stage == 0:
         return ()
-    dense_param_counts = (
-        unit.num_dense_params + unit.padding + unit.num_frozen - unit.num_frozen_expert,
-    )
+    if sharding.gathers_per_weight:
+        dense_param_counts = (*unit.weight_sizes, *unit.frozen_weight_sizes)
+    else:
+        dense_param_counts = (
+            unit.num_dense_params + unit.padding + unit.num_frozen - unit.num_frozen_expert,
+        )
     message = Message(
         "parameters",
         "all-gather",
@@ -86,9 +89,7 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     )
     return _build_unit_messages(
         sharding,
-        (*unit.weight_sizes, *unit.frozen_weight_sizes)
-        if sharding.gathers_per_weight
-        else dense_param_counts,
+        dense_param_counts,
         unit.num_expert_params + unit.num_frozen_expert,
         message,
     )
@@ -153,8 +154,6 @@ def grad_downcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple
 
 def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[KernelWork, ...]:
     """Return the kernels that upcast a rank's reduced gradients of a unit."""
-    if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
-        return ()
     shard_params = unit.num_dense_params / sharding.num_shards
     shard_params += unit.num_expert_params / sharding.num_expert_shards
     is_unsharded = unit.zero_stage == 0 or sharding.all_reduces_grads
@@ -253,8 +252,6 @@ class ShardedPassEmitter:
         self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
     ) -> None:
         """Emit the next pass, with an all-gather before and a reduction after each FSDP unit."""
-        if self.segments[self.position].span is None:
-            self._emit_unsplit_pass(emitter, action, deps, host_waits=host_waits)
         is_first = True
         while self.position < len(self.segments):
             segment = self.segments[self.position]
@@ -268,17 +265,6 @@ class ShardedPassEmitter:
             is_first = False
         if self.upcast_kernels and self.position == len(self.segments):
             self._emit_upcasts(emitter)
-
-    def _emit_unsplit_pass(
-        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
-    ) -> None:
-        """Emit a pass with no collectives between its layers."""
-        sequence = self.step.stages[action.stage].sequences[action.kind]
-        deps = (*deps, *self._pop_awaited_reductions())
-        op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
-        emitter.emit(action, op)
-        self.position += 1
-        self.num_gathered = max(self.num_gathered, self.position)
 
     def try_skip_pair(self, forward: Action, backward: Action) -> list[Hashable] | None:
         """Skip two passes that the caller will overlap, and return their extra dependencies.
