@@ -66,7 +66,7 @@ def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
     try:
         time = _cached_formula_time(formula, *dimensions, **formula_kwargs)
     except TypeError:  # a fit passes arrays, which are unhashable
-        time = formula(*dimensions, **formula_kwargs)
+        time = _cached_formula_time.__wrapped__(formula, *dimensions, **formula_kwargs)
     return alignment_slowdown * time
 
 
