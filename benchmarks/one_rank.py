@@ -39,7 +39,7 @@ import rehearsal
 from rehearsal import Plan
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.setns import die_with_parent, enter_namespaces
-from rehearsal.calibration.from_run.free_communication import predict_lone_step
+from rehearsal.calibration.from_run.free_communication import predict_isolated_step
 from rehearsal.calibration.one_rank.rank import run_probed, run_rank
 from rehearsal.calibration.one_rank.result_file import OneRankResult, format_result
 from rehearsal.calibration.one_rank.turns import Loop, Measured, measure_in_turns
@@ -219,7 +219,7 @@ def measure(
 def predict(plan: Plan, slow_plan: Plan | None, layout: str) -> dict[str, float]:
     """Return the predicted quantities of a job."""
     resolved, result = resolve_plan(plan), rehearsal.simulate(plan)
-    lone_step = predict_lone_step(resolved, resolved.profile)
+    lone_step = predict_isolated_step(resolved, resolved.profile)
     quantities = {
         "compute": lone_step,
         "compute of real ranks": result.breakdown.compute_s + result.breakdown.host_s,

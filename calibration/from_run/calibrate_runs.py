@@ -112,8 +112,8 @@ def calibrate(
         earlier if earlier and earlier.device == first_plan.built_cluster.device.name else None,
         {"cluster.profile": profile_name, "cluster.device": first_plan.cluster.device},
     )
-    replaced = {_identify(run.record) for run in new_runs}
-    retained_runs = [run for run in stored.runs if _identify(run.record) not in replaced]
+    replaced = {_replacement_key(run.record) for run in new_runs}
+    retained_runs = [run for run in stored.runs if _replacement_key(run.record) not in replaced]
     runs_and_notes = [(run, tuple[str, ...]()) for run in retained_runs]
     runs_and_notes += zip(new_runs, notes, strict=True)
     runs_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
@@ -143,8 +143,8 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
         return _fit_runs(stored, None, [])
 
 
-def _identify(run: CalibratedRun) -> tuple[str, bool, bool]:
-    """Return what a newer run must share to replace this one.
+def _replacement_key(run: CalibratedRun) -> tuple[str, bool, bool]:
+    """Return the key by which a new run replaces a stored one.
 
     A trace, a log and a one-rank run of one plan complement each other.
     """
@@ -160,7 +160,7 @@ def _number_notes(notes_by_run: Sequence[Sequence[str]], start: int = 1) -> list
     return [f"run {number}: {note}" for number, notes in numbered for note in notes]
 
 
-class _Fit(NamedTuple):
+class _SiteFit(NamedTuple):
     """A calibration, with the parts of its profile that are not in its fields."""
 
     calibration: Calibration
@@ -173,24 +173,24 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
     profile = load_profile(get_profile_name(loaded.runs[0].plan))
     # Start from the original priors; earlier posteriors would count the stored runs twice.
     prior_means = profile.calibration.start if profile.calibration else profile.parameters
-    others = loaded._replace(runs=[run for run in loaded.runs if not _is_rl(run)])
+    non_rl = loaded._replace(runs=[run for run in loaded.runs if not _is_rl(run)])
     site = None
-    if others.runs:
+    if non_rl.runs:
         # A next run is suggested for ordinary training only.
         site_target = None if target and target.source.rollout else target
-        site = _fit_site(others, site_target, prior_means)
+        site = _fit_site(non_rl, site_target, prior_means)
     result = (
         site.calibration
-        if site and len(others.runs) == len(loaded.runs)
+        if site and len(non_rl.runs) == len(loaded.runs)
         else _fit_rl(loaded, site, prior_means)
     )
     skipped = (f"a stored run is kept but not fitted: {why}" for _, why in loaded.skipped)
     return replace(result, notes=(*notes, *result.notes, *skipped))
 
 
-def _fit_rl(loaded: LoadedRuns, site: _Fit | None, prior_means: ParameterValues) -> Calibration:
+def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterValues) -> Calibration:
     runs, plan = list(filter(_is_rl, loaded.runs)), loaded.runs[0].plan
-    base, stored, constants = site or _keep_site(loaded, prior_means)
+    base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
     files = stored.files | {key: packed for run in runs for key, packed in run.files.items()}
     stored = stored.model_copy(update={"rl_runs": [run.record for run in runs], "files": files})
 
@@ -213,8 +213,8 @@ def _fit_rl(loaded: LoadedRuns, site: _Fit | None, prior_means: ParameterValues)
     )
 
 
-def _keep_site(loaded: LoadedRuns, prior_means: ParameterValues) -> _Fit:
-    """Return the fit of a site of which only RL runs are known, which changes nothing."""
+def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _SiteFit:
+    """Return a fit that leaves the site parameters unchanged, for when all runs are RL."""
     stored = CalibratedRuns(
         device=loaded.runs[0].plan.built_cluster.device.name,
         misfit=0.0,
@@ -235,12 +235,12 @@ def _keep_site(loaded: LoadedRuns, prior_means: ParameterValues) -> _Fit:
         notes=(),
         profile="",
     )
-    return _Fit(calibration, stored, {})
+    return _SiteFit(calibration, stored, {})
 
 
 def _fit_site(
     loaded: LoadedRuns, target: ResolvedPlan | None, prior_means: ParameterValues
-) -> _Fit:
+) -> _SiteFit:
     runs, first_plan = loaded.runs, loaded.runs[0].plan
     prior_values = {**default_parameter_values(), **prior_means}
     posterior = infer_posterior([Response(run.plan, prior_values, run.record) for run in runs])
@@ -252,7 +252,7 @@ def _fit_site(
         for run, peak in zip(record.runs, peaks, strict=True)
     ]
     stored = record.model_copy(update={"runs": records + [run for run, _ in loaded.skipped]})
-    # By GPU time, so that a suggested stress test does not take the place of the user's job.
+    # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
     gpu_times = [run.plan.world_size * run.record.step_time_s for run in runs]
     largest = gpu_times.index(max(gpu_times))
     base = (target, "the target") if target else (runs[largest].plan, f"run {largest + 1}")
@@ -273,7 +273,7 @@ def _fit_site(
         notes=(),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
-    return _Fit(calibration, stored, memory.constants)
+    return _SiteFit(calibration, stored, memory.constants)
 
 
 def _uncertain_parameters(
@@ -298,8 +298,8 @@ def _check_peak(plan: ResolvedPlan, measurement: RunMeasurement, source: str) ->
 
 
 def _check_rl_measurement(plan: ResolvedPlan, measurement: RunMeasurement, source: str) -> None:
-    is_more = measurement.used_bytes or measurement.is_profiled or measurement.is_one_rank
-    if plan.source.rollout and (is_more or measurement.components):
+    has_details = measurement.used_bytes or measurement.is_profiled or measurement.is_one_rank
+    if plan.source.rollout and (has_details or measurement.components):
         problem = "peak memory, traces and one-rank jobs cannot calibrate a plan with [rollout]"
         hint = "give the time of an RL step, such as '95 s', or verl's log"
         raise PlanError([PlanIssue("measurement", problem, hint)], source)

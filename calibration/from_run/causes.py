@@ -1,7 +1,7 @@
-"""What can make a site differ from the prediction, and how probable each cause is beforehand.
+"""The causes that can make a user's cluster (a *site*) differ from a prediction, and their priors.
 
-All probabilities are assumed. `docs/calibration.md` reports how they do on simulated sites and on
-published runs.
+The priors are assumed, not fitted. `docs/calibration.md` reports their accuracy on simulated sites
+and on published runs.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ NO_CAUSE_PRIOR = 0.45
 
 
 class SiteCause(NamedTuple):
-    """A component that is far slower or faster at one site than at others.
+    """An anomalous component: one that is much slower or faster at one site than at others.
 
     Fields:
-        subject: Its name in a sentence, in the plural.
+        subject: Its plural name, as the subject of a report's sentence.
         parameters: The parameters that it scales, all by the same factor.
-        typical: The median factor if the component is slower.
+        median_slowdown: The median factor if the component is slower.
     """
 
     subject: str
     parameters: tuple[str, ...]
-    typical: Ratio
+    median_slowdown: Ratio
 
 
 SITE_CAUSES = {
@@ -47,18 +47,18 @@ SITE_CAUSES = {
 SITE_CAUSE_PRIOR = 0.05
 """The probability of each entry of `SITE_CAUSES`."""
 
-_FASTER_SHARE = 0.15  # of components that are far off
+_FASTER_SHARE = 0.15  # of anomalous components; the others are slower
 _TYPICAL_SPEEDUP: Ratio = 1.35
 _SIZE_SPREAD = 0.6  # standard deviation of log(log(factor))
 
 
 class Background(NamedTuple):
-    """How much everything differs beside the cause, and how closely the simulator then fits a run.
+    """The small deviations of all parameters, and the model error that remains with them.
 
     Fields:
         scale: Standard deviation of each parameter, relative to its `between`.
         noise: Standard deviation of log(measured / predicted) at the site's true parameters.
-        prior: Its probability if no component is far off.
+        prior: Its probability if no component is anomalous.
         prior_with_cause: Its probability otherwise.
     """
 
@@ -76,15 +76,15 @@ BACKGROUNDS = (
 )
 
 
-def factor_prior(log_factors: FloatArray, typical: Ratio) -> FloatArray:
-    """Return the probabilities of evenly spaced nonzero log factors of a far-off component."""
-    slower = slowdown_prior(log_factors.clip(min=0), typical)
+def factor_prior(log_factors: FloatArray, median_slowdown: Ratio) -> FloatArray:
+    """Return the prior of an anomalous component's log factor, on an even grid without zero."""
+    slower = slowdown_prior(log_factors.clip(min=0), median_slowdown)
     faster = slowdown_prior((-log_factors).clip(min=0), _TYPICAL_SPEEDUP)
     return (1 - _FASTER_SHARE) * slower + _FASTER_SHARE * faster
 
 
-def slowdown_prior(log_factors: FloatArray, typical: Ratio) -> FloatArray:
-    """Return the probabilities of evenly spaced log factors, which are log-normal themselves."""
+def slowdown_prior(log_factors: FloatArray, median_slowdown: Ratio) -> FloatArray:
+    """Return a log-normal prior of the log of a slowdown, on an even grid."""
     sizes = log_factors.clip(min=1e-9)
-    density = np.exp(-0.5 * (np.log(sizes / np.log(typical)) / _SIZE_SPREAD) ** 2) / sizes
+    density = np.exp(-0.5 * (np.log(sizes / np.log(median_slowdown)) / _SIZE_SPREAD) ** 2) / sizes
     return np.asarray(density / density.sum())

@@ -23,21 +23,21 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
 MIN_VISIBLE_EFFECT: Ratio = 0.025
-"""The change of a log time from which a far-off component explains anything."""
+"""The smallest change of a log time for which an anomalous component is reported."""
 
 _MIN_WEIGHT = 0.01
-_MIN_SHARE_OF_FAULT = 0.25  # from which a far-off component beside a fault gets its own entry
+_MIN_SHARE_OF_FAULT = 0.25  # of a fault's weight, to list it with an anomaly as a separate entry
 
 
 class Explanation(NamedTuple):
     """One reason why the measured runs may differ from their predictions.
 
     Fields:
-        cause: A component that is far off, such as `gemm` or `network`; a fault of a run, such as
+        cause: An anomalous component, such as `gemm` or `network`; a fault of a run, such as
             `tcp_fallback`; or `none` for a site that differs a little in everything.
         weight: Its probability, given the runs.
         description: The explanation in words.
-        parameters: The values of a far-off component's parameters.
+        parameters: The values of an anomalous component's parameters.
         runs: The numbers of the runs that had the fault, from 1.
         plan_changes: The plan keys that express the fault in the first of these runs.
     """
@@ -81,7 +81,7 @@ def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
 
 
 def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> list[str]:
-    """Return each draw's far-off component, or `NO_CAUSE` if none of `responses` shows it."""
+    """Return each draw's anomalous component, or `NO_CAUSE` if it affects none of `responses`."""
     directions = {cause: cause_direction(cause) for cause in (NO_CAUSE, *SITE_CAUSES)}
     positions = np.array(
         [draw.log_factor * directions[draw.site_cause] for draw in posterior.draws]
@@ -126,12 +126,16 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
     is_profiled = observations.is_upper_bound[is_step]
     faults: list[RunFault | None] = []
     for draw, residuals in zip(posterior.draws, unexplained, strict=True):
-        fault, runs = draw.strike.fault, _to_indices(draw.struck[is_step].tolist())
+        fault, runs = draw.placement.fault, _to_indices(draw.is_faulty[is_step].tolist())
         if fault and runs:
-            faults.append(RunFault(fault.cause, runs, fault.changes(responses[runs[0]], draw.size)))
+            faults.append(
+                RunFault(fault.cause, runs, fault.changes(responses[runs[0]], draw.size_index))
+            )
             continue
         candidates = list(observed)
-        if draw.has_overhead and (runs := _to_indices(is_profiled & (residuals > MIN_EFFECT))):
+        if draw.has_profiler_overhead and (
+            runs := _to_indices(is_profiled & (residuals > MIN_EFFECT))
+        ):
             share = 1 - exp(-residuals[list(runs)].max())
             candidates.append((share, RunFault("profiler", runs, {})))
         faults.append(max(candidates, key=lambda pair: pair[0])[1] if candidates else None)
@@ -168,12 +172,12 @@ def _explain(
 
 
 def _typical_fault(draws: Sequence[Draw], faults: Sequence[RunFault | None]) -> RunFault | None:
-    """Return the fault of median size among those that strike the most probable runs."""
+    """Return the fault of median size, for the set of runs that most probably had it."""
     by_runs: dict[tuple[int, ...], list[int]] = defaultdict(list)
     for index, fault in enumerate(faults):
         by_runs[fault.runs if fault else ()].append(index)
     indices = max(by_runs.values(), key=lambda group: sum(draws[k].weight for k in group))
-    indices.sort(key=lambda k: draws[k].size)
+    indices.sort(key=lambda k: draws[k].size_index)
     return faults[indices[int(_weighted_median([draws[k] for k in indices], range(len(indices))))]]
 
 

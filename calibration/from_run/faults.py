@@ -36,7 +36,7 @@ FAULT_DESCRIPTIONS = {
     "other_job": "is not the job of its plan (another model, precision or sample length, or the"
     " time of a micro-batch)",
 }
-"""By cause: the predicate of a sentence about a run."""
+"""The words that follow "run N" in the description of each fault."""
 
 _GRID_STEP = 0.03  # in log slowdown
 _LOG_SLOWDOWNS = np.arange(2 * _GRID_STEP, 2.5, _GRID_STEP)
@@ -49,15 +49,16 @@ _MISCONFIGURATION_PRIOR = 0.004
 
 
 class Fault(NamedTuple):
-    """A fault that can strike runs, at one of several sizes.
+    """A problem that can slow some of the runs, with a grid of possible sizes.
 
     Fields:
-        prior: The probability that it strikes one run or all.
+        prior: The probability that it affects one run, or all runs.
         size_priors: The probability of each size.
-        jitter: Standard deviation of its log slowdown around that of a size.
-        shifts: Returns the log slowdown of a plan by size and quantity; None if it is immune.
+        jitter: The standard deviation of its log slowdown at a given size.
+        shifts: Returns the log slowdown of a plan by size and quantity; None if the plan cannot
+            have this fault.
         changes: Returns the plan keys that express it in a run, at the index of a size.
-        is_lasting: Whether it can only strike all runs.
+        is_persistent: Whether it is present in all runs or in none.
     """
 
     cause: str
@@ -66,7 +67,7 @@ class Fault(NamedTuple):
     jitter: Ratio
     shifts: Callable[[Response], FloatArray | None]
     changes: Callable[[Response, int], PlanChanges]
-    is_lasting: bool = False
+    is_persistent: bool = False
 
 
 def iter_faults(responses: Sequence[Response]) -> Iterator[Fault]:
@@ -84,7 +85,7 @@ def iter_faults(responses: Sequence[Response]) -> Iterator[Fault]:
     tcp_variants = [{"cluster.network.link": link, **_ONE_NIC} for link in _TCP_LINKS]
     tcp_priors = np.array([*_TCP_LINKS.values()])
     tcp = _plan_fault("tcp_fallback", 0.03, _has_rdma, lambda _: tcp_variants)
-    # The rate of the sockets is that of a catalogue link, or somewhere between two.
+    # The small jitter is for TCP at the rate of a catalogue link, the large one for other rates.
     yield from (tcp._replace(size_priors=tcp_priors, jitter=jitter) for jitter in (0.02, 0.2))
     yield _plan_fault(
         "one_nic",
@@ -104,7 +105,7 @@ def iter_faults(responses: Sequence[Response]) -> Iterator[Fault]:
 
 
 def stall_changes(response: Response, _size: int = 0) -> PlanChanges:
-    """Return the data loader's rate that would set a run's step time."""
+    """Return the plan key of a data loader that is just slow enough to explain a run."""
     assert response.run is not None
     rate = _samples_per_node(response.plan) / response.run.step_time_s
     return {"cluster.read_rate": float(f"{rate:.3g}")}
@@ -127,7 +128,7 @@ def _idle_shifts(response: Response, step_shifts: FloatArray, *, is_host: bool) 
 
 
 def _other_job_shifts(response: Response) -> FloatArray:
-    # It shifts nothing on average; a nonzero entry only marks where the jitter applies.
+    # Another job may be faster or slower. The small shift only marks where the jitter applies.
     return _idle_shifts(response, np.array([MIN_EFFECT]), is_host=True)
 
 
@@ -136,7 +137,7 @@ def _stall_shifts(response: Response) -> FloatArray:
 
 
 def _slow_loader(responses: Sequence[Response]) -> Fault:
-    """Return the fault of a loader with one rate in all runs, which stalls only the fast ones."""
+    """Return the fault of a data loader with a fixed rate, which stalls only the fast runs."""
     fastest = max(_samples_per_node(response.plan) / response.times[0] for response in responses)
     num_rates = round(_READ_RATE_RANGE / _GRID_STEP)
     log_rates = np.log(fastest) - _LOG_SLOWDOWNS[0] - _GRID_STEP * np.arange(num_rates)
@@ -146,7 +147,7 @@ def _slow_loader(responses: Sequence[Response]) -> Fault:
         return _idle_shifts(response, (log_demand - log_rates).clip(min=0), is_host=True)
 
     size_priors = np.full(num_rates, 1 / num_rates)
-    return Fault("input_stalls", 0.02, size_priors, 0.02, shifts, stall_changes, is_lasting=True)
+    return Fault("input_stalls", 0.02, size_priors, 0.02, shifts, stall_changes, is_persistent=True)
 
 
 def _slow_node_shifts(response: Response) -> FloatArray | None:

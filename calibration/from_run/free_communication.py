@@ -29,12 +29,12 @@ class _FreeCommunication(CostModel):
         return 0.0
 
 
-def predict_lone_step(plan: ResolvedPlan, profile: Profile) -> Seconds:
+def predict_isolated_step(plan: ResolvedPlan, profile: Profile) -> Seconds:
     """Return the step time of a rank that waits for no other, and shares no hardware."""
     return analytical_step_time(_isolate(plan, profile))
 
 
-def predict_lone_kernels(plan: ResolvedPlan, profile: Profile) -> dict[KernelClass, Seconds]:
+def predict_isolated_kernels(plan: ResolvedPlan, profile: Profile) -> dict[KernelClass, Seconds]:
     """Return the time of each kernel class in that step."""
     job = lower_and_time(add_schedule(_isolate(plan, profile)))
     return coarsen_classes(kernel_class_times(job))

@@ -32,7 +32,7 @@ class _Candidate(NamedTuple):
     """A part of a log that may be the measured run.
 
     Fields:
-        is_training: False if it is only a progress bar, which may be of other work.
+        is_training: False for a progress bar that may belong to an evaluation or to set-up work.
     """
 
     line_number: int

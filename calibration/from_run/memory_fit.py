@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.units import Bytes, Ratio, format_memory
 
-# Beyond these bounds the plan is another job, whose tensors say nothing.
+# A value beyond these bounds means that the plan does not describe the measured job.
 _SHARE_BOUNDS, _SCALE_BOUNDS = (0.0, 2.0), (0.5, 2.0)
 _TOLERANCE: Ratio = 0.03
 _DECIMAL_PLACES = 4
@@ -59,7 +59,7 @@ def _solve_share(run: MeasuredRun, peak: Bytes, constants: Mapping[str, Ratio]) 
 
 
 def _solve(predict: Callable[[Ratio], Bytes], peak: Bytes, bounds: tuple[Ratio, Ratio]) -> Ratio:
-    """Return the constant at which a peak that is linear in it has the measured size."""
+    """Solve `predict(constant) = peak` within `bounds`; `predict` must be linear."""
     at_zero, at_one = predict(0.0), predict(1.0)
     solution = (peak - at_zero) / (at_one - at_zero) if at_one > at_zero else 1.0
     return min(max(solution, bounds[0]), bounds[1])

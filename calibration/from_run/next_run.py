@@ -21,14 +21,14 @@ from rehearsal.topologies.units import Ratio, Seconds
 _MAX_PROBE_NODES = 16
 _NUM_OUTCOMES = 120  # grid points of a probe's log time
 _MIN_FAULT_WEIGHT = 0.02  # below it, a fault is not simulated on probes
-_RECURRENCE = 0.5  # probability that a fault of the only run strikes the next one too
+_RECURRENCE_PROBABILITY = 0.5  # probability that a fault of a single run recurs in the next
 _MODEL_ERROR: Ratio = 0.04  # of the target's log time, which no small run removes
 _COST_PER_DOUBLING = 0.005  # information that twice the GPUs must add [nat]
 _MIN_GAIN = 0.01  # [nat]
 
 
 class NextRun(NamedTuple):
-    """The small run whose measurement would teach the most.
+    """The small run whose measurement would be the most informative.
 
     Fields:
         changes: The plan keys to set on `base`. None resets a key.
@@ -60,17 +60,17 @@ class _Forecast(NamedTuple):
 def suggest_next_run(
     posterior: Posterior, base: ResolvedPlan, base_name: str, target: Response
 ) -> NextRun | None:
-    """Return the variant of `base` that teaches most, or None if none teaches anything.
+    """Return the most informative small variant of `base`, or None if none is informative.
 
     A run's gain is its mutual information with the cause, plus the log of the factor by which it
     narrows the target's interval.
     """
     site_causes = visible_site_causes(posterior, [*posterior.responses, target])
     causes = [
-        draw.strike.fault.cause if draw.strike.fault else site_cause
+        draw.placement.fault.cause if draw.placement.fault else site_cause
         for draw, site_cause in zip(posterior.draws, site_causes, strict=True)
     ]
-    # A fault and a far-off component can come together.
+    # A hypothesis can have both a fault and an anomalous component.
     labels = [f"{cause} {site}" for cause, site in zip(causes, site_causes, strict=True)]
     target_forecast = _forecast(posterior, target, target)
     has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
@@ -79,7 +79,7 @@ def suggest_next_run(
     for probe, response in _iter_new_probes(posterior, base, target.plan):
         forecast = _forecast(posterior, response, target)
         outcomes = _list_outcomes(posterior, response)
-        information, width = _evaluate(outcomes, forecast, target_forecast, labels)
+        information, width = _evaluate_probe(outcomes, forecast, target_forecast, labels)
         gain = information - np.log(width) - _COST_PER_DOUBLING * np.log2(probe.plan.world_size)
         if gain > best_gain:
             expected = _expected_times(posterior, response, forecast, causes)
@@ -116,14 +116,16 @@ def _iter_new_probes(
 def _forecast(posterior: Posterior, response: Response, target: Response) -> _Forecast:
     origin = np.zeros_like(posterior.draws[0].position)
     slopes, target_slopes = response.slopes(origin)[0], target.slopes(origin)[0]
-    products = np.array([draw.covariance for draw in posterior.draws]) @ slopes
+    covariance_slopes = np.array([draw.covariance for draw in posterior.draws]) @ slopes
     noise = np.array([draw.background.noise for draw in posterior.draws])
     means = response.log_ratios(posterior.positions)[:, 0]
-    return _Forecast(means, products @ slopes + noise**2, products @ target_slopes)
+    return _Forecast(
+        means, covariance_slopes @ slopes + noise**2, covariance_slopes @ target_slopes
+    )
 
 
 class _Outcomes(NamedTuple):
-    """The normal components of a probe's log time: the draw, weight and shift of each."""
+    """A Gaussian mixture of a probe's log time, with one entry per component."""
 
     draws: list[int]
     weights: FloatArray
@@ -132,29 +134,33 @@ class _Outcomes(NamedTuple):
 
 
 def _list_outcomes(posterior: Posterior, response: Response) -> _Outcomes:
-    """Split each draw with a lasting fault into a probe that has it and one that does not."""
+    """Split each draw whose fault may recur into a probe that has the fault and one without."""
     fault_weights: dict[int, float] = {}
     for draw in posterior.draws:
-        key = id(draw.strike.fault)
+        key = id(draw.placement.fault)
         fault_weights[key] = fault_weights.get(key, 0.0) + draw.weight
     shifts_by_fault: dict[int, FloatArray | None] = {}
     rows = []
     for index, draw in enumerate(posterior.draws):
-        fault, share = draw.strike.fault, 0.0
-        if fault and draw.strike.is_lasting and fault_weights[id(fault)] >= _MIN_FAULT_WEIGHT:
+        fault, share = draw.placement.fault, 0.0
+        if (
+            fault
+            and draw.placement.affects_all_runs
+            and fault_weights[id(fault)] >= _MIN_FAULT_WEIGHT
+        ):
             if id(fault) not in shifts_by_fault:
                 shifts_by_fault[id(fault)] = fault.shifts(response)
             if (shifts := shifts_by_fault[id(fault)]) is not None:
-                num_struck = draw.struck[posterior.observations.is_step].sum()
-                share = 1.0 if fault.is_lasting or num_struck > 1 else _RECURRENCE
-                rows.append((index, share * draw.weight, shifts[draw.size, 0], fault.jitter))
+                num_affected = draw.is_faulty[posterior.observations.is_step].sum()
+                share = 1.0 if fault.is_persistent or num_affected > 1 else _RECURRENCE_PROBABILITY
+                rows.append((index, share * draw.weight, shifts[draw.size_index, 0], fault.jitter))
         if share < 1:
             rows.append((index, (1 - share) * draw.weight, 0.0, 0.0))
     indices, weights, shifts_column, jitters = zip(*rows, strict=True)
     return _Outcomes(list(indices), np.array(weights), np.array(shifts_column), np.array(jitters))
 
 
-def _evaluate(
+def _evaluate_probe(
     outcomes: _Outcomes, forecast: _Forecast, target: _Forecast, labels: Sequence[str]
 ) -> tuple[float, Ratio]:
     """Return a probe's mutual information with the label, and the target's relative width."""
@@ -187,7 +193,7 @@ def _evaluate(
 def _expected_times(
     posterior: Posterior, response: Response, forecast: _Forecast, causes: Sequence[str]
 ) -> dict[str, Seconds]:
-    """Return the probe's step time by cause, if no fault strikes it."""
+    """Return the probe's step time by cause, assuming that it has no fault."""
     weights, cause_array = posterior.weights, np.array(causes)
     return {
         cause: float(

@@ -56,15 +56,15 @@ def describe_differences(measured: Traffic, planned: Traffic) -> Iterator[str]:
         return
     total = sum(volume.bytes for volume in (*measured.values(), *planned.values())) / 2
     for op, group_size in sorted({*measured, *planned}):
-        made, expected = (side.get((op, group_size), Volume()) for side in (measured, planned))
+        actual, expected = (side.get((op, group_size), Volume()) for side in (measured, planned))
         bytes_tolerance = max(_BYTES_TOLERANCE * expected.bytes, _NEGLIGIBLE_SHARE * total)
         calls_tolerance = max(_CALLS_TOLERANCE * expected.calls, _MIN_CALLS_DIFFERENCE)
-        is_negligible = max(made.bytes, expected.bytes) <= _NEGLIGIBLE_SHARE * total
-        has_other_calls = abs(made.calls - expected.calls) > calls_tolerance and not is_negligible
-        if abs(made.bytes - expected.bytes) > bytes_tolerance or has_other_calls:
+        is_negligible = max(actual.bytes, expected.bytes) <= _NEGLIGIBLE_SHARE * total
+        has_other_calls = abs(actual.calls - expected.calls) > calls_tolerance and not is_negligible
+        if abs(actual.bytes - expected.bytes) > bytes_tolerance or has_other_calls:
             name = op if group_size == 1 else f"{op} among {group_size} ranks"
             yield (
-                f"{name}: the job has {_format_volume(made)} per step, the plan"
+                f"{name}: the job has {_format_volume(actual)} per step, the plan"
                 f" {_format_volume(expected)}; predictions keep the plan's"
             )
 

@@ -1,9 +1,14 @@
 """Choose the parameters that a profile predicts with, and what remains uncertain.
 
-Each parameter moves in proportion to how much the posterior blames it, so a run that takes its
-predicted time moves nothing. There are two fits. The full one reproduces every run unless a fault
-is its leading explanation, and serves the measured workloads. The cautious one serves all other
-jobs. The other explanations become scenarios, which only intervals use.
+Each parameter changes in proportion to the error that the posterior attributes to it, so a run that
+takes its predicted time changes nothing. There are two fits:
+
+* The *full* fit reproduces every run whose most probable explanation is not a fault. It predicts
+  workloads that resemble the measured ones.
+* The *cautious* fit discounts runs that may have had a fault, and limits changes whose cause is
+  unclear. It predicts all other jobs.
+
+The less probable explanations are stored as scenarios, which only widen prediction intervals.
 """
 
 from __future__ import annotations
@@ -23,11 +28,11 @@ from rehearsal.calibration.from_run.explanations import (
 from rehearsal.calibration.from_run.posterior import BoolArray, Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.responses import (
     Response,
-    calibrated_parameters,
-    prior_deviations,
+    calibrated_parameter_names,
+    parameter_values_at,
+    prior_stds,
     stack_log_ratios,
     stack_slopes,
-    values_at,
 )
 from rehearsal.calibration.from_run.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.measured_workloads import (
@@ -40,13 +45,14 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio, Seconds
 
-# The cautious fit follows a run in full below the first probability of a fault, and not at all
-# above the second, because a profile that learns a fault misleads every later prediction.
-_TRUSTED, _DISTRUSTED = 0.2, 0.42
-# It follows a single step time further only as one explanation gains these weights.
-_MAX_UNEXPLAINED_MOVE: Ratio = 0.08  # in log time
-_UNCLEAR, _CLEAR = 0.45, 0.6
-_LIKELY = 0.5  # probability of a fault, of whatever kind, from which no fit follows a run
+# Probabilities of a fault. A run's weight in the cautious fit falls from 1 at the first to 0 at the
+# second, because a profile that is fitted to a fault misleads every later prediction.
+_FULL_TRUST_PROBABILITY, _ZERO_TRUST_PROBABILITY = 0.2, 0.42
+# With a single step time, the cautious fit changes a prediction by at most this much. The limit is
+# lifted gradually as the weight of the best explanation rises between the next two values.
+_MAX_UNEXPLAINED_CHANGE: Ratio = 0.08  # in log time
+_UNCLEAR_WEIGHT, _CLEAR_WEIGHT = 0.45, 0.6
+_MAX_FAULT_PROBABILITY = 0.5  # above it, both fits exclude a run
 _MIN_NOISE: Ratio = 0.005
 _COVARIANCE_NOISE: Ratio = 0.02
 _MAX_ITERATIONS = 12
@@ -57,7 +63,7 @@ _MAX_MOVE = 3.0
 _MIN_FACTOR_CHANGE: Ratio = 0.01
 _MIN_SCENARIO_WEIGHT = 0.004
 _MAX_SCENARIOS = 24
-_WIDE_CAUSE = 0.2  # standard deviation of a log factor from which it needs two scenarios
+_MAX_SCENARIO_STD = 0.2  # standard deviation of a log factor from which it needs two scenarios
 _DECIMAL_PLACES = 4
 
 
@@ -68,7 +74,7 @@ class ParameterFit(NamedTuple):
         values: The cautious values of the parameters that the runs depend on.
         workload_factors: The full fit's values divided by those.
         times: The quantities that the profile predicts for each run, without offsets [s].
-        faults: By run, the fault for which no fit follows its step time, or the empty string.
+        faults: The fault that excludes each run's step time from the fit; empty if it is included.
         misfit, covariance, scenarios: As in `CalibratedRuns`.
     """
 
@@ -82,34 +88,48 @@ class ParameterFit(NamedTuple):
 
 
 def fit_parameters(posterior: Posterior) -> ParameterFit:
-    """Return the parameters that reproduce the runs as far as they had no fault."""
+    """Fit the parameters to the measured times that no fault has distorted."""
     responses, observations = posterior.responses, posterior.observations
     solver, errors = _Solver(posterior), observations.errors
-    leading, probabilities = list_explanations(posterior)[0], posterior.fault_probabilities
-    is_blamed = np.isin(observations.runs + 1, leading.runs) & (probabilities > _TRUSTED)
-    is_followed = ~(is_blamed | (probabilities > _LIKELY) | observations.is_upper_bound)
-    full = cautious = solver.fit(errors, is_followed)
-    trust = ((_DISTRUSTED - probabilities) / (_DISTRUSTED - _TRUSTED)).clip(0, 1) * is_followed
-    share = _followed_share(posterior, trust)
-    if share < 1 or (trust != is_followed).any():
+    best_explanation, probabilities = list_explanations(posterior)[0], posterior.fault_probabilities
+    is_blamed = np.isin(observations.runs + 1, best_explanation.runs) & (
+        probabilities > _FULL_TRUST_PROBABILITY
+    )
+    is_included = ~(
+        is_blamed | (probabilities > _MAX_FAULT_PROBABILITY) | observations.is_upper_bound
+    )
+    full = cautious = solver.fit(errors, is_included)
+    trust = (
+        (_ZERO_TRUST_PROBABILITY - probabilities)
+        / (_ZERO_TRUST_PROBABILITY - _FULL_TRUST_PROBABILITY)
+    ).clip(0, 1) * is_included
+    share = _compute_correction_fraction(posterior, trust)
+    if share < 1 or (trust != is_included).any():
         without_faults = solver.approximate(solver.fit(errors, trust == 1, is_exact=False))
         targets = without_faults + trust * (errors - without_faults)
-        limited = targets.clip(-_MAX_UNEXPLAINED_MOVE, _MAX_UNEXPLAINED_MOVE)
+        limited = targets.clip(-_MAX_UNEXPLAINED_CHANGE, _MAX_UNEXPLAINED_CHANGE)
         cautious = solver.fit(limited + share * (targets - limited), trust > 0)
         if np.abs(full - cautious).max() < _MIN_FACTOR_CHANGE:
             cautious = full
-    faults = _name_faults(posterior, is_followed)
+    faults = _explain_exclusions(posterior, is_included)
     times = [
-        response.simulate(values_at(cautious + weight * (full - cautious), response.prior_values))
-        for response, weight in zip(responses, _workload_shares(responses, faults), strict=True)
+        response.simulate(
+            parameter_values_at(cautious + weight * (full - cautious), response.prior_values)
+        )
+        for response, weight in zip(
+            responses, _compute_full_fit_weights(responses, faults), strict=True
+        )
     ]
     residuals = np.log(np.concatenate([run.measured for run in responses]) / np.concatenate(times))
-    counts = is_followed * observations.is_step
-    slopes = stack_slopes(responses, full) * is_followed[:, None] * prior_deviations()
+    is_fitted_step = is_included * observations.is_step
+    slopes = stack_slopes(responses, full) * is_included[:, None] * prior_stds()
     relevant = np.flatnonzero(slopes.any(axis=0) | (cautious != 0))
     scaled = slopes[:, relevant] / observations.noise(_COVARIANCE_NOISE)[:, None]
     covariance = np.linalg.inv(np.eye(len(relevant)) + scaled.T @ scaled)
-    values, names = values_at(cautious, responses[0].prior_values), calibrated_parameters()
+    values, names = (
+        parameter_values_at(cautious, responses[0].prior_values),
+        calibrated_parameter_names(),
+    )
     return ParameterFit(
         values={names[k]: values[names[k]] for k in relevant},
         workload_factors={
@@ -121,26 +141,29 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
         },
         times=[(time - run.offsets).tolist() for time, run in zip(times, responses, strict=True)],
         faults=faults,
-        misfit=round(float(counts @ residuals**2 / max(counts.sum(), 1)) ** 0.5, _DECIMAL_PLACES),
+        misfit=round(
+            float(is_fitted_step @ residuals**2 / max(is_fitted_step.sum(), 1)) ** 0.5,
+            _DECIMAL_PLACES,
+        ),
         covariance=covariance.round(_DECIMAL_PLACES).tolist(),
         scenarios=_build_scenarios(posterior, cautious),
     )
 
 
-def _workload_shares(responses: Sequence[Response], faults: Sequence[str]) -> list[Ratio]:
-    """Return how far the profile takes each run's plan from the cautious to the full fit."""
+def _compute_full_fit_weights(responses: Sequence[Response], faults: Sequence[str]) -> list[Ratio]:
+    """Return the weight of the full fit, against the cautious one, for each run's plan."""
     runs = [response.run for response in responses if response.run]
-    followed = [run for run, fault in zip(runs, faults, strict=True) if not fault]
+    included = [run for run, fault in zip(runs, faults, strict=True) if not fault]
     return [
         workload_similarity(
-            workload_sizes(plan.built_model), workload_settings(plan.source), followed
+            workload_sizes(plan.built_model), workload_settings(plan.source), included
         )
         for plan in (response.plan for response in responses)
     ]
 
 
-def _followed_share(posterior: Posterior, trust: FloatArray) -> float:
-    """Return how much of a large error the cautious fit may follow, from 0 to 1.
+def _compute_correction_fraction(posterior: Posterior, trust: FloatArray) -> float:
+    """Return the fraction of an error beyond the limit that the cautious fit may correct.
 
     One step time does not say which component is slow. Blaming the wrong one would make the
     predictions of other jobs worse than no calibration.
@@ -149,7 +172,10 @@ def _followed_share(posterior: Posterior, trust: FloatArray) -> float:
     if np.count_nonzero(trust) != 1 or any(run and run.is_trusted for run in runs):
         return 1.0
     weights = (entry.weight for entry in list_explanations(posterior) if not entry.runs)
-    return min(max((max(weights, default=0.0) - _UNCLEAR) / (_CLEAR - _UNCLEAR), 0.0), 1.0)
+    return min(
+        max((max(weights, default=0.0) - _UNCLEAR_WEIGHT) / (_CLEAR_WEIGHT - _UNCLEAR_WEIGHT), 0.0),
+        1.0,
+    )
 
 
 def record_fit(
@@ -174,17 +200,17 @@ def record_fit(
     )
 
 
-def _name_faults(posterior: Posterior, is_followed: BoolArray) -> list[str]:
-    """Return for each run the main reason not to follow its step time, or the empty string."""
+def _explain_exclusions(posterior: Posterior, is_included: BoolArray) -> list[str]:
+    """Return why each run is excluded from the fit; empty if it is included."""
     observations = posterior.observations
     observed = sorted(iter_observed_faults(posterior.responses), key=lambda pair: pair[0])
     observed_causes = {fault.runs[0]: fault.cause for _, fault in observed}
     names = []
     for run, index in enumerate(np.flatnonzero(observations.is_step)):
         weights: dict[str, float] = defaultdict(float)
-        for draw in () if is_followed[index] else posterior.draws:
-            if draw.strike.fault and draw.struck[index]:
-                weights[draw.strike.fault.cause] += draw.weight
+        for draw in () if is_included[index] else posterior.draws:
+            if draw.placement.fault and draw.is_faulty[index]:
+                weights[draw.placement.fault.cause] += draw.weight
         if observations.is_upper_bound[index]:
             weights["profiler"] = 1 - sum(weights.values())
         names.append(observed_causes.get(run) or max(weights, key=weights.__getitem__, default=""))
@@ -199,7 +225,7 @@ class _Solver:
         self._observations, self._start = posterior.observations, weights @ posterior.positions
         variances = np.array([np.diag(draw.covariance) for draw in posterior.draws])
         self._variances = weights @ (posterior.positions**2 + variances)
-        # Noise only decides between runs that disagree; a single run is reproduced.
+        # Noise only balances runs that disagree. A single run is reproduced exactly.
         noise = float(weights @ [draw.background.noise for draw in posterior.draws])
         noise *= (1 - 1 / len(self._responses)) ** 0.5
         self._noise = posterior.observations.noise(max(noise, _MIN_NOISE))
@@ -209,7 +235,11 @@ class _Solver:
         return np.asarray(stack_log_ratios(self._responses, position[None])[0])
 
     def fit(self, targets: FloatArray, is_used: BoolArray, *, is_exact: bool = True) -> FloatArray:
-        """Return the position that gives the used log ratios, and exceeds no profiled time."""
+        """Return the position whose log ratios match the used `targets`.
+
+        No prediction may exceed a profiled time. With `is_exact`, the result of the curves is
+        refined by simulation.
+        """
         position = self._solve(self.approximate, targets, is_used, self._start, _MAX_ITERATIONS)
         bounds = self._observations.errors
         is_exceeded = self._observations.is_upper_bound & (self.approximate(position) > bounds)
@@ -222,7 +252,7 @@ class _Solver:
 
     def _simulate(self, position: FloatArray) -> FloatArray:
         ratios = [
-            run.simulate(values_at(position, run.prior_values)) / run.times
+            run.simulate(parameter_values_at(position, run.prior_values)) / run.times
             for run in self._responses
         ]
         return np.log(np.concatenate(ratios))
@@ -258,14 +288,14 @@ def _build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenari
     by_cause: dict[str, list[Draw]] = defaultdict(list)
     site_causes = visible_site_causes(posterior, posterior.responses)
     for draw, site_cause in zip(posterior.draws, site_causes, strict=True):
-        fault = draw.strike.fault
+        fault = draw.placement.fault
         if site_cause != NO_CAUSE:
             by_cause[site_cause].append(draw)
             continue
-        # Of a component that no run shows, the uncalibrated interval already says all.
-        far_off = draw.log_factor * cause_direction(draw.site_cause)
-        plain = draw._replace(log_factor=0.0, position=draw.position - far_off)
-        by_cause[fault.cause if fault else NO_CAUSE].append(plain)
+        # The uncalibrated interval already covers an anomaly that affects none of the runs.
+        anomaly = draw.log_factor * cause_direction(draw.site_cause)
+        without_anomaly = draw._replace(log_factor=0.0, position=draw.position - anomaly)
+        by_cause[fault.cause if fault else NO_CAUSE].append(without_anomaly)
     scenarios = []
     for cause, cause_draws in by_cause.items():
         for part in _split_by_factor(cause_draws):
@@ -273,7 +303,7 @@ def _build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenari
             mean = np.average([draw.position for draw in part], axis=0, weights=weights)
             factors = {
                 name: float(f"{np.exp(offset):.3g}")
-                for name, offset in zip(calibrated_parameters(), mean - position, strict=True)
+                for name, offset in zip(calibrated_parameter_names(), mean - position, strict=True)
                 if abs(offset) > _MIN_FACTOR_CHANGE
             }
             weight = round(float(weights.sum()), _DECIMAL_PLACES)
@@ -286,6 +316,6 @@ def _split_by_factor(draws: list[Draw]) -> list[list[Draw]]:
     """Split the draws of one cause at their mean factor, unless the runs determine it."""
     weights, log_factors = [draw.weight for draw in draws], [draw.log_factor for draw in draws]
     mean = np.average(log_factors, weights=weights)
-    if np.average((np.array(log_factors) - mean) ** 2, weights=weights) < _WIDE_CAUSE**2:
+    if np.average((np.array(log_factors) - mean) ** 2, weights=weights) < _MAX_SCENARIO_STD**2:
         return [draws]
     return [[draw for draw in draws if (draw.log_factor > mean) == side] for side in (False, True)]

@@ -2,12 +2,16 @@
 
 A hypothesis has three parts:
 
-* at most one component that is far off, by a factor on a grid (`SITE_CAUSES`);
-* at most one fault, of a size on a grid, that strikes some of the runs (`iter_faults`);
-* a background: a normal deviation of every parameter, and noise (`BACKGROUNDS`).
+* at most one *anomalous component* (`SITE_CAUSES`), such as GEMMs or the network, which is much
+  slower or faster than predicted, by a factor on a grid;
+* at most one *fault* (`iter_faults`), such as a slow data loader, which affects some of the runs
+  and has a size on a grid;
+* a *background* (`BACKGROUNDS`): a small Gaussian deviation of every parameter, and noise.
 
-Log times are taken as linear in the background, so it integrates out and each grid point has a
-normal likelihood. All points are enumerated. An *observation* is one measured quantity of one run.
+Log times are approximated as linear in the background, so it can be marginalized, and each grid
+point has a Gaussian likelihood. All points are enumerated.
+
+An *observation* is one measured quantity of one run.
 """
 
 from __future__ import annotations
@@ -33,8 +37,8 @@ from rehearsal.calibration.from_run.faults import MIN_EFFECT, Fault, iter_faults
 from rehearsal.calibration.from_run.responses import (
     STEP,
     Response,
-    calibrated_parameters,
-    prior_deviations,
+    calibrated_parameter_names,
+    prior_stds,
     stack_log_ratios,
     stack_slopes,
 )
@@ -46,16 +50,16 @@ BoolArray = NDArray[np.bool_]
 _NUM_DRAWS = 1000
 _FACTOR_STEP = 0.03  # in log factor
 _LOG_FACTORS = np.arange(-1.2, 2.4, _FACTOR_STEP) + _FACTOR_STEP / 2
-_NEGLIGIBLE = 12.0  # log weight below the best, from which grid points are dropped
-_PARTIAL_PRIOR = 0.1  # of a fault in several runs, relative to one in one run or all
+_NEGLIGIBLE_LOG_WEIGHT = 12.0  # log weight below the best, from which grid points are dropped
+_SEVERAL_RUNS_PRIOR = 0.1  # of a fault in several runs, relative to one in one run or all
 _PROFILER_PRIOR = 0.8  # that the profiler slowed the profiled runs
 _PROFILER_SHIFT, _PROFILER_JITTER = 0.3, 0.5  # in log time
 _BOUND_TOLERANCE: Ratio = 0.15  # by which the curves may put a step above its profiled time
-# A component is never slower by the same factor in every job: latency and small shapes differ.
-_UNEVENNESS: Ratio = 0.08  # of an observation's log error
-_IGNORED = 100.0  # a standard deviation at which an observation has no effect
-_KERNEL_NOISE: Ratio = 0.03  # at most; the time of a kernel class has no overlap to misjudge
-_COMPONENT_NOISE = {"collectives": 0.08, "host": 0.08}  # at least
+# A component's slowdown varies between jobs, because latency and small shapes matter differently.
+_SLOWDOWN_VARIATION: Ratio = 0.08  # of an observation's log error
+_IGNORED_STD = 100.0  # a standard deviation at which an observation has no effect
+_KERNEL_NOISE: Ratio = 0.03  # an upper limit, as overlap does not affect a kernel class's time
+_COMPONENT_NOISE = {"collectives": 0.08, "host": 0.08}  # lower limits
 
 
 class Observations(NamedTuple):
@@ -84,21 +88,21 @@ class Observations(NamedTuple):
             max(step_noise, floors[name]) if name in floors else min(step_noise, _KERNEL_NOISE)
             for name in self.quantities
         ]
-        # Beside the kernels, a trace's idle time only repeats its step time.
-        return np.where(self.is_upper_bound & ~self.is_step, _IGNORED, deviations)
+        # Given the kernel times, a trace's idle time adds no information to its step time.
+        return np.where(self.is_upper_bound & ~self.is_step, _IGNORED_STD, deviations)
 
 
-class Strike(NamedTuple):
-    """A fault and the runs that it strikes, or no fault.
+class FaultPlacement(NamedTuple):
+    """A fault and the set of runs that it affects, or no fault.
 
     Fields:
-        is_lasting: Whether it strikes every run that it can.
-        shifts: The log slowdown by size and observation.
+        affects_all_runs: Whether it affects every run in which it is possible.
+        shifts: The log slowdown, with one row per fault size and one column per observation.
     """
 
     fault: Fault | None
     prior: float
-    is_lasting: bool
+    affects_all_runs: bool
     shifts: FloatArray
 
 
@@ -107,27 +111,27 @@ class Draw(NamedTuple):
 
     Fields:
         site_cause: A key of `SITE_CAUSES`, or `NO_CAUSE`.
-        log_factor: How far off that component is.
-        size: The index of the fault's size.
-        has_overhead: Whether the profiler slowed the profiled runs.
+        log_factor: The log of that component's slowdown.
+        size_index: The index of the fault's size.
+        has_profiler_overhead: Whether the profiler slowed the profiled runs.
         position: The mean position, including the background.
-        covariance: That of the background, shared between draws.
+        covariance: The posterior covariance of the background; many draws share the array.
     """
 
     weight: float
     site_cause: str
     log_factor: float
-    strike: Strike
-    size: int
-    has_overhead: bool
+    placement: FaultPlacement
+    size_index: int
+    has_profiler_overhead: bool
     background: Background
     position: FloatArray
     covariance: FloatArray
 
     @property
-    def struck(self) -> BoolArray:
+    def is_faulty(self) -> BoolArray:
         """Whether the fault changes each observation."""
-        return _is_struck(self.strike.shifts[self.size])
+        return _is_affected(self.placement.shifts[self.size_index])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -151,11 +155,11 @@ class Posterior:
     @property
     def fault_probabilities(self) -> FloatArray:
         """The probability that a fault changed each observation."""
-        return np.asarray(self.weights @ np.array([draw.struck for draw in self.draws]))
+        return np.asarray(self.weights @ np.array([draw.is_faulty for draw in self.draws]))
 
 
 class _SiteGrid(NamedTuple):
-    """The far-off components by grid point. The first point has none."""
+    """The anomalous component and its slowdown at each grid point. The first point has none."""
 
     causes: list[str]
     log_factors: FloatArray
@@ -163,17 +167,18 @@ class _SiteGrid(NamedTuple):
     positions: FloatArray
 
 
-class _Block(NamedTuple):
+class _GridBlock(NamedTuple):
     """The grid points that share a covariance, without the negligible ones.
 
     Fields:
-        errors: The errors that are left to the site, by size of the fault.
-        gain: Maps what the far-off component leaves of them to the mean of the background.
+        errors: The log errors that remain after subtracting the fault, one row per fault size.
+        gain: The Kalman gain. It maps the errors that the anomalous component does not explain to
+            the mean of the background.
         indices: Flat indices into the array of sizes by site grid points.
     """
 
-    strike: Strike
-    has_overhead: bool
+    placement: FaultPlacement
+    has_profiler_overhead: bool
     background: Background
     errors: FloatArray
     gain: FloatArray
@@ -197,16 +202,18 @@ def infer_posterior(responses: Sequence[Response]) -> Posterior:
     for index, count in zip(chosen, counts, strict=True):
         block_index = np.searchsorted(starts, index, side="right") - 1
         block = blocks[block_index]
-        size, point = divmod(int(block.indices[index - starts[block_index]]), len(grid.causes))
-        background_mean = block.gain @ (block.errors[size] - site_shifts[point])
+        size_index, point = divmod(
+            int(block.indices[index - starts[block_index]]), len(grid.causes)
+        )
+        background_mean = block.gain @ (block.errors[size_index] - site_shifts[point])
         draws.append(
             Draw(
                 weight=count / _NUM_DRAWS,
                 site_cause=grid.causes[point],
                 log_factor=grid.log_factors[point],
-                strike=block.strike,
-                size=size,
-                has_overhead=block.has_overhead,
+                placement=block.placement,
+                size_index=size_index,
+                has_profiler_overhead=block.has_profiler_overhead,
                 background=block.background,
                 position=grid.positions[point] + background_mean,
                 covariance=block.covariance,
@@ -218,7 +225,7 @@ def infer_posterior(responses: Sequence[Response]) -> Posterior:
 def cause_direction(cause: str) -> FloatArray:
     """Return the position at which a site cause's component is e times slower."""
     parameters = SITE_CAUSES[cause].parameters if cause != NO_CAUSE else ()
-    return np.array([float(name in parameters) for name in calibrated_parameters()])
+    return np.array([float(name in parameters) for name in calibrated_parameter_names()])
 
 
 def _collect_observations(responses: Sequence[Response]) -> Observations:
@@ -235,7 +242,7 @@ def _collect_observations(responses: Sequence[Response]) -> Observations:
 def _build_site_grid() -> _SiteGrid:
     causes = [NO_CAUSE, *(name for name in SITE_CAUSES for _ in _LOG_FACTORS)]
     log_factors = np.concatenate([[0.0], *[_LOG_FACTORS] * len(SITE_CAUSES)])
-    priors = [factor_prior(_LOG_FACTORS, cause.typical) for cause in SITE_CAUSES.values()]
+    priors = [factor_prior(_LOG_FACTORS, cause.median_slowdown) for cause in SITE_CAUSES.values()]
     positions = [np.outer(_LOG_FACTORS, cause_direction(name)) for name in SITE_CAUSES]
     return _SiteGrid(
         causes,
@@ -245,24 +252,32 @@ def _build_site_grid() -> _SiteGrid:
     )
 
 
-def _iter_strikes(responses: Sequence[Response], observations: Observations) -> Iterator[Strike]:
-    """Yield no fault, then each fault in each run, in the slowest few runs, and in all."""
-    yield Strike(None, 1.0, is_lasting=False, shifts=np.zeros((1, len(observations.errors))))
+def _iter_placements(
+    responses: Sequence[Response], observations: Observations
+) -> Iterator[FaultPlacement]:
+    """Yield the fault-free case, then each fault in one run, in the slowest runs, and in all."""
+    yield FaultPlacement(
+        None, 1.0, affects_all_runs=False, shifts=np.zeros((1, len(observations.errors)))
+    )
     step_errors = observations.errors[observations.is_step]
-    simulated: dict[object, list[FloatArray | None]] = {}  # faults can differ only in their jitter
+    simulated: dict[object, list[FloatArray | None]] = {}  # shared by faults of equal `shifts`
     for fault in iter_faults(responses):
         shifts = simulated[fault.shifts] = simulated.get(fault.shifts) or [
             None if response.run and response.run.is_trusted else fault.shifts(response)
             for response in responses
         ]
-        exposed = [int(k) for k in np.argsort(-step_errors) if shifts[k] is not None]
-        if not exposed:
+        susceptible = [int(k) for k in np.argsort(-step_errors) if shifts[k] is not None]
+        if not susceptible:
             continue
-        priors = {frozenset(exposed): 1.0 if len(exposed) == 1 or fault.is_lasting else 0.5}
-        if not fault.is_lasting:
-            several = (frozenset(exposed[:count]) for count in range(2, len(exposed)))
-            single = (frozenset([run]) for run in exposed)
-            priors = dict.fromkeys(several, _PARTIAL_PRIOR) | dict.fromkeys(single, 0.5) | priors
+        priors = {
+            frozenset(susceptible): 1.0 if len(susceptible) == 1 or fault.is_persistent else 0.5
+        }
+        if not fault.is_persistent:
+            several = (frozenset(susceptible[:count]) for count in range(2, len(susceptible)))
+            single = (frozenset([run]) for run in susceptible)
+            priors = (
+                dict.fromkeys(several, _SEVERAL_RUNS_PRIOR) | dict.fromkeys(single, 0.5) | priors
+            )
         for runs, prior in priors.items():
             columns = [
                 run_shifts
@@ -270,10 +285,12 @@ def _iter_strikes(responses: Sequence[Response], observations: Observations) -> 
                 else np.zeros((len(fault.size_priors), len(responses[k].quantities)))
                 for k, run_shifts in enumerate(shifts)
             ]
-            yield Strike(fault, prior * fault.prior, len(runs) == len(exposed), np.hstack(columns))
+            yield FaultPlacement(
+                fault, prior * fault.prior, len(runs) == len(susceptible), np.hstack(columns)
+            )
 
 
-def _is_struck(shifts: FloatArray) -> BoolArray:
+def _is_affected(shifts: FloatArray) -> BoolArray:
     return np.asarray(np.abs(shifts) > MIN_EFFECT / 2)
 
 
@@ -282,41 +299,53 @@ def _iter_blocks(
     observations: Observations,
     grid: _SiteGrid,
     site_shifts: FloatArray,
-) -> Iterator[_Block]:
-    slopes, variances = stack_slopes(responses, grid.positions[0]), prior_deviations() ** 2
-    is_bound, best = observations.is_upper_bound, -np.inf
-    overheads = {False: 1 - _PROFILER_PRIOR, True: _PROFILER_PRIOR} if any(is_bound) else {False: 1}
-    # A profiler only slows a run down, so the site cannot be slower than the profiled step.
+) -> Iterator[_GridBlock]:
+    slopes, variances = stack_slopes(responses, grid.positions[0]), prior_stds() ** 2
+    is_bound, max_log_weight = observations.is_upper_bound, -np.inf
+    overhead_priors = (
+        {False: 1 - _PROFILER_PRIOR, True: _PROFILER_PRIOR} if any(is_bound) else {False: 1}
+    )
+    # A profiler only slows a run down, so a hypothesis must not exceed a profiled step time.
     excess = (site_shifts - observations.errors)[:, is_bound & observations.is_step].clip(min=0)
     bound_penalties = 0.5 * ((excess / _BOUND_TOLERANCE) ** 2).sum(axis=1)
     has_cause = np.arange(len(grid.causes)) > 0
     log_site_priors = np.log(grid.priors.clip(min=1e-300))
-    for strike, has_overhead, background in product(
-        _iter_strikes(responses, observations), overheads, BACKGROUNDS
+    for placement, has_profiler_overhead, background in product(
+        _iter_placements(responses, observations), overhead_priors, BACKGROUNDS
     ):
-        fault, is_loose = strike.fault, is_bound & has_overhead
-        is_struck = _is_struck(strike.shifts).any(axis=0)
-        jitters = is_struck * (fault.jitter if fault else 0.0)
+        fault, has_overhead = placement.fault, is_bound & has_profiler_overhead
+        is_affected = _is_affected(placement.shifts).any(axis=0)
+        jitters = is_affected * (fault.jitter if fault else 0.0)
         noise = observations.noise(background.noise) ** 2 + jitters**2
-        noise += (_UNEVENNESS * observations.errors * ~is_struck) ** 2
+        noise += (_SLOWDOWN_VARIATION * observations.errors * ~is_affected) ** 2
         prior_covariance = np.diag(background.scale**2 * variances)
         covariance = slopes @ prior_covariance @ slopes.T
-        covariance += np.diag(noise + is_loose * _PROFILER_JITTER**2)
+        covariance += np.diag(noise + has_overhead * _PROFILER_JITTER**2)
         whitening = np.linalg.inv(np.linalg.cholesky(covariance))
-        log_scale = np.log(strike.prior * overheads[has_overhead] * np.diag(whitening).prod())
-        if log_scale < best - _NEGLIGIBLE:
+        log_scale = np.log(
+            placement.prior * overhead_priors[has_profiler_overhead] * np.diag(whitening).prod()
+        )
+        if log_scale < max_log_weight - _NEGLIGIBLE_LOG_WEIGHT:
             continue
-        errors = observations.errors - strike.shifts - is_loose * _PROFILER_SHIFT
-        left, right = errors @ whitening.T, site_shifts @ whitening.T
-        by_size = np.log(fault.size_priors if fault else 1.0) - 0.5 * (left**2).sum(axis=1)
-        by_site = log_site_priors - 0.5 * (right**2).sum(axis=1) - has_overhead * bound_penalties
+        errors = observations.errors - placement.shifts - has_overhead * _PROFILER_SHIFT
+        whitened_errors, whitened_shifts = errors @ whitening.T, site_shifts @ whitening.T
+        by_size = np.log(fault.size_priors if fault else 1.0) - 0.5 * (whitened_errors**2).sum(
+            axis=1
+        )
+        by_site = (
+            log_site_priors
+            - 0.5 * (whitened_shifts**2).sum(axis=1)
+            - has_profiler_overhead * bound_penalties
+        )
         by_site += np.log(np.where(has_cause, background.prior_with_cause, background.prior))
-        log_weights = (left @ right.T + (by_size + log_scale)[:, None] + by_site).ravel()
-        best = max(best, log_weights.max())
-        indices = np.flatnonzero(log_weights > best - _NEGLIGIBLE)
+        log_weights = (
+            whitened_errors @ whitened_shifts.T + (by_size + log_scale)[:, None] + by_site
+        ).ravel()
+        max_log_weight = max(max_log_weight, log_weights.max())
+        indices = np.flatnonzero(log_weights > max_log_weight - _NEGLIGIBLE_LOG_WEIGHT)
         gain = prior_covariance @ slopes.T @ whitening.T @ whitening
-        yield _Block(
-            *(strike, has_overhead, background, errors, gain),
+        yield _GridBlock(
+            *(placement, has_profiler_overhead, background, errors, gain),
             prior_covariance - gain @ slopes @ prior_covariance,
             indices,
             log_weights[indices],

@@ -73,7 +73,7 @@ def format_calibrated_profile(
     if runs.files:  # last, as nobody reads them
         lines += iter_toml_lines({"files": runs.files}, prefix="calibration.")
     text = "\n".join([tomlkit.dumps(document).rstrip(), *lines, ""])
-    # It may replace the profile that it extends, so it must open again.
+    # The result may overwrite the profile that it extends, so it must remain loadable.
     if len(text.encode()) > parse_quantity(MAX_FILE_SIZE, "B"):
         problem = f"the files of the runs make the profile larger than {MAX_FILE_SIZE}"
         hint = "calibrate on fewer captured models, or start a new profile"

@@ -2,7 +2,7 @@
 
 A step time is the longest of many paths, each linear in a parameter, so a few simulations per
 parameter give its whole curve. Curves of different parameters are multiplied. A *position* is the
-vector of log(value / prior value) over `calibrated_parameters`.
+vector of log(value / prior value) over `calibrated_parameter_names`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import numpy as np
 
 from rehearsal.calibration.from_run.causes import SITE_CAUSES
 from rehearsal.calibration.from_run.free_communication import (
-    predict_lone_kernels,
-    predict_lone_step,
+    predict_isolated_kernels,
+    predict_isolated_step,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import (
@@ -34,16 +34,16 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 STEP = "step"
 
-_FAR_PARAMETERS = frozenset(name for cause in SITE_CAUSES.values() for name in cause.parameters)
+_ANOMALY_PARAMETERS = frozenset(name for cause in SITE_CAUSES.values() for name in cause.parameters)
 _ALL_KERNELS = "site.compute"
-_FLAT: Ratio = 1e-6
+_FLAT_TOLERANCE: Ratio = 1e-6
 _LARGEST_FACTOR: Ratio = 6.0
 _MAX_CURVE_ERROR: Ratio = 0.01
 _MAX_BISECTIONS = 2
 _MIN_TIME_RATIO: Ratio = 0.05  # floor, as a curve is extrapolated below factor 1
 _SLOPE_STEP = 0.02  # in log factor
-# Added to both sides of a comparison, as shares of the step, so that the ratio of two small times
-# does not count for much.
+# Fractions of the step time that are added to both the measured and the predicted time. They keep
+# the ratio of two small times from dominating the fit.
 _OFFSETS: dict[str, Ratio] = {
     STEP: 0.0,
     "collectives": 0.03,
@@ -54,26 +54,31 @@ _OFFSETS: dict[str, Ratio] = {
 _KERNEL_OFFSET: Ratio = 0.002
 
 
-def calibrated_parameters() -> list[str]:
+def calibrated_parameter_names() -> list[str]:
     """Return the names of the parameters that differ between sites."""
     return [name for name, parameter in layer_parameters().items() if parameter.between]
 
 
-def prior_deviations() -> FloatArray:
+def prior_stds() -> FloatArray:
     """Return the standard deviation between sites of each coordinate of a position."""
-    return np.array([layer_parameters()[name].between for name in calibrated_parameters()])
+    return np.array([layer_parameters()[name].between for name in calibrated_parameter_names()])
 
 
-def values_at(position: FloatArray, prior_values: ParameterValues) -> dict[str, float]:
+def parameter_values_at(position: FloatArray, prior_values: ParameterValues) -> dict[str, float]:
     """Return all parameter values at a position, to four digits."""
-    moved = zip(calibrated_parameters(), position, strict=True)
+    log_factors = zip(calibrated_parameter_names(), position, strict=True)
     return {**prior_values} | {
-        name: float(f"{prior_values[name] * exp(x):.4g}") for name, x in moved if x
+        name: float(f"{prior_values[name] * exp(x):.4g}") for name, x in log_factors if x
     }
 
 
 class _Curve(NamedTuple):
-    """Factors on one parameter from 1 upwards, and by row the ratio of each quantity at them."""
+    """A piecewise-linear response to one parameter.
+
+    Fields:
+        factors: Increasing factors on the parameter, from 1.
+        ratios: The factor on each quantity, with one row per entry of `factors`.
+    """
 
     factors: FloatArray
     ratios: FloatArray
@@ -82,14 +87,14 @@ class _Curve(NamedTuple):
 class Response:
     """The predicted quantities of one plan, as functions of the position.
 
-    Without a run it is a sketch, good enough to choose the next run: it has only the curves of
-    components that can be far off, and needs a third of the simulations.
+    Without a measured run, the curves are approximate, which suffices to choose the next run. Only
+    components that can be anomalous then get a curve, which needs a third of the simulations.
 
     Attributes:
         quantities: `STEP`, then the components that the run measured.
         measured: Their measured times without known waits; empty without a run [s].
         times: Their predicted times at the prior values [s].
-        offsets: What `measured` and `times` include beyond the times themselves [s].
+        offsets: The padding from `_OFFSETS` that `measured` and `times` include [s].
     """
 
     def __init__(
@@ -99,7 +104,7 @@ class Response:
         self.plan, self.prior_values, self.run = plan, prior_values, run
         self.quantities: list[str] = [STEP]
         self.measured, self.offsets = np.zeros(0), np.zeros(1)
-        self._merged: list[str] = []
+        self._counted_as_elementwise: list[str] = []
         if run:
             self._match_components(run)
         self.times = self.simulate(prior_values)
@@ -129,14 +134,17 @@ class Response:
         )
 
     def _match_components(self, run: CalibratedRun) -> None:
-        """Choose the quantities to compare. A kernel class that one side lacks is element-wise."""
+        """Choose the quantities to compare.
+
+        A kernel class that is only measured, or only predicted, is counted as element-wise.
+        """
         waits = run.input_wait_s + run.rank_wait_s
         step_time = max(run.step_time_s - waits, _MIN_TIME_RATIO * run.step_time_s)
         measured: dict[str, Seconds] = {STEP: step_time, **run.components_s}  # type: ignore[dict-item]  # keys are strings
         if run.components_s:
             predicted = self._predict(self.plan, self.prior_values, has_components=True)
             if "elementwise" in measured:
-                self._merged = [
+                self._counted_as_elementwise = [
                     name
                     for name in {**measured, **predicted}
                     if name not in {*_OFFSETS, "elementwise"}
@@ -145,14 +153,17 @@ class Response:
             self.quantities += [
                 name
                 for name in run.components_s
-                if name not in self._merged and (name == "host" or predicted.get(name))
+                if name not in self._counted_as_elementwise
+                and (name == "host" or predicted.get(name))
             ]
         shares = [_OFFSETS.get(name, _KERNEL_OFFSET) for name in self.quantities]
         self.offsets = step_time * np.array(shares)
         self.measured = self._to_vector(measured)
 
     def _to_vector(self, times: Mapping[str, Seconds]) -> FloatArray:
-        extra_times = {"elementwise": sum(times.get(name, 0.0) for name in self._merged)}
+        extra_times = {
+            "elementwise": sum(times.get(name, 0.0) for name in self._counted_as_elementwise)
+        }
         if "cpu_optimizer" not in self.quantities:
             extra_times["host"] = times.get("cpu_optimizer", 0.0)
         totals = [times.get(name, 0.0) + extra_times.get(name, 0.0) for name in self.quantities]
@@ -163,9 +174,9 @@ class Response:
     ) -> dict[str, Seconds]:
         profile = profile_with_parameters(plan, values)
         if self.run and self.run.is_one_rank:
-            kernels = predict_lone_kernels(plan, profile) if has_components else {}
-            return {STEP: predict_lone_step(plan, profile), **kernels}  # type: ignore[dict-item]  # keys are strings
-        # Only the event engine shares links and cores. A sketch does without.
+            kernels = predict_isolated_kernels(plan, profile) if has_components else {}
+            return {STEP: predict_isolated_step(plan, profile), **kernels}  # type: ignore[dict-item]  # keys are strings
+        # Only the event engine models shared links and cores. Approximate curves ignore them.
         needs_events = self.run and (plan.cluster.has_graph or plan.cluster.shared_cores)
         if not (needs_events or has_components):
             return {STEP: step_time_with_profile(plan, profile)}
@@ -180,15 +191,15 @@ class Response:
         relevant = relevant_parameters(
             self.plan, profile_with_parameters(self.plan, self.prior_values)
         )
-        traced = [name for name in relevant if self.run or name in _FAR_PARAMETERS]
-        curves = {} if self.run else self._sketch_kernel_curves()
-        for index, name in enumerate(calibrated_parameters()):
-            if name in traced and (curve := curves.get(name) or self._trace_curve(name)):
+        varied = [name for name in relevant if self.run or name in _ANOMALY_PARAMETERS]
+        curves = {} if self.run else self._approximate_kernel_curves()
+        for index, name in enumerate(calibrated_parameter_names()):
+            if name in varied and (curve := curves.get(name) or self._simulate_curve(name)):
                 yield index, curve
 
-    def _sketch_kernel_curves(self) -> dict[str, _Curve]:
+    def _approximate_kernel_curves(self) -> dict[str, _Curve]:
         """Derive each kernel class's curve from that of all kernels and the class's share."""
-        curve = self._trace_curve(_ALL_KERNELS)
+        curve = self._simulate_curve(_ALL_KERNELS)
         times = self._predict(self.plan, self.prior_values, has_components=True)
         kernel_times = {name: times.get(name, 0.0) for name in get_args(KernelClass)}
         total = sum(kernel_times.values())
@@ -200,31 +211,31 @@ class Response:
             for name, share in shares.items()
         }
 
-    def _trace_curve(self, name: str) -> _Curve | None:
+    def _simulate_curve(self, name: str) -> _Curve | None:
         """Return the curve of one parameter, or None if it is flat."""
 
         def ratios_at(factor: Ratio) -> FloatArray:
             values = {**self.prior_values, name: self.prior_values[name] * factor}
             return self.simulate(values) / self.times
 
-        # A full standard deviation, unlike a derivative, also exposes time that is barely hidden.
-        near = exp(layer_parameters()[name].between)
-        farthest = _LARGEST_FACTOR if name in _FAR_PARAMETERS else near
-        knots = {1.0: np.ones(len(self.times)), farthest: ratios_at(farthest)}
-        if np.allclose(knots[farthest], 1, rtol=_FLAT):
+        # A full standard deviation, unlike a derivative, also exposes barely overlapped time.
+        one_std = exp(layer_parameters()[name].between)
+        max_factor = _LARGEST_FACTOR if name in _ANOMALY_PARAMETERS else one_std
+        knots = {1.0: np.ones(len(self.times)), max_factor: ratios_at(max_factor)}
+        if np.allclose(knots[max_factor], 1, rtol=_FLAT_TOLERANCE):
             return None
-        if farthest != near:
-            knots[near] = ratios_at(near)
+        if max_factor != one_std:
+            knots[one_std] = ratios_at(one_std)
         for _ in range(_MAX_BISECTIONS if self.run else 1):
-            for low, high in _bent_segments(knots):
+            for low, high in _find_kinked_segments(knots):
                 middle = (low * high) ** 0.5
                 knots[middle] = ratios_at(middle)
         factors = sorted(knots)
         return _Curve(np.array(factors), np.array([knots[factor] for factor in factors]))
 
 
-def _bent_segments(knots: Mapping[float, FloatArray]) -> list[tuple[float, float]]:
-    """Return the segments of a convex curve whose end is off the line of the segment before."""
+def _find_kinked_segments(knots: Mapping[float, FloatArray]) -> list[tuple[float, float]]:
+    """Return the segments of a convex curve whose slope differs from that of the previous one."""
     factors, bent = sorted(knots), []
     for before, low, high in zip(factors, factors[1:], factors[2:], strict=False):
         extended = knots[low] + (knots[low] - knots[before]) * (high - low) / (low - before)

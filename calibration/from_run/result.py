@@ -59,7 +59,7 @@ class CalibratedStep(NamedTuple):
 
     Fields:
         causes: The most probable explanations in words, if the run is far from its prediction.
-        fault: The suspected fault, if the profile does not follow the run because of it.
+        fault: The suspected fault, if it excludes the run from the fit.
         components: The times of the components that the measurement states.
     """
 
@@ -230,8 +230,8 @@ def describe_steps(
         )
         rows = zip(response.quantities, measured.tolist(), before.tolist(), after, strict=True)
         components = {name: ComponentTimes(*times) for name, *times in list(rows)[1:]}
-        is_far_off = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)
-        causes = explanations[:_MAX_CAUSES] if is_far_off or fault else ()
+        is_implausible = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)
+        causes = explanations[:_MAX_CAUSES] if is_implausible or fault else ()
         steps.append(
             CalibratedStep(
                 *(

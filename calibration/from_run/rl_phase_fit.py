@@ -30,10 +30,10 @@ _PARAMETERS_BY_PHASE = {
     "weight_sync": ("weight_sync_host", "generator_wake", "weight_handover"),
 }
 # Log standard deviations: of each phase's factor, of what they share, and of a measured time.
-_OWN_SPREAD, _SHARED_SPREAD, _NOISE = 0.3, 0.6, 0.005
+_PHASE_SPREAD, _SHARED_SPREAD, _NOISE = 0.3, 0.6, 0.005
 _MAX_MOVE, _MAX_STEP, _SLOPE_STEP, _TOLERANCE = 3.0, 1.0, 0.1, 0.003  # in log factor
 _MAX_ITERATIONS = 8
-_MIN_WAIT_SHARE: Ratio = 0.05  # of the step, from which the generators set its time
+_MIN_WAIT_SHARE: Ratio = 0.05  # of the step; above it, generation is the bottleneck
 _MAX_PLAUSIBLE_RATIO: Ratio = 2.0
 _MAX_RESIDUAL_ERROR: Ratio = 0.1
 
@@ -60,7 +60,7 @@ def fit_rl_phases(
     """
     targets = [_list_targets(run.record) for run in runs]
     measured = np.log([time for times in targets for time in times.values()])
-    covariance = _OWN_SPREAD**2 * np.eye(len(_PARAMETERS_BY_PHASE))
+    covariance = _PHASE_SPREAD**2 * np.eye(len(_PARAMETERS_BY_PHASE))
     if not any(run.record.phases_s for run in runs):
         covariance += _SHARED_SPREAD**2
 
@@ -75,8 +75,10 @@ def fit_rl_phases(
     before = after = simulate(position)
     for iteration in range(_MAX_ITERATIONS):
         current = select(after)
-        moved = position + _SLOPE_STEP * np.eye(len(position))
-        slopes = np.array([select(simulate(point)) - current for point in moved]).T / _SLOPE_STEP
+        neighbours = position + _SLOPE_STEP * np.eye(len(position))
+        slopes = (
+            np.array([select(simulate(point)) - current for point in neighbours]).T / _SLOPE_STEP
+        )
         gain = covariance @ slopes.T
         variances = slopes @ gain + _NOISE**2 * np.eye(len(measured))
         mode = gain @ np.linalg.solve(variances, measured - current + slopes @ position)
@@ -93,7 +95,10 @@ def fit_rl_phases(
 
 
 def _list_targets(run: CalibratedRun) -> _Times:
-    """Return the times that the fit should reproduce. A step with phases also holds other work."""
+    """Return the times that the fit should reproduce.
+
+    If phases were measured, the step time is not used, because it includes unmodelled work.
+    """
     times: _Times = {str(name): time for name, time in run.phases_s.items()}
     total, wait = sum(times.values()), times.pop("generation_wait", 0.0)
     # A trainer that hardly waits shows only that the generators are faster than it.
@@ -111,7 +116,10 @@ def _get_values(position: FloatArray, prior_values: ParameterValues) -> dict[str
 
 
 def _predict_runs(runs: Sequence[MeasuredRun], profile_text: str) -> list[_Times]:
-    """Predict with a profile file, from which the trainer and the generators each derive theirs."""
+    """Predict the step and phase times of each run.
+
+    The profile must be a file, because the trainer and the generators each load their own copy.
+    """
     predictions = []
     with TemporaryDirectory() as folder:
         path = Path(folder, "profile.toml")
@@ -151,8 +159,8 @@ def _iter_notes(step: CalibratedStep) -> Iterator[str]:
             "a step time does not show which phase differs, so all move together; check"
             " rollout.response_length, and pass verl's log to fit each phase"
         )
-    whole = {STEP: ComponentTimes(step.measured_s, step.before_s, step.after_s)}
-    for name, (measured, before, after) in (step.components or whole).items():
+    step_only = {STEP: ComponentTimes(step.measured_s, step.before_s, step.after_s)}
+    for name, (measured, before, after) in (step.components or step_only).items():
         if name == "generation_wait":
             continue
         if abs(log(measured / before)) > log(_MAX_PLAUSIBLE_RATIO):

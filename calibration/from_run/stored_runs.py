@@ -78,7 +78,7 @@ def make_measured_run(
         rank_wait_s=measurement.rank_wait,
         is_profiled=measurement.is_profiled,
         is_one_rank=measurement.is_one_rank,
-        # It was generated from the plan, and has neither a data loader nor a network.
+        # A one-rank job cannot have a fault: it comes from the plan, and has no loader or network.
         is_trusted=is_trusted or measurement.is_one_rank,
         sizes=sizes,
         settings=job_settings(plan),

@@ -1,8 +1,8 @@
 """The file that a one-rank job would write on a GPU that behaves as a given profile says."""
 
 from rehearsal.calibration.from_run.free_communication import (
-    predict_lone_kernels,
-    predict_lone_step,
+    predict_isolated_kernels,
+    predict_isolated_step,
 )
 from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
 from rehearsal.calibration.one_rank.result_file import (
@@ -30,7 +30,7 @@ def simulate_one_rank_job(plan):
     runs = [_simulate_depth(with_layers(stage_plan, depth), depth) for depth in depths]
     for depth in depths:
         variant = with_layers(probe, depth)
-        step_time = predict_lone_step(variant, variant.profile)
+        step_time = predict_isolated_step(variant, variant.profile)
         runs.append(MeasuredDepth.from_step_times(depth, [step_time], is_host_probe=True))
     environment = {"device": "NVIDIA H100 80GB HBM3"}
     settings = describe_job(stage_plan)
@@ -44,9 +44,9 @@ def _simulate_depth(plan, depth):
     return MeasuredDepth(
         layers=depth,
         is_host_probe=False,
-        step_times_s=[predict_lone_step(plan, plan.profile)],
+        step_times_s=[predict_isolated_step(plan, plan.profile)],
         collective_copies_s=0.0,
-        kernels_s=predict_lone_kernels(plan, plan.profile),
+        kernels_s=predict_isolated_kernels(plan, plan.profile),
         passes_peak_bytes=memory.allocated,
         optimizer_peak_bytes=memory.states,
         reserved_bytes=memory.reserved,
