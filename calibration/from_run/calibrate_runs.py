@@ -24,7 +24,7 @@ from rehearsal.calibration.from_run.profile_writer import (
     merge_links,
 )
 from rehearsal.calibration.from_run.responses import Response
-from rehearsal.calibration.from_run.result import Calibration, describe_memory, describe_steps
+from rehearsal.calibration.from_run.result import Calibration, describe_steps
 from rehearsal.calibration.from_run.rl_phase_fit import fit_rl_phases
 from rehearsal.calibration.from_run.stored_runs import (
     LoadedRuns,
@@ -35,6 +35,7 @@ from rehearsal.calibration.from_run.stored_runs import (
 )
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -246,10 +247,9 @@ def _fit_site(
     posterior = infer_posterior([Response(run.plan, prior_values, run.record) for run in runs])
     fit, memory = fit_parameters(posterior), fit_memory(runs)
     record = record_fit(runs, fit, prior_means)
-    peaks = memory.peaks
     records = [
         run.model_copy(update={"fitted_bytes": peak and float(round(peak))})
-        for run, peak in zip(record.runs, peaks, strict=True)
+        for run, peak in zip(record.runs, memory.peaks, strict=True)
     ]
     stored = record.model_copy(update={"runs": records + [run for run, _ in loaded.skipped]})
     # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
@@ -258,6 +258,8 @@ def _fit_site(
     base = (target, "the target") if target else (runs[largest].plan, f"run {largest + 1}")
     target = target or scale_up_plan(base[0])
     explanations = list_explanations(posterior)
+    peaks = (describe_peak(run, memory.constants.get("allocator_share", 0.0)) for run in records)
+    peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
     calibration = Calibration(
         runs=describe_steps(posterior.responses, fit, explanations),
         explanations=explanations,
@@ -269,7 +271,7 @@ def _fit_site(
         unknown=_uncertain_parameters(target, {**prior_values, **fit.values}, record),
         target_gpus=target.world_size,
         next_run=suggest_next_run(posterior, *base, Response(target, prior_values)),
-        memory=(*describe_memory(records, memory.constants.get("allocator_share")), *memory.lines),
+        memory=(*peak_lines, *memory.lines),
         notes=(),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
@@ -308,7 +310,6 @@ def _check_rl_measurement(plan: ResolvedPlan, measurement: RunMeasurement, sourc
 def _check_plans(plans: Sequence[ResolvedPlan], target: ResolvedPlan | None) -> None:
     if not plans:
         raise PlanError([PlanIssue("runs", "is empty", "give at least one run")], _ERROR_SOURCE)
-    issues: list[PlanIssue] = []
     all_plans = [*plans, target] if target else plans
     if any(plan.is_run for plan in all_plans):
         message = "asynchronous or heterogeneous workers have no common step time"
@@ -319,9 +320,7 @@ def _check_plans(plans: Sequence[ResolvedPlan], target: ResolvedPlan | None) -> 
         "profile": {os.path.normpath(get_profile_name(plan)) for plan in plans},
     }
     for key, names in names_by_key.items():
-        if len(names) > 1 and not issues:
+        if len(names) > 1:
             message = f"differs between the plans: {', '.join(sorted(names))}"
             hint = f"calibrate one profile for each {key}"
-            issues.append(PlanIssue(f"cluster.{key}", message, hint))
-    if issues:
-        raise PlanError(issues, _ERROR_SOURCE)
+            raise PlanError([PlanIssue(f"cluster.{key}", message, hint)], _ERROR_SOURCE)

@@ -109,10 +109,11 @@ def iter_observed_faults(responses: Sequence[Response]) -> Iterator[tuple[Ratio,
 
 def describe_fault(fault: RunFault) -> str:
     """Return a sentence that names a fault and its runs, without a full stop."""
-    subject = " and ".join(f"run {index + 1}" for index in fault.runs[:1])
-    others = ", ".join(str(index + 1) for index in fault.runs[1:])
-    also = f", as {'do runs' if fault.runs[2:] else 'does run'} {others}" * bool(others)
-    return f"{subject} {FAULT_DESCRIPTIONS[fault.cause]}{also}"
+    first, *others = (str(index + 1) for index in fault.runs)
+    sentence = f"run {first} {FAULT_DESCRIPTIONS[fault.cause]}"
+    if not others:
+        return sentence
+    return f"{sentence}, as {'do runs' if others[1:] else 'does run'} {', '.join(others)}"
 
 
 def _find_faults(posterior: Posterior) -> list[RunFault | None]:
@@ -120,12 +121,10 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
     responses, observations = posterior.responses, posterior.observations
     observed = list(iter_observed_faults(responses))
     is_step = observations.is_step
-    unexplained = (observations.errors - stack_log_ratios(responses, posterior.positions))[
-        :, is_step
-    ]
+    unexplained = observations.errors - stack_log_ratios(responses, posterior.positions)
     is_profiled = observations.is_upper_bound[is_step]
     faults: list[RunFault | None] = []
-    for draw, residuals in zip(posterior.draws, unexplained, strict=True):
+    for draw, residuals in zip(posterior.draws, unexplained[:, is_step], strict=True):
         fault, runs = draw.placement.fault, _to_indices(draw.is_faulty[is_step].tolist())
         if fault and runs:
             faults.append(

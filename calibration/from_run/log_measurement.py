@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
+from itertools import compress, pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -176,18 +176,10 @@ def _measure_from_intervals(job: TimedJob, plan: ResolvedPlan) -> RunMeasurement
     intervals = list(job.intervals.values())
     if job.library == megatron.NAME and len(intervals) > 1:
         intervals[1] = megatron.subtract_first_step(intervals[0], intervals[1])
-    batches = {
-        interval.global_batch.value: interval.global_batch
-        for interval in intervals
-        if interval.global_batch
-    }
-    batch = batches.get(plan.batch.global_, intervals[-1].global_batch)
-    batch_size = batch and batch.value
-    selected = [
-        interval
-        for interval in intervals
-        if (interval.global_batch and interval.global_batch.value) == batch_size
-    ]
+    sizes = [interval.global_batch and interval.global_batch.value for interval in intervals]
+    batch_size = plan.batch.global_ if plan.batch.global_ in sizes else sizes[-1]
+    selected = list(compress(intervals, (size == batch_size for size in sizes)))
+    batch = selected[-1].global_batch
     measurement = _measure_steady_state(selected, len(intervals), job.library)
     return replace(measurement, settings={"batch.global": batch} if batch else {})
 
@@ -207,9 +199,9 @@ def _measure_steady_state(
     times = uninterrupted_times or [interval.step_time for interval in after_first]
     warmup_threshold = _WARMUP_FACTOR * median(times[len(times) // 2 :])
     times = times[next(k for k, time in enumerate(times) if time <= warmup_threshold) :]
-    notes = ["every logged interval follows an evaluation or a checkpoint"] * (
-        not uninterrupted_times
-    )
+    notes = []
+    if not uninterrupted_times:
+        notes.append("every logged interval follows an evaluation or a checkpoint")
     if len(after_first) == 1:
         notes.append("only one interval follows the first step, and may include the warm-up")
     return RunMeasurement(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -116,12 +117,10 @@ def _iter_new_probes(
 def _forecast(posterior: Posterior, response: Response, target: Response) -> _Forecast:
     origin = np.zeros_like(posterior.draws[0].position)
     slopes, target_slopes = response.slopes(origin)[0], target.slopes(origin)[0]
-    covariance_slopes = np.array([draw.covariance for draw in posterior.draws]) @ slopes
+    projected = np.array([draw.covariance for draw in posterior.draws]) @ slopes
     noise = np.array([draw.background.noise for draw in posterior.draws])
     means = response.log_ratios(posterior.positions)[:, 0]
-    return _Forecast(
-        means, covariance_slopes @ slopes + noise**2, covariance_slopes @ target_slopes
-    )
+    return _Forecast(means, projected @ slopes + noise**2, projected @ target_slopes)
 
 
 class _Outcomes(NamedTuple):
@@ -135,19 +134,15 @@ class _Outcomes(NamedTuple):
 
 def _list_outcomes(posterior: Posterior, response: Response) -> _Outcomes:
     """Split each draw whose fault may recur into a probe that has the fault and one without."""
-    fault_weights: dict[int, float] = {}
+    fault_weights: dict[int, float] = defaultdict(float)  # by `id`, because faults hold arrays
     for draw in posterior.draws:
-        key = id(draw.placement.fault)
-        fault_weights[key] = fault_weights.get(key, 0.0) + draw.weight
+        fault_weights[id(draw.placement.fault)] += draw.weight
     shifts_by_fault: dict[int, FloatArray | None] = {}
     rows = []
     for index, draw in enumerate(posterior.draws):
         fault, share = draw.placement.fault, 0.0
-        if (
-            fault
-            and draw.placement.affects_all_runs
-            and fault_weights[id(fault)] >= _MIN_FAULT_WEIGHT
-        ):
+        may_recur = draw.placement.affects_all_runs
+        if fault and may_recur and fault_weights[id(fault)] >= _MIN_FAULT_WEIGHT:
             if id(fault) not in shifts_by_fault:
                 shifts_by_fault[id(fault)] = fault.shifts(response)
             if (shifts := shifts_by_fault[id(fault)]) is not None:

@@ -27,7 +27,6 @@ from rehearsal.calibration.from_run.explanations import (
 )
 from rehearsal.calibration.from_run.posterior import BoolArray, Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.responses import (
-    Response,
     calibrated_parameter_names,
     parameter_values_at,
     prior_stds,
@@ -47,7 +46,7 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 # Probabilities of a fault. A run's weight in the cautious fit falls from 1 at the first to 0 at the
 # second, because a profile that is fitted to a fault misleads every later prediction.
-_FULL_TRUST_PROBABILITY, _ZERO_TRUST_PROBABILITY = 0.2, 0.42
+_FULL_TRUST, _ZERO_TRUST = 0.2, 0.42
 # With a single step time, the cautious fit changes a prediction by at most this much. The limit is
 # lifted gradually as the weight of the best explanation rises between the next two values.
 _MAX_UNEXPLAINED_CHANGE: Ratio = 0.08  # in log time
@@ -91,18 +90,13 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
     """Fit the parameters to the measured times that no fault has distorted."""
     responses, observations = posterior.responses, posterior.observations
     solver, errors = _Solver(posterior), observations.errors
-    best_explanation, probabilities = list_explanations(posterior)[0], posterior.fault_probabilities
-    is_blamed = np.isin(observations.runs + 1, best_explanation.runs) & (
-        probabilities > _FULL_TRUST_PROBABILITY
-    )
-    is_included = ~(
-        is_blamed | (probabilities > _MAX_FAULT_PROBABILITY) | observations.is_upper_bound
-    )
+    probabilities = posterior.fault_probabilities
+    blamed_runs = list_explanations(posterior)[0].runs  # numbered from 1
+    is_blamed = np.isin(observations.runs + 1, blamed_runs) & (probabilities > _FULL_TRUST)
+    is_faulty = is_blamed | (probabilities > _MAX_FAULT_PROBABILITY)
+    is_included = ~(is_faulty | observations.is_upper_bound)
     full = cautious = solver.fit(errors, is_included)
-    trust = (
-        (_ZERO_TRUST_PROBABILITY - probabilities)
-        / (_ZERO_TRUST_PROBABILITY - _FULL_TRUST_PROBABILITY)
-    ).clip(0, 1) * is_included
+    trust = ((_ZERO_TRUST - probabilities) / (_ZERO_TRUST - _FULL_TRUST)).clip(0, 1) * is_included
     share = _compute_correction_fraction(posterior, trust)
     if share < 1 or (trust != is_included).any():
         without_faults = solver.approximate(solver.fit(errors, trust == 1, is_exact=False))
@@ -112,54 +106,36 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
         if np.abs(full - cautious).max() < _MIN_FACTOR_CHANGE:
             cautious = full
     faults = _explain_exclusions(posterior, is_included)
-    times = [
-        response.simulate(
-            parameter_values_at(cautious + weight * (full - cautious), response.prior_values)
-        )
-        for response, weight in zip(
-            responses, _compute_full_fit_weights(responses, faults), strict=True
-        )
+    included_runs = [
+        r.run for r, fault in zip(responses, faults, strict=True) if r.run and not fault
     ]
+    times = []
+    for response in responses:
+        # The profile moves a plan from the cautious to the full fit as far as it resembles a run.
+        sizes = workload_sizes(response.plan.built_model)
+        weight = workload_similarity(sizes, workload_settings(response.plan.source), included_runs)
+        position = cautious + weight * (full - cautious)
+        times.append(response.simulate(parameter_values_at(position, response.prior_values)))
     residuals = np.log(np.concatenate([run.measured for run in responses]) / np.concatenate(times))
     is_fitted_step = is_included * observations.is_step
+    misfit = float(is_fitted_step @ residuals**2 / max(is_fitted_step.sum(), 1)) ** 0.5
     slopes = stack_slopes(responses, full) * is_included[:, None] * prior_stds()
     relevant = np.flatnonzero(slopes.any(axis=0) | (cautious != 0))
     scaled = slopes[:, relevant] / observations.noise(_COVARIANCE_NOISE)[:, None]
     covariance = np.linalg.inv(np.eye(len(relevant)) + scaled.T @ scaled)
-    values, names = (
-        parameter_values_at(cautious, responses[0].prior_values),
-        calibrated_parameter_names(),
-    )
+    values = parameter_values_at(cautious, responses[0].prior_values)
+    names, offsets = calibrated_parameter_names(), (full - cautious).clip(-_MAX_MOVE, _MAX_MOVE)
     return ParameterFit(
         values={names[k]: values[names[k]] for k in relevant},
         workload_factors={
-            name: float(f"{np.exp(offset):.4g}")
-            for name, offset in zip(
-                names, (full - cautious).clip(-_MAX_MOVE, _MAX_MOVE), strict=True
-            )
-            if offset
+            names[k]: float(f"{np.exp(offsets[k]):.4g}") for k in offsets.nonzero()[0]
         },
         times=[(time - run.offsets).tolist() for time, run in zip(times, responses, strict=True)],
         faults=faults,
-        misfit=round(
-            float(is_fitted_step @ residuals**2 / max(is_fitted_step.sum(), 1)) ** 0.5,
-            _DECIMAL_PLACES,
-        ),
+        misfit=round(misfit, _DECIMAL_PLACES),
         covariance=covariance.round(_DECIMAL_PLACES).tolist(),
         scenarios=_build_scenarios(posterior, cautious),
     )
-
-
-def _compute_full_fit_weights(responses: Sequence[Response], faults: Sequence[str]) -> list[Ratio]:
-    """Return the weight of the full fit, against the cautious one, for each run's plan."""
-    runs = [response.run for response in responses if response.run]
-    included = [run for run, fault in zip(runs, faults, strict=True) if not fault]
-    return [
-        workload_similarity(
-            workload_sizes(plan.built_model), workload_settings(plan.source), included
-        )
-        for plan in (response.plan for response in responses)
-    ]
 
 
 def _compute_correction_fraction(posterior: Posterior, trust: FloatArray) -> float:
@@ -203,6 +179,7 @@ def record_fit(
 def _explain_exclusions(posterior: Posterior, is_included: BoolArray) -> list[str]:
     """Return why each run is excluded from the fit; empty if it is included."""
     observations = posterior.observations
+    # Sorted by share of the step, so that the largest fault of a run is kept.
     observed = sorted(iter_observed_faults(posterior.responses), key=lambda pair: pair[0])
     observed_causes = {fault.runs[0]: fault.cause for _, fault in observed}
     names = []

@@ -202,9 +202,8 @@ def infer_posterior(responses: Sequence[Response]) -> Posterior:
     for index, count in zip(chosen, counts, strict=True):
         block_index = np.searchsorted(starts, index, side="right") - 1
         block = blocks[block_index]
-        size_index, point = divmod(
-            int(block.indices[index - starts[block_index]]), len(grid.causes)
-        )
+        flat_index = int(block.indices[index - starts[block_index]])
+        size_index, point = divmod(flat_index, len(grid.causes))
         background_mean = block.gain @ (block.errors[size_index] - site_shifts[point])
         draws.append(
             Draw(
@@ -256,9 +255,8 @@ def _iter_placements(
     responses: Sequence[Response], observations: Observations
 ) -> Iterator[FaultPlacement]:
     """Yield the fault-free case, then each fault in one run, in the slowest runs, and in all."""
-    yield FaultPlacement(
-        None, 1.0, affects_all_runs=False, shifts=np.zeros((1, len(observations.errors)))
-    )
+    no_shifts = np.zeros((1, len(observations.errors)))
+    yield FaultPlacement(None, 1.0, affects_all_runs=False, shifts=no_shifts)
     step_errors = observations.errors[observations.is_step]
     simulated: dict[object, list[FloatArray | None]] = {}  # shared by faults of equal `shifts`
     for fault in iter_faults(responses):
@@ -269,16 +267,13 @@ def _iter_placements(
         susceptible = [int(k) for k in np.argsort(-step_errors) if shifts[k] is not None]
         if not susceptible:
             continue
-        priors = {
-            frozenset(susceptible): 1.0 if len(susceptible) == 1 or fault.is_persistent else 0.5
-        }
-        if not fault.is_persistent:
-            several = (frozenset(susceptible[:count]) for count in range(2, len(susceptible)))
-            single = (frozenset([run]) for run in susceptible)
-            priors = (
-                dict.fromkeys(several, _SEVERAL_RUNS_PRIOR) | dict.fromkeys(single, 0.5) | priors
-            )
-        for runs, prior in priors.items():
+        if fault.is_persistent or len(susceptible) == 1:
+            subsets = [(susceptible, 1.0)]
+        else:
+            subsets = [(susceptible[:n], _SEVERAL_RUNS_PRIOR) for n in range(2, len(susceptible))]
+            subsets += [([run], 0.5) for run in susceptible]
+            subsets.append((susceptible, 0.5))
+        for runs, prior in subsets:
             columns = [
                 run_shifts
                 if run_shifts is not None and k in runs
@@ -286,7 +281,7 @@ def _iter_placements(
                 for k, run_shifts in enumerate(shifts)
             ]
             yield FaultPlacement(
-                fault, prior * fault.prior, len(runs) == len(susceptible), np.hstack(columns)
+                fault, prior * fault.prior, runs == susceptible, np.hstack(columns)
             )
 
 
@@ -310,42 +305,42 @@ def _iter_blocks(
     bound_penalties = 0.5 * ((excess / _BOUND_TOLERANCE) ** 2).sum(axis=1)
     has_cause = np.arange(len(grid.causes)) > 0
     log_site_priors = np.log(grid.priors.clip(min=1e-300))
-    for placement, has_profiler_overhead, background in product(
+    for placement, has_overhead, background in product(
         _iter_placements(responses, observations), overhead_priors, BACKGROUNDS
     ):
-        fault, has_overhead = placement.fault, is_bound & has_profiler_overhead
+        fault, is_inflated = placement.fault, is_bound & has_overhead
         is_affected = _is_affected(placement.shifts).any(axis=0)
         jitters = is_affected * (fault.jitter if fault else 0.0)
         noise = observations.noise(background.noise) ** 2 + jitters**2
         noise += (_SLOWDOWN_VARIATION * observations.errors * ~is_affected) ** 2
         prior_covariance = np.diag(background.scale**2 * variances)
         covariance = slopes @ prior_covariance @ slopes.T
-        covariance += np.diag(noise + has_overhead * _PROFILER_JITTER**2)
+        covariance += np.diag(noise + is_inflated * _PROFILER_JITTER**2)
         whitening = np.linalg.inv(np.linalg.cholesky(covariance))
         log_scale = np.log(
-            placement.prior * overhead_priors[has_profiler_overhead] * np.diag(whitening).prod()
+            placement.prior * overhead_priors[has_overhead] * np.diag(whitening).prod()
         )
         if log_scale < max_log_weight - _NEGLIGIBLE_LOG_WEIGHT:
             continue
-        errors = observations.errors - placement.shifts - has_overhead * _PROFILER_SHIFT
+        errors = observations.errors - placement.shifts - is_inflated * _PROFILER_SHIFT
         whitened_errors, whitened_shifts = errors @ whitening.T, site_shifts @ whitening.T
-        by_size = np.log(fault.size_priors if fault else 1.0) - 0.5 * (whitened_errors**2).sum(
-            axis=1
-        )
-        by_site = (
-            log_site_priors
-            - 0.5 * (whitened_shifts**2).sum(axis=1)
-            - has_profiler_overhead * bound_penalties
-        )
+        # Expand the squared distance between them, so that all pairs take one matrix product.
+        log_size_priors = np.log(fault.size_priors if fault else 1.0)
+        by_size = log_size_priors - 0.5 * (whitened_errors**2).sum(axis=1)
+        by_site = log_site_priors - 0.5 * (whitened_shifts**2).sum(axis=1)
+        by_site -= has_overhead * bound_penalties
         by_site += np.log(np.where(has_cause, background.prior_with_cause, background.prior))
-        log_weights = (
-            whitened_errors @ whitened_shifts.T + (by_size + log_scale)[:, None] + by_site
-        ).ravel()
+        cross_terms = whitened_errors @ whitened_shifts.T
+        log_weights = (cross_terms + (by_size + log_scale)[:, None] + by_site).ravel()
         max_log_weight = max(max_log_weight, log_weights.max())
         indices = np.flatnonzero(log_weights > max_log_weight - _NEGLIGIBLE_LOG_WEIGHT)
         gain = prior_covariance @ slopes.T @ whitening.T @ whitening
         yield _GridBlock(
-            *(placement, has_profiler_overhead, background, errors, gain),
+            placement,
+            has_overhead,
+            background,
+            errors,
+            gain,
             prior_covariance - gain @ slopes @ prior_covariance,
             indices,
             log_weights[indices],

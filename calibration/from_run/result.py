@@ -15,12 +15,10 @@ from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
 from rehearsal.calibration.from_run.responses import Response
-from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.process.atomic_write import write_text
-from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -226,35 +224,25 @@ def describe_steps(
         run = response.run
         assert run is not None
         measured, before = (
-            times - response.offsets for times in (response.measured, response.times)
+            (times - response.offsets).tolist() for times in (response.measured, response.times)
         )
-        rows = zip(response.quantities, measured.tolist(), before.tolist(), after, strict=True)
+        rows = zip(response.quantities, measured, before, after, strict=True)
         components = {name: ComponentTimes(*times) for name, *times in list(rows)[1:]}
         is_implausible = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)
         causes = explanations[:_MAX_CAUSES] if is_implausible or fault else ()
         steps.append(
             CalibratedStep(
-                *(
-                    1 if run.is_one_rank else response.plan.world_size,
-                    run.origin,
-                    run.step_time_s,
-                    float(before[0]),
-                    after[0],
-                ),
+                gpus=1 if run.is_one_rank else response.plan.world_size,
+                origin=run.origin,
+                measured_s=run.step_time_s,
+                before_s=before[0],
+                after_s=after[0],
                 causes=tuple(explanation.description for explanation in causes),
                 fault=fault,
                 components=components,
             )
         )
     return tuple(steps)
-
-
-def describe_memory(
-    runs: Sequence[CalibratedRun], allocator_share: Ratio | None
-) -> tuple[str, ...]:
-    """Return a line on each measured peak."""
-    peaks = (describe_peak(run, allocator_share or 0.0) for run in runs)
-    return tuple(f"run {number}: {peak.text}" for number, peak in enumerate(peaks, start=1) if peak)
 
 
 def format_explanations(explanations: Sequence[Explanation]) -> Iterator[str]:

@@ -15,12 +15,13 @@ from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
 from rehearsal.calibration.nccl_tests.cluster_inference import infer_cluster, match_catalogue_device
-from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables, with_links
+from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     bottleneck_link,
     relative_errors,
+    with_links,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.topologies.profile_file import load_profile

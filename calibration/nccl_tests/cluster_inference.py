@@ -29,7 +29,6 @@ def infer_cluster(log: NcclTestLog, overrides: Sequence[str], source: str) -> di
         PlanError: Neither gives the GPU or the number of ranks. The error names `source`.
     """
     cluster_config = _parse_cluster_overrides(overrides)
-    issues = []
     if "device" not in cluster_config:
         cluster_config["device"] = match_catalogue_device(log.gpu_name)
         if not cluster_config["device"]:
@@ -38,16 +37,10 @@ def infer_cluster(log: NcclTestLog, overrides: Sequence[str], source: str) -> di
             if not log.gpu_name:
                 message = "the log has no header with the GPU name and the number of ranks"
                 hint = f"{_RANKS_HINT} --set cluster.device=NAME"
-            issues.append(PlanIssue("cluster.device", message, hint))
-    if (
-        not issues
-        and not log.num_ranks
-        and not {"nodes", "devices_per_node"} <= cluster_config.keys()
-    ):
+            raise PlanError([PlanIssue("cluster.device", message, hint)], source)
+    if not log.num_ranks and not {"nodes", "devices_per_node"} <= cluster_config.keys():
         message = "the log does not state the number of ranks"
-        issues.append(PlanIssue("cluster.nodes", message, _RANKS_HINT))
-    if issues:
-        raise PlanError(issues, source)
+        raise PlanError([PlanIssue("cluster.nodes", message, _RANKS_HINT)], source)
     gpus_per_node = cluster_config.get("devices_per_node")
     default_nodes = log.num_nodes or _num_groups(log.num_ranks, DEFAULT_GPUS_PER_NODE)
     num_nodes = cluster_config.setdefault(

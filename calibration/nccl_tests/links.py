@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     fit_link,
     relative_errors,
     required_line_rate_fraction,
+    with_links,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
@@ -67,7 +67,7 @@ def fit_log(
     samples = [sample for path in paths for sample in _read_samples(path, overrides, report)]
     if len(samples) < _MIN_SAMPLES:
         message = f"has {len(samples)} message sizes, but a fit needs at least {_MIN_SAMPLES}"
-        raise PlanError([PlanIssue("file", message, "", 1, 1)], str(paths[0]))
+        raise _file_error(paths[0], message)
     base_name = base_profile_name(samples[0].plan)
     profile, test_samples = load_profile(base_name), samples[1::2]
     half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
@@ -127,7 +127,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
     log = parse_nccl_log(text)
     if not log.rows:
         message = "has no nccl-tests result rows (size, count, type, time and bandwidths)"
-        raise PlanError([PlanIssue("file", message, "", 1, 1)], str(path))
+        raise _file_error(path, message)
     cluster = infer_cluster(log, overrides, str(path))
     samples = _build_samples(log, cluster)
     report(f"{path.name}: {len(samples)} sizes on {describe_cluster(cluster)}")
@@ -135,8 +135,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
     link = bottleneck_link(largest.plan)
     if largest.plan.num_ranks == 1:
         message = "is from a single rank, so it measures no communication"
-        issue = PlanIssue("file", message, "run the test on two GPUs or more", 1, 1)
-        raise PlanError([issue], str(path))
+        raise _file_error(path, message, "run the test on two GPUs or more")
     line_rate_fraction = required_line_rate_fraction(
         largest, load_profile(base_profile_name(largest.plan))
     )
@@ -158,6 +157,10 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
     return samples
 
 
+def _file_error(path: Path, problem: str, hint: str = "") -> PlanError:
+    return PlanError([PlanIssue("file", problem, hint, 1, 1)], str(path))
+
+
 def _build_samples(log: NcclTestLog, cluster: Mapping[str, Any]) -> list[CollectiveSample]:
     ranks_key = {"ranks": log.num_ranks} if log.num_ranks else {}
     samples = []
@@ -177,11 +180,6 @@ def fit_all_links(samples: Sequence[CollectiveSample], profile: Profile) -> dict
     for link_samples in samples_by_link.values():
         links |= fit_link(link_samples, with_links(profile, links))
     return links
-
-
-def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
-    """Return the profile with these link fits added or replaced."""
-    return replace(profile, links={**profile.links, **links})
 
 
 def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:

@@ -64,7 +64,7 @@ class NcclTestRow:
     size: Bytes
     time: Seconds
     bus_factor: Ratio
-    bus_factor_error: Ratio = 0.0
+    bus_factor_error: Ratio
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,16 +122,12 @@ def _iter_result_rows(lines: Iterable[str]) -> Iterator[tuple[str, NcclTestRow]]
             except ValueError:
                 break
             if _is_consistent(size, time * _MICROSECOND, algbw * _GIGABYTE):
-                busbw_ratio = busbw / algbw if algbw > _MIN_PRECISE_ALGBW else 0.0
-                factor_error = (
-                    _HALF_LAST_DIGIT * (1 + busbw_ratio) / (algbw - _HALF_LAST_DIGIT)
-                    if busbw_ratio
-                    else 0
-                )
+                factor = error = 0.0
+                if algbw > _MIN_PRECISE_ALGBW and busbw:
+                    factor = busbw / algbw
+                    error = _HALF_LAST_DIGIT * (1 + factor) / (algbw - _HALF_LAST_DIGIT)
                 # The pattern is a placeholder until `_assign_patterns` has seen all rows.
-                row = NcclTestRow(
-                    "all-reduce", size, time * _MICROSECOND, busbw_ratio, factor_error
-                )
+                row = NcclTestRow("all-reduce", size, time * _MICROSECOND, factor, error)
                 yield test_name or match[3] or "none", row
                 break
 

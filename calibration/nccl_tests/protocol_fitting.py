@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import count, islice, product
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +27,7 @@ from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
 
 # All other algorithms share the ring's protocols.
 _SEPARATELY_FITTED_ALGORITHMS = ("double-binary-tree", "nvls-tree", "in-network", "pat")
+_ALL_ALGORITHMS = tuple(dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS))
 _TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
 _SMALL_HOP_FACTOR = 0.01
 _MAX_PROTOCOLS = 3
@@ -49,9 +50,19 @@ class CollectiveSample(NamedTuple):
     time: Seconds
 
 
+def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
+    """Return a collective's predicted / measured time - 1."""
+    return predict_collective(sample.plan, profile).time_s / sample.time - 1
+
+
 def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> FloatArray:
-    """Return predicted / measured time - 1 for each measured collective."""
-    return np.array([predict_collective(plan, profile).time_s / time - 1 for plan, time in samples])
+    """Return the `relative_error` of each measured collective."""
+    return np.array([relative_error(sample, profile) for sample in samples])
+
+
+def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
+    """Return the profile with these link fits added or replaced."""
+    return replace(profile, links={**profile.links, **links})
 
 
 def base_profile_name(plan: CollectivePlan) -> str:
@@ -119,7 +130,7 @@ class _ProtocolFitter(NamedTuple):
         if cluster.num_nodes == 1:
             return self
         all_nics = self._replace(num_nics=cluster.adapters_per_node)
-        (error,) = relative_errors([largest], self.profile)
+        error = relative_error(largest, self.profile)
         # Behind a slower link, such as PCIe, even a small excess means that most NICs are idle.
         is_hidden = all_nics.implied_efficiency(largest) < self.link.efficiency / 4
         is_as_expected = error > (-_UNCHANGED_ERROR if is_hidden else _IDLE_NIC_THRESHOLD - 1)
@@ -140,10 +151,9 @@ class _ProtocolFitter(NamedTuple):
             for name, fit in self.profile.links.items()
             if not name.startswith(f"{self.link.name}.")
         }
-        all_algorithms = tuple(dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS))
         # Repeat the first protocol: with only one, small messages use NCCL's defaults.
         fits = [
-            replace(fit, algorithms=all_algorithms, nics=self.num_nics)
+            replace(fit, algorithms=_ALL_ALGORITHMS, nics=self.num_nics)
             for fit in (protocols[0], *protocols)
         ]
         names = [self.link.name, *(f"{self.link.name}.{index}" for index in range(len(protocols)))]
@@ -158,8 +168,7 @@ class _ProtocolFitter(NamedTuple):
     def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
         """Return the bandwidth efficiency that a sample implies at zero latency."""
         slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
-        (error,) = relative_errors([sample], self.trial_profile([slow_protocol]))
-        return _PROBE_EFFICIENCY * (1 + float(error))
+        return _PROBE_EFFICIENCY * (1 + relative_error(sample, self.trial_profile([slow_protocol])))
 
     def relative_speed(self, sample: CollectiveSample) -> Ratio:
         """Return the factor on the link's present bandwidth that explains a large message."""
@@ -170,8 +179,8 @@ class _ProtocolFitter(NamedTuple):
 
         def error(speed: Ratio) -> Ratio:
             fits = (replace(fit, efficiency=speed * fit.efficiency) for fit in protocols)
-            links = {**self.profile.links, **dict(zip(names, fits, strict=True))}
-            return float(relative_errors([sample], replace(self.profile, links=links))[0])
+            links = dict(zip(names, fits, strict=True))
+            return relative_error(sample, with_links(self.profile, links))
 
         if (usual_error := error(1.0)) > -_TARGET_ERROR or error(_LOWER_BOUNDS[0]) < 0:
             return 1 + usual_error
@@ -220,15 +229,15 @@ class _ProtocolFitter(NamedTuple):
             protocols = self._solve(samples, initial)
             sample_errors = relative_errors(samples, self.trial_profile(protocols))
             # Accept another protocol only if it clearly improves the fit.
-            if np.linalg.norm(sample_errors) < best_error - _TARGET_ERROR:
-                best_protocols, best_error = protocols, float(np.linalg.norm(sample_errors))
+            if (error := float(np.linalg.norm(sample_errors))) < best_error - _TARGET_ERROR:
+                best_protocols, best_error = protocols, error
             if np.abs(sample_errors).max() < _TARGET_ERROR:
                 break
         bulk, *others = sorted(best_protocols, key=lambda fit: -fit.efficiency)
         # If another link is the bottleneck, the samples give only a lower bound for this one.
         usual_efficiency = self.usual_protocol(self.selected_algorithm(samples[-1])).efficiency
         raised = [replace(bulk, efficiency=max(bulk.efficiency, usual_efficiency)), *others]
-        (raised_error,) = relative_errors(samples[-1:], self.trial_profile(raised))
+        raised_error = relative_error(samples[-1], self.trial_profile(raised))
         return raised if abs(raised_error) < _UNCHANGED_ERROR else [bulk, *others]
 
     def _initial_protocol(
@@ -305,20 +314,16 @@ class _ProtocolFitter(NamedTuple):
             *protocols_by_algorithm,
             *(name for fit in fit_by_label.values() for name in fit.algorithms),
         }
-        remaining_algorithms = tuple(
-            dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS if name not in assigned)
-        )
+        remaining_algorithms = tuple(name for name in _ALL_ALGORITHMS if name not in assigned)
         for name, protocols in protocols_by_algorithm.items():
             algorithms = (name,) if name else remaining_algorithms
             fits = [replace(fit, algorithms=algorithms) for fit in protocols]
             if not name:
                 fit_by_label[""] = replace(fits[0], protocol=primary.protocol, nics=self.num_nics)
                 fits = fits[1:] or fits
-            new_labels = (f"{name or 'ring'}-{suffix}" for suffix in count(2))
-            labels = [
-                *labels_by_algorithm[name],
-                *islice(new_labels, max(len(fits) - len(labels_by_algorithm[name]), 0)),
-            ]
+            # Keep the existing labels, and add as many as the fits need.
+            labels = labels_by_algorithm[name]
+            labels += [f"{name or 'ring'}-{2 + k}" for k in range(len(fits) - len(labels))]
             for index, label in enumerate(labels):
                 fit_by_label[label] = replace(fits[min(index, len(fits) - 1)], protocol=label)
         link_name = self.link.name

@@ -28,20 +28,17 @@ def find_plan_contradictions(trace: TracedStep, plan: ResolvedPlan) -> Iterator[
         )
         yield PlanIssue("cluster", problem, hint, 1, 1)
     traced, planned = trace.device, plan.built_cluster.device
+    other_names = filter(None, (nodes.device for nodes in plan.cluster.stragglers or ()))
+    devices = [planned, *map(catalogue.get_device, other_names)]
     is_cpu_plan = planned.architecture in _CPU_ARCHS
     if traced.is_gpu is False and not is_cpu_plan and not plan.cluster.cores:
         problem = f"the trace has no GPU kernels, but the plan has {planned.name}"
         yield PlanIssue("cluster.device", problem, "record it with ProfilerActivity.CUDA", 1, 1)
     elif (traced.is_gpu and is_cpu_plan) or all(
-        is_other_product(traced, device) for device in _list_devices(plan)
+        is_other_product(traced, device) for device in devices
     ):
         problem = f"the trace ran on {traced.name or 'a GPU'}, but the plan has {planned.name}"
         yield PlanIssue("cluster.device", problem, hint, 1, 1)
-
-
-def _list_devices(plan: ResolvedPlan) -> list[Device]:
-    other_names = (nodes.device for nodes in plan.cluster.stragglers or ())
-    return [plan.built_cluster.device, *map(catalogue.get_device, filter(None, other_names))]
 
 
 def _find_product(name: str) -> str:

@@ -58,10 +58,7 @@ def read_horovod_timeline(events: Sequence[_Event], num_steps: int | None) -> Tr
         source="Horovod Timeline",
         num_steps=step_count,
         step_time_s=step_time,
-        compute_s=None,
-        exposed_s=None,
         under_way_s={kind: time / step_count for kind, time in total_times.items()},
-        idle_s=None,
     )
 
 

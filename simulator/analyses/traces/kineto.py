@@ -12,7 +12,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import accumulate
 from math import inf
 from typing import Any
@@ -53,6 +52,8 @@ _MAX_LOST_SHARE = 0.02  # of all kernels; launches of empty grids and graph capt
 _MAX_HIDDEN_SHARE = 0.1  # of the step
 _MAX_QUEUE_GAP: Seconds = parse_quantity("200 us", "s")  # queued kernels start within microseconds
 
+_SplitWork = tuple[list[TraceEvent], list[TracedCollective]]
+
 
 def read_kineto_trace(
     document: Mapping[str, Any], raw_events: Sequence[Mapping[str, Any]], num_steps: int | None
@@ -81,16 +82,19 @@ def read_kineto_trace(
     if not any(event.category in {"kernel", "cpu_op"} for event in work):
         raise InvalidTraceError("has no kernel or operator events; was the profiler active?", "")
     window = find_step_window(events, work, num_steps)
-    trace = _sort_gpu_work(work, window) if has_kernels else _sort_cpu_work(work, window)
-    gap = _describe_missing_kernels(events, window, trace, world_size) if has_kernels else ""
+    compute, collectives = (_split_gpu_work if has_kernels else _split_cpu_work)(work, window)
+    gap = _describe_missing_kernels(events, window, collectives, world_size) if has_kernels else ""
     notes = list(window.notes)
     if gap:
         notes.append(f"kernels are missing from the trace: {gap}. Only the step time is known")
     if events.num_gpus > 1:
         notes.append(f"the process used {events.num_gpus} GPUs; only the busiest was read")
-    facts = replace(
-        trace.facts,
+    facts = TracedStep(
         source="PyTorch profiler" + f", rank {rank}" * (rank is not None),
+        num_steps=window.num_steps,
+        step_time_s=0.0,
+        has_step_count=window.is_counted,
+        is_profiled=True,
         world_size=world_size,
         device=_read_device(document, work[0]) if has_kernels else TracedDevice(is_gpu=False),
         notes=tuple(notes),
@@ -99,8 +103,24 @@ def read_kineto_trace(
         [event.interval for event in events.host if event.name.startswith(prefix)]
         for prefix in (_DATA_LOADER, OPTIMIZER_ANNOTATION)
     )
-    return replace(
-        trace, facts=facts, rank=rank, loading=loading, updating=updating, is_complete=not gap
+    copies = [event for event in events.gpu if event.category != "kernel"]
+    device_copies = [copy for copy in copies if not _HOST_COPY.search(copy.name)]
+    kernels = list(_classify(compute if has_kernels else filter(_is_outermost, compute), window))
+    # Copies that an operator such as attention launches are part of its work.
+    kernels += (c for c in _classify(device_copies, window) if c.kernel_class != "elementwise")
+    return RankTrace(
+        facts=facts,
+        start=window.start,
+        end=window.end,
+        rank=rank,
+        compute=IntervalUnion(event.interval for event in compute),
+        collectives=collectives,
+        kernels=kernels,
+        device_copies=[copy.interval for copy in device_copies],
+        host_copies=[copy.interval for copy in copies if _HOST_COPY.search(copy.name)],
+        loading=loading,
+        updating=updating,
+        is_complete=not gap,
     )
 
 
@@ -109,18 +129,8 @@ def _get_int(table: Mapping[str, Any], key: str) -> int | None:
     return value if isinstance(value, int) else None
 
 
-def _build_trace(window: StepWindow, compute: Sequence[TraceEvent], **fields: Any) -> RankTrace:
-    facts = TracedStep("", window.num_steps, 0.0)
-    return RankTrace(
-        facts=replace(facts, has_step_count=window.is_counted, is_profiled=True),
-        start=window.start,
-        end=window.end,
-        compute=IntervalUnion(event.interval for event in compute),
-        **fields,
-    )
-
-
-def _sort_gpu_work(work: Sequence[TraceEvent], window: StepWindow) -> RankTrace:
+def _split_gpu_work(work: Sequence[TraceEvent], window: StepWindow) -> _SplitWork:
+    """Return the compute kernels and the collectives, without copies."""
     compute, collectives = [], []
     for kernel in (event for event in work if event.category == "kernel"):
         if (kind := find_collective_kind(kernel)) is None:
@@ -138,19 +148,7 @@ def _sort_gpu_work(work: Sequence[TraceEvent], window: StepWindow) -> RankTrace:
                 size if isinstance(size, int) else None,
             )
         )
-    copies = [event for event in work if event.category != "kernel"]
-    device_copies = [copy for copy in copies if not _HOST_COPY.search(copy.name)]
-    operator_copies = (
-        copy for copy in _classify(device_copies, window) if copy.kernel_class != "elementwise"
-    )
-    return _build_trace(
-        window,
-        compute,
-        collectives=collectives,
-        kernels=[*_classify(compute, window), *operator_copies],
-        device_copies=[copy.interval for copy in device_copies],
-        host_copies=[copy.interval for copy in copies if _HOST_COPY.search(copy.name)],
-    )
+    return compute, collectives
 
 
 def _classify(kernels: Iterable[TraceEvent], window: StepWindow) -> Iterator[TracedKernel]:
@@ -170,25 +168,22 @@ def _is_cpu_work(event: TraceEvent) -> bool:
     )
 
 
-def _sort_cpu_work(work: Sequence[TraceEvent], window: StepWindow) -> RankTrace:
-    calls = [(event, BACKEND_CALL.match(event.name)) for event in work]
-    operators = [event for event, call in calls if not call]
-    outermost = (
-        operator
-        for operator in operators
-        if operator.name.startswith("aten::")
-        and not any(caller.name.startswith("aten::") for caller in operator.callers)
-    )
-    return _build_trace(
-        window,
-        operators,
-        collectives=[
-            TracedCollective(classify_collective(call[2]), event.interval, window.find_step(event))
-            for event, call in calls
-            if call
-        ],
-        kernels=list(_classify(outermost, window)),
-    )
+def _split_cpu_work(work: Sequence[TraceEvent], window: StepWindow) -> _SplitWork:
+    """Return the operators and the collectives."""
+    operators, collectives = [], []
+    for event in work:
+        if call := BACKEND_CALL.match(event.name):
+            kind = classify_collective(call[2])
+            collectives.append(TracedCollective(kind, event.interval, window.find_step(event)))
+        else:
+            operators.append(event)
+    return operators, collectives
+
+
+def _is_outermost(operator: TraceEvent) -> bool:
+    """Return whether an event is an ATen operator that no other one has called."""
+    is_nested = any(caller.name.startswith("aten::") for caller in operator.callers)
+    return operator.name.startswith("aten::") and not is_nested
 
 
 def _iter_nccl_calls(events: KinetoEvents) -> Iterator[tuple[str, TraceEvent]]:
@@ -198,10 +193,13 @@ def _iter_nccl_calls(events: KinetoEvents) -> Iterator[tuple[str, TraceEvent]]:
 
 
 def _describe_missing_kernels(
-    events: KinetoEvents, window: StepWindow, trace: RankTrace, world_size: int | None
+    events: KinetoEvents,
+    window: StepWindow,
+    collectives: Iterable[TracedCollective],
+    world_size: int | None,
 ) -> str:
     """Describe the first sign that the trace lacks kernels; empty if there is none."""
-    recorded_kinds = {collective.kind for collective in trace.collectives}
+    recorded_kinds = {collective.kind for collective in collectives}
     if "send" in recorded_kinds:  # NCCL builds these from sends
         recorded_kinds |= {"all-to-all", "gather", "scatter"}
     lost_calls = Counter(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -90,10 +90,10 @@ def link_events(raw_events: Sequence[Mapping[str, Any]]) -> KinetoEvents:
     _find_callers([*host, *launches])
     _link_launches(gpu, launches)
     recorded_ids = {event.get_id("correlation") for event in gpu}
-    time_by_gpu = Counter[str]()
+    time_by_gpu: dict[str, Seconds] = defaultdict(float)
     for event in gpu:
-        time_by_gpu[event.thread[0]] += event.end - event.start  # type: ignore[assignment]  # counts seconds
-    busiest_gpu, longest_time = (time_by_gpu.most_common(1) or [("", 0)])[0]
+        time_by_gpu[event.thread[0]] += event.end - event.start
+    busiest_gpu = max(time_by_gpu, key=time_by_gpu.__getitem__, default="")
     return KinetoEvents(
         gpu=[event for event in gpu if event.thread[0] == busiest_gpu],
         host=host,
@@ -103,7 +103,7 @@ def link_events(raw_events: Sequence[Mapping[str, Any]]) -> KinetoEvents:
             for launch in launches
             if "LaunchKernel" in launch.name and launch.get_id("correlation") not in recorded_ids
         ],
-        num_gpus=sum(2 * time >= longest_time for time in time_by_gpu.values()),
+        num_gpus=sum(2 * time >= time_by_gpu[busiest_gpu] for time in time_by_gpu.values()),
     )
 
 

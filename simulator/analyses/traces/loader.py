@@ -32,6 +32,10 @@ from rehearsal.topologies.units import UnitError, parse_quantity
 _RECORDING_HINT = "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
 _DEFAULT_SIZE_LIMIT = "256 MiB"  # uncompressed; parsed JSON takes several times as much memory
 _SIZE_LIMIT_ENV_VAR = "REHEARSAL_MAX_TRACE_SIZE"
+_FORMAT_ERRORS = (
+    *(ValueError, TypeError, KeyError, OverflowError),
+    *(gzip.BadGzipFile, EOFError, zlib.error),
+)
 
 _JSON_SUFFIXES = (".json", ".json.gz")
 _RANK_IN_NAME = re.compile(r"(?:rank|worker)[-_]?(\d{1,9})")
@@ -64,12 +68,10 @@ def _as_plan_error(path: str | os.PathLike[str]) -> Iterator[None]:
         yield
     except InvalidTraceError as error:
         problem, hint = error.args
-    except gzip.BadGzipFile as error:  # a subclass of OSError, so it must come first
+    except _FORMAT_ERRORS as error:  # before OSError, which includes BadGzipFile
         problem, hint = f"is not a supported trace: {error}", _RECORDING_HINT
     except OSError as error:
         problem, hint = f"cannot be read: {error.strerror or error}", ""
-    except (ValueError, TypeError, KeyError, OverflowError, EOFError, zlib.error) as error:
-        problem, hint = f"is not a supported trace: {error}", _RECORDING_HINT
     except RecursionError:
         problem, hint = "is nested too deeply", ""
     else:
@@ -97,10 +99,11 @@ def _read_directory(directory: Path, num_steps: int | None) -> TracedStep:
         raise InvalidTraceError(
             "is a directory without PyTorch profiler traces", "allowed: *.json and *.json.gz"
         )
-    if len(sizes := sorted({trace.facts.world_size for trace in traces.values()} - {None})) > 1:  # type: ignore[type-var]  # None is removed
+    world_sizes = {trace.facts.world_size for trace in traces.values()}
+    if len(sizes := sorted(size for size in world_sizes if size is not None)) > 1:
         problem = f"holds traces of several jobs, with world sizes {sizes[0]} and {sizes[1]}"
         raise InvalidTraceError(problem, "keep one job in each directory")
-    step = combine_ranks(traces) if len(traces) > 1 else traces[min(traces)].summarize()
+    step = combine_ranks(traces)
     if num_traces == len(traces):
         return step
     note = "the directory has several traces of one rank; only the last by name was read"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.analyses.traces.interval_union import Interval, IntervalUnion
@@ -87,11 +86,8 @@ def _read_without_summary(spans: Sequence[_Event]) -> TracedStep:
     compute_time = sum(
         event_interval({"ts": 0, "dur": span["args"]["compute_us"]})[1] for span in spans
     )
-    return replace(
-        TracedStep(_SIMULATED_SOURCE, 1, step_time),
-        compute_s=compute_time / len({str(span.get("pid")) for span in spans}),
-        is_simulated=True,
-    )
+    num_gpus = len({str(span.get("pid")) for span in spans})
+    return TracedStep(_SIMULATED_SOURCE, 1, step_time, compute_time / num_gpus, is_simulated=True)
 
 
 def _read_validation(spans: Sequence[tuple[str, _Event]]) -> TracedStep:
@@ -108,15 +104,15 @@ def _read_validation(spans: Sequence[tuple[str, _Event]]) -> TracedStep:
             collectives[rank].append(TracedCollective(kind, event_interval(span)))
     if not compute:
         raise InvalidTraceError("has no measured step", "")
-    facts = TracedStep("run of `simulate validate`", 1, 0.0)
+    facts = TracedStep("run of `simulate validate`", 1, 0.0, world_size=len(compute))
     traces = {}
     for rank, intervals in compute.items():
         busy = IntervalUnion([*intervals, *(call.interval for call in collectives[rank])])
         traces[rank] = RankTrace(
-            facts=replace(facts, world_size=len(compute)),
+            facts=facts,
             start=busy.starts[0],
             end=busy.ends[-1],
             compute=IntervalUnion(intervals),
             collectives=collectives[rank],
         )
-    return combine_ranks(traces) if len(traces) > 1 else traces[min(traces)].summarize()
+    return combine_ranks(traces)

@@ -51,10 +51,12 @@ class _Matches(NamedTuple):
 
 
 def combine_ranks(traces: Mapping[int, RankTrace]) -> TracedStep:
-    """Return the mean step of several ranks, with waiting and transfer apart."""
+    """Return the mean step of the ranks. If there are several, separate waiting from transfer."""
     ranks = sorted(traces)
     ordered = [traces[rank] for rank in ranks]
     steps = [trace.summarize() for trace in ordered]
+    if len(steps) == 1:
+        return steps[0]
     mean_step = replace(
         steps[0],
         source=f"{steps[0].source.partition(',')[0]}, {len(ranks)} ranks",

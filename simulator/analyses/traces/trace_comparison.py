@@ -1,4 +1,4 @@
-"""`compare_trace`: measured and predicted time of each component of a step."""
+"""The result of `compare_trace`: measured and predicted time of each component of a step."""
 
 from __future__ import annotations
 
