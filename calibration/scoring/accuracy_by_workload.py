@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple
@@ -116,28 +116,29 @@ def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccura
 
 def _calibrated_error(regime: str, rows: Iterable[CalibratedError]) -> Ratio | None:
     """Return the median over score files of the mean step-time error after calibration."""
-    errors: dict[str, list[float]] = defaultdict(list)
-    for run_error in rows:
-        if regime in {run_error.regime, "all"}:
-            errors[run_error.table].append(abs(run_error.error))
-    return median(map(fmean, errors.values())) if errors else None
+    means = _group_means(
+        (row.table, abs(row.error)) for row in rows if regime in {row.regime, "all"}
+    )
+    return median(means) if means else None
+
+
+def _group_means(pairs: Iterable[tuple[str, float]]) -> list[float]:
+    """Return the mean value of each group, given (group, value) pairs."""
+    groups: dict[str, list[float]] = defaultdict(list)
+    for group, value in pairs:
+        groups[group].append(value)
+    return [fmean(values) for values in groups.values()]
 
 
 def _summarize_regime(
     rows: Sequence[RunAccuracy], calibrated_error: Ratio | None
 ) -> RegimeAccuracy:
-    def group_means(key: str, metric: Callable[[RunAccuracy], float]) -> list[float]:
-        groups: dict[str, list[float]] = defaultdict(list)
-        for row in rows:
-            groups[getattr(row, key)].append(metric(row))
-        return [fmean(group) for group in groups.values()]
-
     return RegimeAccuracy(
         sources=len({row.source for row in rows}),
         rows=len(rows),
-        error=median(group_means("table", lambda row: abs(row.error))),
-        baseline=median(group_means("table", lambda row: abs(row.baseline_error))),
-        coverage=fmean(group_means("source", lambda row: row.is_inside)),
-        width=fmean(group_means("source", lambda row: row.interval_width)),
+        error=median(_group_means((row.table, abs(row.error)) for row in rows)),
+        baseline=median(_group_means((row.table, abs(row.baseline_error)) for row in rows)),
+        coverage=fmean(_group_means((row.source, row.is_inside) for row in rows)),
+        width=fmean(_group_means((row.source, row.interval_width) for row in rows)),
         calibrated=calibrated_error,
     )

@@ -62,11 +62,7 @@ class FileScore:
     @property
     def not_compared(self) -> list[RowScore]:
         """Rows that ran and were predicted, but have no comparable quantity."""
-        return [score for score in self._non_oom_rows if score.prediction and score.reason]
-
-    @property
-    def _non_oom_rows(self) -> list[RowScore]:
-        return [score for score in self.rows if not score.row.is_oom]
+        return [score for score in self.rows if score.prediction and score.reason]
 
     @property
     def memory(self) -> MemoryScore:
@@ -88,7 +84,9 @@ class FileScore:
     def false_ooms(self) -> list[RowScore]:
         """Rows that ran, but are predicted not to fit in memory."""
         return [
-            score for score in self._non_oom_rows if score.prediction and not score.prediction.fits
+            score
+            for score in self.rows
+            if not score.row.is_oom and score.prediction and not score.prediction.fits
         ]
 
     def other_errors(self) -> dict[str, ErrorStats]:
@@ -106,16 +104,17 @@ class FileScore:
         }
 
 
-def _all_row_errors(file_score: FileScore) -> RowErrors:
+def all_row_errors(file_score: FileScore) -> RowErrors:
+    """Return each compared row with its error, whether or not it was fitted."""
     return [(score.row, score.main.error) for score in file_score.rows if score.main]
 
 
 def group_errors(file_score: FileScore) -> dict[str, ErrorStats]:
     """Return the error statistics of each group of rows, fitted or not; {} without `group_by`."""
     file = file_score.file
-    return summarize_groups(file, _all_row_errors(file_score)) if file.group_by else {}
+    return summarize_groups(file, all_row_errors(file_score)) if file.group_by else {}
 
 
 def exceeded_bounds(file_score: FileScore) -> list[str]:
     """Describe each of a score file's `[bounds]` that its errors exceed."""
-    return list(iter_exceeded_bounds(file_score.file, _all_row_errors(file_score)))
+    return list(iter_exceeded_bounds(file_score.file, all_row_errors(file_score)))

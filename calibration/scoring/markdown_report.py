@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.accuracy_by_workload import (
     ACCURACY_TABLE_HEADER,
     accuracy_by_regime,
@@ -16,7 +17,8 @@ from rehearsal.calibration.scoring.accuracy_by_workload import (
 )
 from rehearsal.calibration.scoring.bounds import summarize_groups
 from rehearsal.calibration.scoring.error_statistics import ErrorStats
-from rehearsal.calibration.scoring.file_scores import FileScore
+from rehearsal.calibration.scoring.file_scores import FileScore, all_row_errors
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.prediction.results.prediction import Engine
 
 _INTRODUCTION = """\
@@ -122,25 +124,24 @@ def _format_section(
 
 def _format_file_row(file_score: FileScore) -> list[str]:
     file = file_score.file
-    title = f"[{file.title}]({file.url})" if file.url else file.title
     comparisons = [row.main for row in file_score.rows if row.main and not row.row.is_fit]
     errors = _format_error_columns(file_score.errors)
     quantity = ", ".join(sorted({f"`{comparison.quantity}`" for comparison in comparisons})) or "–"
     num_fitted = sum(row.row.is_fit for row in file_score.rows)
-    fitted_label = f"{num_fitted} row{'s' * (num_fitted != 1)}" if num_fitted else ""
+    fitted_label = pluralize(num_fitted, "row") if num_fitted else ""
     tuning = ": ".join(filter(None, (fitted_label, file.chosen))) or "–"
-    return [title, _format_file_name(file_score), *errors, quantity, tuning]
+    return [_format_link(file), _format_file_name(file_score), *errors, quantity, tuning]
 
 
 def _format_component_rows(file_score: FileScore) -> Iterator[list[str]]:
     file = file_score.file
     if not file.has_components:
         return
-    errors = [(score.row, score.main.error) for score in file_score.rows if score.main]
+    errors = all_row_errors(file_score)
     num_fitted = summarize_groups(file, [(row, error) for row, error in errors if row.is_fit])
     for group, stats in summarize_groups(file, errors).items():
         yield [
-            f"[{file.title}]({file.url})" if file.url else file.title,
+            _format_link(file),
             _format_file_name(file_score),
             group or "–",
             *_format_error_columns(stats),
@@ -163,6 +164,10 @@ def _format_baseline_rows(file_score: FileScore) -> Iterator[list[str]]:
         num_rows = str((errors.rows if errors else baseline.num_rows) or "–")
         mape = _format_percent(baseline_score.mape)
         yield [_format_file_name(file_score), baseline.name, num_rows, mape, baseline.source or "–"]
+
+
+def _format_link(file: ScoreFile) -> str:
+    return f"[{file.title}]({file.url})" if file.url else file.title
 
 
 def _format_file_name(file_score: FileScore) -> str:

@@ -31,6 +31,7 @@ from rehearsal.calibration.scoring.markdown_report import format_markdown_report
 from rehearsal.calibration.scoring.memory_accuracy import MemoryScore, score_memory
 from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.calibration.scoring.row_scores import RowScore
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -83,7 +84,21 @@ class ScoreReport:
 
     def text(self) -> str:
         """Format the report as text."""
-        return format_text_report(self)
+        sections = [_format_file(file, has_rows=self.has_rows) for file in self.files]
+        if len(self.files) > 1:
+            summary_rows = [
+                (file.file.title, *_format_error_columns(file.errors)) for file in self.files
+            ]
+            header = ("held out", *_FILE_HEADER[1:])
+            sections.insert(0, "\n".join(align_columns([header, *summary_rows], num_left=1)))
+        sections += filter(None, (self.regimes_text(), self.coverage_text(), self.memory.text()))
+        sections.append(
+            f"Error = predicted / measured - 1 ({self.engine} engine); positive means"
+            " overestimated. MAPE, median and p90 use absolute errors."
+        )
+        if self.is_interrupted:
+            sections.append("Interrupted: the remaining rows were not scored.")
+        return "\n\n".join(sections)
 
     def markdown(self) -> str:
         """Format the report as a Markdown page."""
@@ -91,26 +106,19 @@ class ScoreReport:
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON data. Errors are signed fractions."""
-        return report_to_json(self)
-
-
-def format_text_report(report: ScoreReport) -> str:
-    """Format each score file's prediction errors and the summary tables as text."""
-    sections = [_format_file(file, has_rows=report.has_rows) for file in report.files]
-    if len(report.files) > 1:
-        summary_rows = [
-            (file.file.title, *_format_error_columns(file.errors)) for file in report.files
-        ]
-        header = ("held out", *_FILE_HEADER[1:])
-        sections.insert(0, "\n".join(align_columns([header, *summary_rows], num_left=1)))
-    sections += filter(None, (report.regimes_text(), report.coverage_text(), report.memory.text()))
-    sections.append(
-        f"Error = predicted / measured - 1 ({report.engine} engine); positive means"
-        " overestimated. MAPE, median and p90 use absolute errors."
-    )
-    if report.is_interrupted:
-        sections.append("Interrupted: the remaining rows were not scored.")
-    return "\n\n".join(sections)
+        content: dict[str, Any] = {
+            "engine": self.engine,
+            "files": [_file_score_to_json(file, has_rows=self.has_rows) for file in self.files],
+            "regimes": {name: accuracy._asdict() for name, accuracy in self.regimes.items()},
+            "intervals": {
+                kind: {"rows": coverage.rows, "inside": coverage.inside}
+                for kind, coverage in self.covered.items()
+            },
+            "memory": asdict(self.memory),
+        }
+        if self.is_interrupted:
+            content["interrupted"] = True
+        return content
 
 
 def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
@@ -153,14 +161,14 @@ def _format_row_ids(rows: Sequence[RowScore], verdict: str) -> list[str]:
         return []
     names = ", ".join(row.row.id for row in rows[:_MAX_LISTED_ROWS])
     ellipsis = ", ..." if len(rows) > _MAX_LISTED_ROWS else ""
-    return [f"  {_format_count(len(rows), 'row')} {verdict}: {names}{ellipsis}"]
+    return [f"  {pluralize(len(rows), 'row')} {verdict}: {names}{ellipsis}"]
 
 
 def _format_skip_reasons(rows: Sequence[RowScore], verdict: str) -> list[str]:
     """Return lines that explain why the first few of `rows` were not scored."""
     if not rows:
         return []
-    lines = [f"  {_format_count(len(rows), 'row')} {verdict}:"]
+    lines = [f"  {pluralize(len(rows), 'row')} {verdict}:"]
     lines += [f"    {row.row.id}: {row.reason}" for row in rows[:_MAX_LISTED_ROWS]]
     if len(rows) > _MAX_LISTED_ROWS:
         lines.append(f"    and {len(rows) - _MAX_LISTED_ROWS} more (--rows --json)")
@@ -224,29 +232,8 @@ def _format_signed_percent(value: float) -> str:
     return f"{100 * value:+.2f} %"
 
 
-def _format_count(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
-
-
 def _format_indented_table(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"  {line}" for line in align_columns(rows, num_left=1))
-
-
-def report_to_json(report: ScoreReport) -> dict[str, Any]:
-    """Return the report as JSON data. Errors are signed fractions."""
-    content: dict[str, Any] = {
-        "engine": report.engine,
-        "files": [_file_score_to_json(file, has_rows=report.has_rows) for file in report.files],
-        "regimes": {name: accuracy._asdict() for name, accuracy in report.regimes.items()},
-        "intervals": {
-            kind: {"rows": coverage.rows, "inside": coverage.inside}
-            for kind, coverage in report.covered.items()
-        },
-        "memory": asdict(report.memory),
-    }
-    if report.is_interrupted:
-        content["interrupted"] = True
-    return content
 
 
 def _file_score_to_json(file_score: FileScore, *, has_rows: bool) -> dict[str, Any]:

@@ -57,6 +57,7 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues
 
 _AnyPlan = Plan | CollectivePlan | KernelPlan
+_PlannedRow = tuple[ScoreFile, ScoreRow, _AnyPlan | str]
 _PredictionOrReason = TrainingPrediction | CollectivePrediction | ComponentPrediction | str
 
 
@@ -76,8 +77,7 @@ def score_files(
             report.
     """
     files = read_score_files(paths)
-    plans = _build_all_plans(files)
-    all_rows = [(file, *entry) for file in files for entry in plans[file.path]]
+    all_rows = _build_all_plans(files)
     predictions: list[_PredictionOrReason] = []
     held_out_values, is_interrupted = load_held_out_values(), False
     with gc_disabled(), Progress("scoring", len(all_rows)) as progress:
@@ -115,27 +115,24 @@ def _build_any_plan(file: ScoreFile, row: ScoreRow) -> _AnyPlan:
     return build_row_plan(file, row)
 
 
-def _build_all_plans(
-    files: Iterable[ScoreFile],
-) -> dict[str, list[tuple[ScoreRow, _AnyPlan | str]]]:
-    """Return each row with its plan or an error text, by file path.
+def _build_all_plans(files: Iterable[ScoreFile]) -> list[_PlannedRow]:
+    """Return each row with its file, and with its plan or an error text.
 
     Raises:
         PlanError: A file's base plan is invalid.
     """
-    plans: dict[str, list[tuple[ScoreRow, _AnyPlan | str]]] = {}
+    plans: list[_PlannedRow] = []
     base_issues: list[PlanIssue] = []
     invalid_paths: list[str] = []
     for file in files:
-        row_plans: list[tuple[ScoreRow, _AnyPlan | str]] = []
         common_issues: list[PlanIssue] | None = None
         for row in file.rows:
             row_issues: Sequence[PlanIssue] = ()
             try:
-                row_plans.append((row, _build_any_plan(file, row)))
+                plans.append((file, row, _build_any_plan(file, row)))
             except PlanError as error:
                 row_issues = error.faults
-                row_plans.append((row, "; ".join(issue.format() for issue in row_issues)))
+                plans.append((file, row, "; ".join(issue.format() for issue in row_issues)))
             # Blame the base plan only for issues that every row has.
             non_override_issues = [
                 issue
@@ -147,7 +144,6 @@ def _build_all_plans(
         if common_issues:
             invalid_paths.append(file.path)
             base_issues += [_locate_base_issue(file, issue) for issue in common_issues]
-        plans[file.path] = row_plans
     if base_issues:
         raise PlanError(base_issues, ", ".join(invalid_paths))
     return plans
@@ -190,9 +186,7 @@ def _score_file(file: ScoreFile, predictions: Sequence[_PredictionOrReason]) -> 
         for row, prediction in rows_and_predictions
     )
     baselines = [_score_baseline(baseline, row_scores) for baseline in file.baselines]
-    return FileScore(
-        file=file, rows=row_scores, baselines=tuple(baseline for baseline in baselines if baseline)
-    )
+    return FileScore(file=file, rows=row_scores, baselines=tuple(filter(None, baselines)))
 
 
 def _score_row(
@@ -210,8 +204,7 @@ def _score_row(
         return RowScore(row=row, source=source, prediction=predicted)
     names = [name for name in predicted.quantities if name in row.measured]
     # Move the file's main quantity to the front; the sort is stable.
-    if file.quantity in names:
-        names.sort(key=lambda name: name != file.quantity)
+    names.sort(key=lambda name: name != file.quantity)
     comparisons = []
     reason = "the row has no measured value"
     if unpredicted := ", ".join(name for name in row.measured if name not in names):
@@ -259,20 +252,18 @@ def _score_baseline(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineSco
         assert baseline.mape is not None
         return BaselineScore(baseline=baseline, mape=baseline.mape)
     timed_rows = [
-        (score.row, score.prediction, score.row.measured["step_time_s"])
+        (score.row, score.prediction.ideal_time_s, score.row.measured["step_time_s"])
         for score in rows
         if isinstance(score.prediction, TrainingPrediction) and "step_time_s" in score.row.measured
     ]
-    fit_times = [
-        (prediction.ideal_time_s, time) for row, prediction, time in timed_rows if row.is_fit
-    ]
+    fit_times = [(ideal_time, time) for row, ideal_time, time in timed_rows if row.is_fit]
     if not fit_times:
         return None
-    mfu = constant_mfu(*map(list, zip(*fit_times, strict=True)))
+    mfu = constant_mfu(*zip(*fit_times, strict=True))
     errors = summarize(
         [
-            (row.id, prediction.ideal_time_s / mfu / time - 1)
-            for row, prediction, time in timed_rows
+            (row.id, ideal_time / mfu / time - 1)
+            for row, ideal_time, time in timed_rows
             if not row.is_fit
         ]
     )
