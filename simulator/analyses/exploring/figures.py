@@ -8,7 +8,12 @@ from typing import NamedTuple
 
 from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, device_noun, pluralize
+from rehearsal.simulator.output.reporting.labels import (
+    COMPONENT_LABELS,
+    device_noun,
+    format_devices,
+    pluralize,
+)
 from rehearsal.simulator.output.reporting.rollout import (
     PHASE_LABELS,
     format_generator_oom,
@@ -19,10 +24,11 @@ from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
     format_interval_label,
     format_layout,
+    get_throughput,
     memory_verdict,
+    scale_interval,
 )
-from rehearsal.simulator.output.reporting.table_formatting import format_rate
-from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -32,7 +38,6 @@ from rehearsal.topologies.units import (
     format_dollars,
     format_duration,
     format_memory,
-    format_quantity,
 )
 
 
@@ -72,9 +77,7 @@ def predict_figures(plan: Plan) -> Figures:
     result = predict(plan if plan.run else plan.replace({f"run.{length_name}": length}))
     headlines = {
         "memory": _describe_memory(result),
-        "step time": _describe_estimate(
-            result, result.step_time_s, lambda time: format_quantity(time, "s")
-        ),
+        "step time": _describe_estimate(result, result.step_time_s, format_seconds),
         **_describe_run(result),
     }
     facts = _describe_job(result)
@@ -100,7 +103,7 @@ def _describe_estimate(
     result: Prediction, value: float, format_value: Callable[[float], str]
 ) -> Headline:
     """Describe a figure that is proportional to the step time, with its interval."""
-    low, high = (format_value(value * bound / result.step_time_s) for bound in result.interval_s)
+    low, high = map(format_value, scale_interval(result, value))
     label = format_interval_label(is_measured=result.is_interval_measured)
     condition = "if it fit; " if result.status == "out_of_memory" else ""
     return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
@@ -122,12 +125,8 @@ def _describe_run(result: Prediction) -> dict[str, Headline]:
 
 
 def _describe_job(result: Prediction) -> dict[str, str]:
-    plan, model = result.plan, result.job.model
+    plan = result.plan
     cluster, network = plan.cluster, plan.cluster.network
-    devices = " + ".join(
-        f"{num_nodes * cluster.devices_per_node:,} x {device.name}"
-        for device, num_nodes in count_nodes_by_device(cluster)
-    )
     links = "none"
     if network and cluster.nodes > 1:
         links = f"{network.adapters_per_node} x {network.link} per node"
@@ -135,18 +134,16 @@ def _describe_job(result: Prediction) -> dict[str, str]:
     micro_batches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     recompute = result.job.plan.parallelism.recompute
     checkpointing = f"{'no' if recompute == 'none' else recompute} checkpointing"
-    rate, unit = result.samples_per_s, "samples"
-    if model.tokens_per_sample > 1:
-        rate, unit = result.tokens_per_s, "tokens"
+    rate, unit = get_throughput(result)
     length_name, length = find_run_length(plan)
     return {
-        "model": model.name,
-        "cluster": devices,
+        "model": result.job.model.name,
+        "cluster": format_devices(cluster),
         "network": links,
         "layout": format_layout(result),
         "batch": f"{plan.batch.global_:,} ({micro_batches} of {plan.batch.micro})",
         "training": f"{plan.training.precision}, {checkpointing}, {plan.synchronization.scheme}",
         "run length": f"{format_count(length) if length >= 1e6 else f'{length:,g}'} {length_name}",
         "peak memory": format_memory(result.memory_peak_bytes),
-        "throughput": f"{format_rate(rate)} {unit}/s, MFU {result.mfu:.1%}",
+        "throughput": f"{format_rate(rate)} {unit}, MFU {result.mfu:.1%}",
     }

@@ -24,12 +24,10 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.rollout import (
     PHASE_LABELS,
-    describe_defaults,
     iter_rollout_rows,
     list_phase_memory,
 )
@@ -45,12 +43,14 @@ from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_interval_label,
     format_memory_fit,
+    get_throughput,
+    list_memory_advice,
     memory_verdict,
+    scale_interval,
 )
-from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
-    get_memory_plan,
     get_resolved_plan,
 )
 from rehearsal.topologies.units import (
@@ -67,25 +67,22 @@ def render_headline(result: Prediction) -> str:
         line.strip() for line in format_heading(result).splitlines()
     )
     lead_in, headline = "One step takes", _spell_out_unit(format_quantity(result.step_time_s, "s"))
-    interval_texts = [format_quantity(bound, "s") for bound in result.interval_s]
+    low, high = map(format_seconds, result.interval_s)
     if cost := result.cost:
         lead_in, headline = "The full run takes", _spell_out_unit(format_duration(cost.time_s))
         if cost.money is not None:
             headline += f" and {_format_rounded_cost(cost.money)}"
-        interval_ratios = [bound / result.step_time_s for bound in result.interval_s]
-        interval_texts = [format_duration(ratio * cost.time_s) for ratio in interval_ratios]
+        low, high = map(format_duration, scale_interval(result, cost.time_s))
     if result.status == "out_of_memory":
         lead_in = lead_in.replace("takes", "would take, if it fit in memory,")
     interval_label = format_interval_label(is_measured=result.is_interval_measured)
     return "".join(
         [
             f"<header><h1>{escape(title)}</h1>{render_paragraph(hardware_line)}</header>",
-            *_iter_warnings(result),
+            *(render_paragraph(text, "warning") for text in _iter_warnings(result)),
             render_paragraph(lead_in, "what"),
             render_paragraph(headline, "answer"),
-            render_paragraph(
-                f"{interval_label}: {interval_texts[0]} to {interval_texts[1]}", "between"
-            ),
+            render_paragraph(f"{interval_label}: {low} to {high}", "between"),
             render_definition_list(_iter_key_metrics(result), "figures"),
             render_definition_list(_iter_context_rows(result, "; ".join(layout_lines)), "rows"),
         ]
@@ -114,12 +111,9 @@ def _format_rounded_cost(cost: float) -> str:
 
 def _iter_warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
-        yield render_paragraph(format_memory_fit(result), "warning")
-        is_generator_oom = result.rollout and not result.rollout.generators.fits
-        for line in () if is_generator_oom else list_oom_advice(get_memory_plan(result)):
-            yield render_paragraph(line, "warning")
-    for warning in collect_warnings(result):
-        yield render_paragraph(f"Warning: {warning}", "warning")
+        yield format_memory_fit(result)
+    yield from list_memory_advice(result)
+    yield from (f"Warning: {warning}" for warning in collect_warnings(result))
 
 
 def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
@@ -133,9 +127,7 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
     )
     if result.cost:
         yield "step time", format_quantity(result.step_time_s, "s")
-    throughput, unit = result.samples_per_s, "samples/s"
-    if result.job.model.tokens_per_sample > 1:
-        throughput, unit = result.tokens_per_s, "tokens/s"
+    throughput, unit = get_throughput(result)
     yield (
         f"{unit} per {device_name}",
         format_rate(throughput / result.world_size),
@@ -149,8 +141,7 @@ def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, s
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", layout
-    rollout_defaults = describe_defaults(result.rollout) if result.rollout else ()
-    if assumed_defaults := [*rollout_defaults, *collect_assumptions(get_resolved_plan(result))]:
+    if assumed_defaults := collect_assumptions(result):
         yield "assumed", "; ".join(assumed_defaults)
     yield "accuracy", format_accuracy(result)
     if advice := suggest_measurement(get_resolved_plan(result)):
@@ -162,8 +153,7 @@ def render_run_cost(result: Prediction) -> str:
     cost, run_section = result.cost, result.plan.run
     if cost is None or run_section is None:
         return ""
-    steps_text = f"{cost.steps:,}"
-    time_row = "time", format_duration(cost.time_s), f"{steps_text} steps"
+    time_row = "time", format_duration(cost.time_s), f"{cost.steps:,} steps"
     detail_rows = format_cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
     return render_section("Full run", render_definition_list([time_row, *detail_rows], "rows"))
 
@@ -196,12 +186,10 @@ def render_breakdown(result: Prediction) -> str:
             )
             start += step_fraction
     table_html = render_bar_table(["part of the step", "time", "share"], bar_rows)
-    if not (host_bytes := result.host_memory.total):
-        return render_section("Step time breakdown", table_html)
-    caption = render_paragraph(
-        f"Offloading takes {format_memory(host_bytes)} of host RAM per node."
-    )
-    return render_section("Step time breakdown", table_html, caption)
+    caption = ""
+    if host_bytes := result.host_memory.total:
+        caption = f"Offloading takes {format_memory(host_bytes)} of host RAM per node."
+    return render_section("Step time breakdown", table_html, render_paragraph(caption))
 
 
 def render_timeline(result: Prediction) -> str:
@@ -279,9 +267,7 @@ def render_provenance(result: Prediction) -> str:
         ("versions", versions, f"{result.engine} engine, seed {provenance['seed']}"),
         ("plan hash", str(provenance["plan_sha256"])[:12]),
     ]
-    note_texts = plan_notes(
-        get_resolved_plan(result), result.engine, int(result.provenance["seed"])
-    )
+    note_texts = plan_notes(get_resolved_plan(result), result.engine, int(provenance["seed"]))
     notes_html = "".join(render_paragraph(f"Note: {note}.") for note in note_texts)
     return render_section(
         "Provenance",

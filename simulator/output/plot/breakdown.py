@@ -29,6 +29,7 @@ from rehearsal.simulator.output.reporting.summary import (
     format_memory_fit,
     format_step_time_interval,
 )
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import convert_to_unit, format_memory, format_quantity
 
@@ -96,9 +97,7 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
     unit = extract_unit(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
     axes.set_title(f"step time {format_step_time_interval(result)}  ·  MFU {result.mfu:.1%}")
-    bar = _StackedBar(
-        bar_segments, result.step_time_s, unit, lambda value: format_quantity(value, "s")
-    )
+    bar = _StackedBar(bar_segments, result.step_time_s, unit, format_seconds)
     _draw_bar(axes, bar, end=high)
     step_time = convert_to_unit(result.step_time_s, unit)
     error_range = (
@@ -119,27 +118,21 @@ def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
     bar_segments = [
         (MEMORY_LABELS[category], _MEMORY_COLOURS[category], size)
         for category, size in result.memory.parts().items()
-    ]
-    bar_segments = [
-        segment for segment in bar_segments if segment[2] / capacity >= MIN_VISIBLE_FRACTION
+        if size / capacity >= MIN_VISIBLE_FRACTION
     ]
     unit = extract_unit(format_memory(capacity))
     fits = result.memory_peak_bytes <= capacity
+    colour = TEXT_COLOUR if fits else ALERT_COLOUR
     title = format_memory_fit(result)
     if result.job.plan.parallelism.pipeline > 1:
         title += f", on pipeline rank {result.memory_rank}"
-    axes.set_title(title, color=TEXT_COLOUR if fits else ALERT_COLOUR)
+    axes.set_title(title, color=colour)
     axis_max_bytes = max(capacity, result.memory_peak_bytes)
     _draw_bar(
         axes, _StackedBar(bar_segments, capacity, unit, format_memory), end=1.04 * axis_max_bytes
     )
     capacity_x = convert_to_unit(capacity, unit)
-    axes.axvline(
-        capacity_x,
-        color=TEXT_COLOUR if fits else ALERT_COLOUR,
-        linestyle=(0, (4, 2)),
-        linewidth=1.2,
-    )
+    axes.axvline(capacity_x, color=colour, linestyle=(0, (4, 2)), linewidth=1.2)
     if not fits:
         peak = convert_to_unit(result.memory_peak_bytes, unit)
         axes.axvspan(capacity_x, peak, color=ALERT_COLOUR, alpha=0.08, linewidth=0)
@@ -147,7 +140,7 @@ def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
     axes.annotate(
         "capacity", (capacity_x, 0.47), xytext=(-4 if is_in_right_half else 4, 0),
         textcoords="offset points", ha="right" if is_in_right_half else "left", va="bottom",
-        color=TEXT_COLOUR if fits else ALERT_COLOUR, fontsize=8,
+        color=colour, fontsize=8,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.7)
     axes.set_xlabel(f"peak memory [{unit}]; percentages are of the capacity")

@@ -19,6 +19,7 @@ from matplotlib.transforms import Bbox
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
 from rehearsal.simulator.planning.plan import Plan
@@ -31,7 +32,6 @@ from rehearsal.topologies.graphs.network import Network, PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
-_UTILIZATION_LABEL = "link utilization over the {span}"
 _NODE_RING_LABEL = "link load of a ring over all nodes (1 = one flow)"
 _DEVICE_RING_LABEL = "link load of a ring over all devices (1 = one flow)"
 _COST_PER_LINK = 60e-6, 1e3  # minimum CPU time [s] and memory [B] for drawing
@@ -42,8 +42,7 @@ _LABEL_GAP = 1.5  # pixels
 _LABEL_OFFSET = (24, 11)  # points
 # A fixed salt makes the IDs in an SVG reproducible.
 _STYLE: dict[Any, Any] = {"svg.fonttype": "none", "svg.hashsalt": "rehearsal"}
-_TEXT_COLOUR, _HOST_COLOUR, _SWITCH_COLOUR = "#22262e", "#3b6ea5", "#e08a3c"
-_LINK_COLOUR, _FAILED_COLOUR = "#c3c9d4", "#b3261e"
+_HOST_COLOUR, _SWITCH_COLOUR, _LINK_COLOUR = "#3b6ea5", "#e08a3c", "#c3c9d4"
 _RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
 _WRAPAROUND_BEND, _POINTS_PER_LINK = 0.1, 13
 
@@ -75,16 +74,17 @@ def draw_network(
     if link_loads is not None and link_loads.shape != (network.num_links,):
         raise ValueError(f"expected one load for each of {network.num_links} links")
     with mpl.rc_context(_STYLE):
-        figure = Figure(
-            figsize=(10.0, 5.5) if _get_node_tiers(network) else (8.0, 7.0), layout="constrained"
-        )
+        has_tiers = bool(_get_node_tiers(network))
+        figure = Figure(figsize=(10.0, 5.5) if has_tiers else (8.0, 7.0), layout="constrained")
         axes = figure.add_subplot()
         axes.set_axis_off()
-        axes.set_aspect("auto" if _get_node_tiers(network) else "equal")
-        axes.set_title(network.name, loc="left", fontsize=10, color=_TEXT_COLOUR)
+        axes.set_aspect("auto" if has_tiers else "equal")
+        axes.set_title(network.name, loc="left", fontsize=10, color=TEXT_COLOUR)
         coordinates = node_positions(network)
-        _draw_links_and_nodes(axes, network, coordinates, link_loads, label)
-        _draw_failed_links(axes, network, coordinates, sorted(failed))
+        polylines = _link_polylines(network, coordinates)
+        _draw_links(axes, network, polylines, link_loads, label)
+        _draw_nodes(axes, network, coordinates)
+        _draw_failed_links(axes, list(polylines[sorted(failed)]))
         figure.legend(loc="outside lower left", ncols=4, frameon=False, fontsize=9)
         _label_nodes(figure, axes, network, coordinates)
         if output_path:
@@ -94,18 +94,15 @@ def draw_network(
     return figure
 
 
-def _draw_failed_links(
-    axes: Axes, network: Network, coordinates: FloatArray, failed: list[int]
-) -> None:
-    polylines = list(_link_polylines(network, coordinates)[failed])
+def _draw_failed_links(axes: Axes, polylines: list[FloatArray]) -> None:
     axes.add_collection(LineCollection(polylines, colors="white", linewidths=6.0))
     axes.add_collection(
         LineCollection(
             polylines,
-            colors=_FAILED_COLOUR,
+            colors=ALERT_COLOUR,
             linestyles="dotted",
             linewidths=2.6,
-            label="failed link" if failed else None,
+            label="failed link" if polylines else None,
         )
     )
 
@@ -192,10 +189,9 @@ def _wraparound_mask(network: Network) -> BoolArray:
     return np.asarray(np.abs(ends[0] - ends[1]).max(axis=0) > 1)
 
 
-def _draw_links_and_nodes(
-    axes: Axes, network: Network, coordinates: FloatArray, loads: FloatArray | None, label: str
+def _draw_links(
+    axes: Axes, network: Network, polylines: FloatArray, loads: FloatArray | None, label: str
 ) -> None:
-    polylines = _link_polylines(network, coordinates)
     line_width = 0.8 + 1.2 * (network.num_nodes <= _MAX_SMALL_NODES)
     if loads is None:
         lines = LineCollection(list(polylines), colors=_LINK_COLOUR, linewidths=line_width)
@@ -211,6 +207,9 @@ def _draw_links_and_nodes(
         if not loads.all():
             axes.plot([], [], color=_LINK_COLOUR, label="idle link")
         axes.figure.colorbar(lines, ax=axes, label=label, shrink=0.8)
+
+
+def _draw_nodes(axes: Axes, network: Network, coordinates: FloatArray) -> None:
     is_host = np.arange(network.num_nodes) < network.num_hosts
     marker_size = 60 if network.num_nodes <= _MAX_SMALL_NODES else 12
     node_kinds = (
@@ -262,7 +261,7 @@ def _annotate_node(axes: Axes, network: Network, coordinates: FloatArray, node: 
         fontsize=8,
         ha="center",
         va="center",
-        color=_TEXT_COLOUR,
+        color=TEXT_COLOUR,
         bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.85, "pad": 0.8},
     )
 
@@ -309,9 +308,8 @@ def plot_network(
         loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
         loads = np.asarray(utilization, np.float64)[: network.num_links]
-        label = _UTILIZATION_LABEL.format(
-            span="collective" if isinstance(plan, CollectivePlan) else "step"
-        )
+        span = "collective" if isinstance(plan, CollectivePlan) else "step"
+        label = f"link utilization over the {span}"
     return draw_network(network, loads, file, label=label, failed=failed)
 
 
@@ -341,12 +339,6 @@ def check_network(plan: Plan | CollectivePlan) -> None:
     check_limits([SimulationCost(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
 
 
-def _get_ring_order(plan: Plan | CollectivePlan) -> str | tuple[int, ...]:
-    if isinstance(plan, CollectivePlan):
-        return plan.collective.ring_order
-    return plan.synchronization.ring_order
-
-
 def _device_ring_loads(machine: ClusterGraph) -> FloatArray:
     """Return the load on each link from a ring over the devices of a node."""
     devices = np.arange(machine.num_endpoints)
@@ -360,7 +352,8 @@ def _node_ring_loads(
     plan: Plan | CollectivePlan, routed_network: RoutedNetwork
 ) -> FloatArray | None:
     """Return the link loads of a ring over the nodes; None if they are disconnected."""
-    order, nodes = _get_ring_order(plan), one_site(plan.cluster).nodes
+    section = plan.collective if isinstance(plan, CollectivePlan) else plan.synchronization
+    order, nodes = section.ring_order, one_site(plan.cluster).nodes
     is_rank_order = isinstance(order, str) or len(order) > nodes
     hosts = np.arange(nodes) if is_rank_order else np.array(order)
     if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":

@@ -13,8 +13,7 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
-from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS, format_devices
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.process.atomic_write import atomic_write
 
@@ -132,13 +131,8 @@ def extract_unit(quantity: str) -> str:
 
 def format_plot_title(result: Prediction) -> str:
     """Return the plan's title or, if it has none, the model and device names."""
-    plan = result.job.plan
-    cluster = result.plan.cluster
-    devices_text = " + ".join(
-        f"{nodes * cluster.devices_per_node:,} x {device.name}"
-        for device, nodes in count_nodes_by_device(cluster)
-    )
-    return plan.title or f"{result.job.model.name} on {devices_text}"
+    devices_text = format_devices(result.plan.cluster)
+    return result.job.plan.title or f"{result.job.model.name} on {devices_text}"
 
 
 def contrasting_text_colour(colour: str) -> str:

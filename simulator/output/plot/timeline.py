@@ -7,7 +7,7 @@ start and its end are shown.
 from __future__ import annotations
 
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 import numpy as np
@@ -109,16 +109,14 @@ def _merge_spans_of_same_pass(spans: list[Span]) -> list[Span]:
     last_compute_index: dict[int, int] = {}  # index of each rank's last compute span
     for span in spans:
         if span.stream == "compute":
-            previous_span = (
-                merged[last_compute_index[span.rank]] if span.rank in last_compute_index else None
-            )
+            index = last_compute_index.get(span.rank)
             if (
-                previous_span
-                and previous_span.end == span.start
-                and previous_span.op.name == span.op.name
+                index is not None
+                and merged[index].end == span.start
+                and merged[index].op.name == span.op.name
             ):
                 # Keep the last segment's phase, because recomputation comes first.
-                merged[last_compute_index[span.rank]] = span._replace(start=previous_span.start)
+                merged[index] = span._replace(start=merged[index].start)
                 continue
             last_compute_index[span.rank] = len(merged)
         merged.append(span)
@@ -127,9 +125,7 @@ def _merge_spans_of_same_pass(spans: list[Span]) -> list[Span]:
 
 def _iter_time_windows(spans: list[Span], step_time: Seconds) -> Iterator[tuple[Seconds, Seconds]]:
     """Yield the time ranges to draw: the entire step, or its two ends."""
-    passes_by_rank: dict[int, int] = defaultdict(int)
-    for span in spans:
-        passes_by_rank[span.rank] += span.stream == "compute"
+    passes_by_rank = Counter(span.rank for span in spans if span.stream == "compute")
     max_passes = max(passes_by_rank.values(), default=1)
     if max_passes <= _MAX_PASSES:
         yield 0.0, step_time

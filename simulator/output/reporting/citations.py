@@ -11,6 +11,17 @@ from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import format_quantity
 
+_INTERVAL_SOURCES = {
+    "profile": "the [error] table of the profile",
+    "calibrated": "errors on published runs, narrowed by the profile's runs and their explanations",
+    "rollout": "errors on the few published RL steps of NeMo-RL and verl, widened by judgement",
+    "post-training": (
+        "errors on published supervised runs, because no DPO or distillation run was scored"
+    ),
+    "assumed": "errors on all published steps, because few resemble this job",
+}
+"""The kinds of interval that do not come from published runs of their own kind."""
+
 
 def format_sources(result: Prediction) -> str:
     """List a citation for every formula and hardware constant behind a prediction."""
@@ -67,16 +78,8 @@ def _format_profile_parameters(result: Prediction) -> list[str]:
 
 def _interval_source(result: Prediction) -> str:
     """Name the measurements from which the step time's prediction interval is derived."""
-    if result.interval_kind == "profile":
-        return "the [error] table of the profile"
-    if result.interval_kind == "calibrated":
-        return "errors on published runs, narrowed by the profile's runs and their explanations"
-    if result.interval_kind == "rollout":
-        return "errors on the few published RL steps of NeMo-RL and verl, widened by judgement"
-    if result.interval_kind == "post-training":
-        return "errors on published supervised runs, because no DPO or distillation run was scored"
-    if result.interval_kind == "assumed":
-        return "errors on all published steps, because few resemble this job"
+    if result.interval_kind in _INTERVAL_SOURCES:
+        return _INTERVAL_SOURCES[result.interval_kind]
     source = f"errors on published {WORDS[result.interval_kind]}"
     if job_kind := load_first_scores().find(result.interval_kind):
         return f"{source}, widened to cover the first-try errors on {job_kind.title}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.citations import get_profile_origins
-from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.labels import format_nodes
 from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
@@ -16,8 +16,7 @@ def format_collective_report(result: CollectiveResult) -> str:
     plan = result.plan
     cluster, collective_section = plan.build_cluster(), plan.collective
     size_text = format_quantity(collective_section.size, "B")
-    node_text = f"{cluster.devices_per_node} {cluster.device.name}"
-    cluster_text = f"{pluralize(cluster.num_nodes, 'node')} x {node_text}"
+    cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
     calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""
     time_text = format_quantity(result.time_s, "s")
     low, high = (format_quantity(bound, "s") for bound in result.interval.around(result.time_s))

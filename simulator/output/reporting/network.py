@@ -12,7 +12,6 @@ links are checked.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,10 +36,10 @@ _TOLERANCE = 1e-7  # a link at exactly its bandwidth must not count
 
 def format_network(result: Prediction) -> str:
     """Format the report's section on the network topology and its busiest links."""
-    lines = iter_network_lines(get_link_load(result), result.step_time_s)
+    lines = list(iter_network_lines(get_link_load(result), result.step_time_s))
     background = [_describe_background(section) for section in result.job.plan.cluster.background]
     if background:
-        lines = chain(lines, [f"  background traffic (not counted above): {'; '.join(background)}"])
+        lines.append(f"  background traffic (not counted above): {'; '.join(background)}")
     return "\n".join(f"  {line}" for line in lines)
 
 

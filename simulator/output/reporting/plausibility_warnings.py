@@ -27,7 +27,6 @@ from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
-    from rehearsal.simulator.prediction.results.prediction import Prediction
 
 
 MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")

@@ -26,6 +26,7 @@ from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
     format_summary,
+    scale_interval,
 )
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -72,8 +73,14 @@ def _format_cost(result: Prediction) -> str:
         return ""
     from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
 
-    low, high = (bound / result.step_time_s for bound in result.interval_s)
-    return format_run_cost(cost, run_section, (low, high), cluster_noun(result.plan.cluster))
+    interval = scale_interval(result, cost.time_s)
+    return format_run_cost(cost, run_section, interval, cluster_noun(result.plan.cluster))
+
+
+def _format_row(label: str, amount: str, fraction: Ratio, mark: str = "") -> str:
+    """Format a row of a breakdown, which ends with `mark` or else with a bar for `fraction`."""
+    mark = mark or "█" * round(_BAR_WIDTH * min(fraction, 1))
+    return f"    {label:<25}{amount:>9}{fraction:>8.1%}  {mark}".rstrip()
 
 
 def _format_breakdown(result: Prediction) -> str:
@@ -83,10 +90,8 @@ def _format_breakdown(result: Prediction) -> str:
         step_fraction = seconds / result.step_time_s
         if step_fraction < _MIN_VISIBLE_FRACTION:
             continue
-        bar = "█" * round(_BAR_WIDTH * step_fraction)
         time_text = format_quantity(seconds, "s")
-        line = f"    {COMPONENT_LABELS[component]:<25}{time_text:>9}{step_fraction:>8.1%}  {bar}"
-        lines.append(line.rstrip())
+        lines.append(_format_row(COMPONENT_LABELS[component], time_text, step_fraction))
         if component == "compute_s":
             lines += _iter_straggler_lines(result, device_name)
     return "\n".join(lines)
@@ -119,13 +124,11 @@ def _format_memory(result: Prediction) -> str:
         f"  peak memory per {device_name}{location}: {peak_text} of {capacity_text}",
         f"    reached in the {result.memory_when}",
     ]
-    for category, num_bytes in result.memory.parts().items():
-        if num_bytes:
-            capacity_fraction = num_bytes / capacity
-            bar = "█" * round(_BAR_WIDTH * min(capacity_fraction, 1))
-            name = MEMORY_LABELS[category]
-            line = f"    {name:<25}{format_memory(num_bytes):>9}{capacity_fraction:>8.1%}  {bar}"
-            lines.append(line.rstrip())
+    lines += [
+        _format_row(MEMORY_LABELS[category], format_memory(num_bytes), num_bytes / capacity)
+        for category, num_bytes in result.memory.parts().items()
+        if num_bytes
+    ]
     if result.memory.updating:
         states_text = format_memory(result.memory.states)
         lines.append(f"    model states alone take {states_text} during the optimizer step")
@@ -162,8 +165,6 @@ def _format_contributions(result: Prediction, num_shown: int) -> str:
     footnote_marks, footnotes = build_footnotes(contributions)
     for contribution, mark in zip(contributions, footnote_marks, strict=True):
         time = format_quantity(contribution.time, "s")
-        lines.append(
-            f"    {contribution.name:<25}{time:>9}{contribution.step_fraction:>8.1%}  {mark}"
-        )
+        lines.append(_format_row(contribution.name, time, contribution.step_fraction, mark))
     lines += [f"    {note}" for note in footnotes]
     return "\n".join(lines)

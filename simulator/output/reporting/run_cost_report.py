@@ -2,36 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.topologies.units import Ratio, format_dollars, format_duration, format_quantity
+from rehearsal.topologies.units import (
+    Seconds,
+    format_dollars,
+    format_duration,
+    format_quantity,
+)
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.tables.section_registry import RunSection
     from rehearsal.simulator.prediction.budget.run_cost import RunCost
 
 
-def format_run_cost(
-    cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio], noun: str = "device"
-) -> str:
+def format_run_cost(cost: RunCost, run: RunSection, interval: Sequence[Seconds], noun: str) -> str:
     """Format the duration, cost, energy, carbon and checkpoint interval of a training run.
 
     Args:
-        interval: Bounds of the step time's prediction interval, divided by the step time.
+        interval: Bounds of the duration's prediction interval.
         noun: What to call the devices, such as `GPU`.
     """
-    time = format_duration(cost.time_s)
-    low, high = (format_duration(ratio * cost.time_s) for ratio in interval)
+    time, low, high = map(format_duration, (cost.time_s, *interval))
     lines = [f"  full run: {pluralize(cost.steps, 'step')} in {time} ({low} … {high})"]
     for name, value, detail in format_cost_rows(cost, run, noun):
         lines.append(f"    {name:<22}{value:>12}  {detail}".rstrip())
     return "\n".join(lines)
 
 
-def format_cost_rows(
-    cost: RunCost, run: RunSection, noun: str = "device"
-) -> list[tuple[str, str, str]]:
+def format_cost_rows(cost: RunCost, run: RunSection, noun: str) -> list[tuple[str, str, str]]:
     """Return `(name, amount, assumptions)` for cost, energy, carbon, goodput, checkpoints."""
     money = "unknown" if cost.money is None else format_dollars(cost.money)
     energy = "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")

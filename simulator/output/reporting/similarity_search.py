@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.output.reporting.labels import cluster_noun, device_noun, pluralize
+from rehearsal.simulator.output.reporting.labels import (
+    cluster_noun,
+    device_noun,
+    format_nodes,
+)
 from rehearsal.simulator.output.reporting.plausibility_warnings import MAX_PLAUSIBLE_TIME
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.prediction.similarity_search.search_prediction import (
@@ -16,8 +20,7 @@ def format_similarity_search_report(result: SimilaritySearchResult) -> str:
     """Format a Faiss-style vector search's query time, throughput, breakdown and memory."""
     plan, search_section = result.plan, result.plan.similarity_search
     cluster = plan.build_cluster()
-    node_text = f"{cluster.devices_per_node} {cluster.device.name}"
-    cluster_text = f"{pluralize(cluster.num_nodes, 'node')} x {node_text}"
+    cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
     scanned_bytes_text = format_quantity(result.codes_per_query * search_section.code_bytes, "B")
     batch_time_text = format_quantity(result.batch_time_s, "s")
     index = "unsharded index" if plan.num_shards == 1 else f"index in {plan.num_shards} shards"

@@ -20,6 +20,7 @@ from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     cluster_noun,
     device_noun,
+    format_nodes,
     format_stage_sizes,
     pluralize,
 )
@@ -36,7 +37,6 @@ from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
@@ -57,7 +57,7 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.units import Ratio, format_memory, format_quantity
+from rehearsal.topologies.units import PerSecond, Ratio, format_memory, format_quantity
 
 _MIN_CAUSAL_MFU_GAP: Ratio = 0.05  # relative; smaller gaps are not shown
 _MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
@@ -66,13 +66,10 @@ _LABEL_WIDTH = 13  # columns
 
 def format_summary(result: Prediction) -> str:
     """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
-    generators_fit = not result.rollout or result.rollout.generators.fits
-    needs_advice = result.fits != "yes" and generators_fit  # the remedies concern training
-    advice = list_oom_advice(get_memory_plan(result)) if needs_advice else []
     labelled_lines = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
-        *(("", line) for line in advice),
+        *(("", line) for line in list_memory_advice(result)),
         ("step time", format_step_time_interval(result)),
         ("throughput", _format_throughput(result)),
         *_iter_utilization_rows(result),
@@ -80,7 +77,7 @@ def format_summary(result: Prediction) -> str:
         *iter_site_rows(result),
         *(
             ("" if index else "assumed", text)
-            for index, text in enumerate(collect_result_assumptions(result))
+            for index, text in enumerate(collect_assumptions(result))
         ),
         ("accuracy", format_accuracy(result)),
         *(("narrow it", text) for text in [suggest_measurement(get_resolved_plan(result))] if text),
@@ -96,19 +93,23 @@ def collect_warnings(result: Prediction) -> list[str]:
     return [*warnings, *plausibility_warnings(result)]
 
 
-def collect_assumptions(plan: ResolvedPlan) -> list[str]:
+def collect_assumptions(result: Prediction) -> list[str]:
     """Describe the default values that the prediction assumed for unset plan keys."""
+    plan = get_resolved_plan(result)
     return [
+        *(rollout_text.describe_defaults(result.rollout) if result.rollout else ()),
         *describe_automatic_defaults(plan.source),
         *describe_software_defaults(plan),
         *iter_objective_assumptions(plan),
     ]
 
 
-def collect_result_assumptions(result: Prediction) -> list[str]:
-    """Describe the defaults of a prediction, including those of its generators."""
-    rollout_defaults = rollout_text.describe_defaults(result.rollout) if result.rollout else ()
-    return [*rollout_defaults, *collect_assumptions(get_resolved_plan(result))]
+def list_memory_advice(result: Prediction) -> list[str]:
+    """Return the lines on how to avoid an OOM in training; none if the job fits safely."""
+    is_generator_oom = result.rollout and not result.rollout.generators.fits
+    if result.fits == "yes" or is_generator_oom:  # the memory line advises on generators
+        return []
+    return list_oom_advice(get_memory_plan(result))
 
 
 def format_heading(result: Prediction) -> str:
@@ -117,7 +118,7 @@ def format_heading(result: Prediction) -> str:
     parallelism, training = plan.parallelism, plan.training
     devices_text = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes_text = " + ".join(
-        f"{pluralize(num_nodes, 'node')} x {plan.cluster.devices_per_node} {device.name}"
+        format_nodes(num_nodes, plan.cluster.devices_per_node, device)
         for device, num_nodes in count_nodes_by_device(plan.cluster)
     )
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
@@ -215,6 +216,11 @@ def format_interval_label(*, is_measured: bool) -> str:
     return "90% interval" if is_measured else "assumed 90% interval"
 
 
+def scale_interval(result: Prediction, value: float) -> list[float]:
+    """Return the two bounds of a figure that is proportional to the step time, such as a cost."""
+    return [bound / result.step_time_s * value for bound in result.interval_s]
+
+
 def format_step_time_interval(result: Prediction) -> str:
     """Format the step time and its prediction interval."""
     low, high = (format_quantity(bound, "s") for bound in result.interval_s)
@@ -225,17 +231,22 @@ def format_step_time_interval(result: Prediction) -> str:
     return f"{time}   ({name}: {low} … {high})"
 
 
-def _format_throughput(result: Prediction) -> str:
-    total_texts = [f"{format_rate(result.samples_per_s)} samples/s"]
-    total_throughput, unit = result.samples_per_s, "samples/s"
+def get_throughput(result: Prediction) -> tuple[PerSecond, str]:
+    """Return the total throughput and its unit: tokens/s, or samples/s without tokens."""
     if result.job.model.tokens_per_sample > 1:
-        total_throughput, unit = result.tokens_per_s, "tokens/s"
-        total_texts.insert(0, f"{format_rate(total_throughput)} {unit}")
+        return result.tokens_per_s, "tokens/s"
+    return result.samples_per_s, "samples/s"
+
+
+def _format_throughput(result: Prediction) -> str:
+    rate, unit = get_throughput(result)
+    total_text = f"{format_rate(rate)} {unit}"
+    if unit != "samples/s":
+        total_text += f", {format_rate(result.samples_per_s)} samples/s"
     if result.world_size == 1:
-        return ", ".join(total_texts)
-    per_device_text = f"{format_rate(total_throughput / result.world_size)} {unit}"
+        return total_text
     noun = cluster_noun(result.plan.cluster)
-    return f"{per_device_text} per {noun}   (total: {', '.join(total_texts)})"
+    return f"{format_rate(rate / result.world_size)} {unit} per {noun}   (total: {total_text})"
 
 
 def format_causal_mfu(result: Prediction) -> str:
@@ -263,17 +274,11 @@ def format_bottleneck(result: Prediction) -> str:
     """Name the largest component of the step time, and the next if it is at least 10 %."""
     if result.rollout:
         return rollout_text.format_bottleneck(result.rollout)
-    step_fractions = {
-        component: seconds / result.step_time_s
-        for component, seconds in asdict(result.breakdown).items()
-    }
-    largest, second_largest, *_ = sorted(step_fractions, key=lambda key: -step_fractions[key])
-    text = _format_component(result, largest, f"{step_fractions[largest]:.0%} of the step")
-    if step_fractions[second_largest] >= _MIN_SECOND_BOTTLENECK:
-        text += (
-            ", then"
-            f" {_format_component(result, second_largest, f'{step_fractions[second_largest]:.0%}')}"
-        )
+    fractions = {key: time / result.step_time_s for key, time in asdict(result.breakdown).items()}
+    largest, second, *_ = sorted(fractions, key=lambda key: -fractions[key])
+    text = _format_component(result, largest, f"{fractions[largest]:.0%} of the step")
+    if fractions[second] >= _MIN_SECOND_BOTTLENECK:
+        text += ", then " + _format_component(result, second, f"{fractions[second]:.0%}")
     return text
 
 
@@ -345,8 +350,8 @@ def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
     """Describe the runs a calibration profile was fitted to, and any links they did not use."""
     num_runs = len(runs.runs)
     max_gpus = max(1 if run.is_one_rank else run.sizes.get("gpus", 1) for run in runs.runs)
-    text = f"fitted to {num_runs} measured run{'s' * (num_runs > 1)}"
-    text += f" on {'up to ' * (num_runs > 1)}{max_gpus:,.0f} GPU{'s' * (max_gpus > 1)}"
+    text = f"fitted to {pluralize(num_runs, 'measured run')}"
+    text += f" on {'up to ' * (num_runs > 1)}{pluralize(round(max_gpus), 'GPU')}"
     uncalibrated = sorted(link_parameters(cluster) - set(runs.names))
     return f"{text}; no run shows {' or '.join(uncalibrated)}" if uncalibrated else text
 

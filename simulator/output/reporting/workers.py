@@ -30,10 +30,8 @@ def format_workers(run: RunRecord) -> str:
         f"    time in local steps      {run.compute_fraction:.1%}",
     ]
     if steps_per_second[0] < (1 - _SPEED_TOLERANCE) * steps_per_second[-1]:
-        slowest_time, fastest_time = (
-            format_seconds(1 / steps_per_second[0]),
-            format_seconds(1 / steps_per_second[-1]),
-        )
+        slowest_time = format_seconds(1 / steps_per_second[0])
+        fastest_time = format_seconds(1 / steps_per_second[-1])
         lines.append(f"    step time with sync      {fastest_time} … {slowest_time}")
     if num_idle := workers.num_workers - len(steps_per_second):
         lines.append(f"    idle workers             {num_idle}")
