@@ -10,9 +10,9 @@ from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import lay_out_generators
 from rehearsal.simulator.prediction.rollout.lengths import (
-    deal_to_generators,
     draw_response_lengths,
     select_representative_shares,
+    split_among_generators,
 )
 from rehearsal.simulator.prediction.rollout.micro_batches import count_packs
 
@@ -110,7 +110,7 @@ def test_lengths_have_the_given_mean_and_maximum(mean, spread):
 
 def test_representative_shares_keep_those_that_may_end_last():
     lengths = draw_response_lengths(RolloutSection(prompts=4096, **LENGTHS), 0)[0]
-    shares = deal_to_generators(lengths, 128)
+    shares = split_among_generators(lengths, 128)
     chosen = select_representative_shares(shares, 8)
     assert len(chosen) == 8
     assert max(map(sum, chosen)) == max(map(sum, shares))

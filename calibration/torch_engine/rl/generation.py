@@ -33,7 +33,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
     get_rollout,
     lay_out_generators,
 )
-from rehearsal.simulator.prediction.rollout.lengths import deal_to_generators
+from rehearsal.simulator.prediction.rollout.lengths import split_among_generators
 from rehearsal.topologies.units import Seconds
 
 _POLL_INTERVAL: Seconds = 0.01  # of a sleeping generator, for new weights
@@ -135,7 +135,7 @@ class Generator:
 
     def _list_requests(self, step: int) -> list[_Request]:
         lengths = self._task.response_lengths[step % len(self._task.response_lengths)]
-        positions = deal_to_generators(range(len(lengths)), self._num_generators)[self._index]
+        positions = split_among_generators(range(len(lengths)), self._num_generators)[self._index]
         return [_Request(step, position, lengths[position]) for position in positions]
 
     def _draw_prompt(self, request: _Request) -> list[int]:

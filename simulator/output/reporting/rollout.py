@@ -29,7 +29,7 @@ _GROUP_LABELS = {"shard": "FSDP", "pipeline": "PP", "tensor": "TP", "expert": "E
 
 
 def list_heading_lines(record: RolloutRecord | None) -> list[str]:
-    """Return one line on the RL step's samples, and one on its generators; none without RL."""
+    """Return the heading's lines on the samples and on the generators; none without RL."""
     if record is None:
         return []
     section, generators = record.section, record.generators
@@ -64,21 +64,22 @@ def format_micro_batches(record: RolloutRecord) -> str:
 
 
 def format_bottleneck(record: RolloutRecord) -> str:
-    """Name the longest phase or, if the two sides overlap, the one that the other waits for."""
+    """Name the longest phases, or the slower side if generation and training overlap."""
     idle, step_time = record.idle, record.run.step_time
     if record.section.max_staleness:
         if idle.trainer > _MIN_LISTED_SHARE:
             return f"generation (the trainer idles {idle.trainer:.0%} of the step)"
         return f"training (the generators idle {idle.generators:.0%} of the step)"
-    longest, second, *_ = sorted(record.phases._asdict().items(), key=lambda item: -item[1])
+    times = record.phases._asdict()
+    longest, second, *_ = sorted(times, key=lambda phase: -times[phase])
     return (
-        f"{PHASE_LABELS[longest[0]]} ({longest[1] / step_time:.0%} of the step),"
-        f" then {PHASE_LABELS[second[0]]} ({second[1] / step_time:.0%})"
+        f"{PHASE_LABELS[longest]} ({times[longest] / step_time:.0%} of the step),"
+        f" then {PHASE_LABELS[second]} ({times[second] / step_time:.0%})"
     )
 
 
 def format_accuracy() -> str:
-    """State how little data stands behind the prediction of an RL step."""
+    """State the error on published RL runs, and that there are only a few."""
     return (
         f"little data: {MEDIAN_ERROR:.0%} median error on {NUM_RUNS} RL runs from {NUM_SOURCES}"
         " sources, nearly all NeMo-RL on H100, which also shaped the model"
@@ -100,10 +101,12 @@ def describe_defaults(record: RolloutRecord) -> Iterator[str]:
 
 
 def format_generator_oom(record: RolloutRecord) -> str:
-    """State what a generator that does not fit needs, what it has, and what would help."""
+    """Format a generator's OOM: the memory that it needs, its budget, and a remedy."""
     generators, advice = record.generators, "give generation more GPUs"
     if fix := record.find_generator_fix():
-        advice = "it would fit with " + ", ".join(f"{key} = {x}" for key, x in fix[0].items())
+        advice = "it would fit with " + ", ".join(
+            f"{key} = {value}" for key, value in fix[0].items()
+        )
     return (
         f"OOM: a generator needs {format_memory(generators.required_bytes)} per GPU for its weights"
         f" and one full sequence, but memory_fraction = {generators.memory_fraction:g} gives it"
@@ -150,21 +153,21 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     if record.section.max_staleness:
         yield "staleness", _format_staleness(record)
     iteration_text = format_quantity(totals.busy_time / totals.num_iterations, "s")
-    shares = {
+    times = {
         "host": totals.host_time,
         "TP collectives": totals.communication_time,
         "prefill": totals.prefill_time,
     }
-    shares_text = ", ".join(f"{name} {t / totals.busy_time:.0%}" for name, t in shares.items() if t)
+    shares_text = ", ".join(f"{name} {t / totals.busy_time:.0%}" for name, t in times.items() if t)
     yield "decode", f"{iteration_text} per iteration ({shares_text})"
     yield "KV cache", _format_cache(record)
     yield "weight sync", _format_weight_sync(record)
     if num_bytes := record.memory.offloaded_reference:
         yield "reference", f"waits in host memory, which saves {format_memory(num_bytes)} per GPU"
     if "critic" in record.trainer.updates:
-        times = (record.trainer.scoring["critic"], record.trainer.updates["critic"])
-        values_text, update_text = (format_quantity(time, "s") for time in times)
-        yield "critic", f"{values_text} of the forward passes, {update_text} of the update"
+        scoring_text = format_quantity(record.trainer.scoring["critic"], "s")
+        update_text = format_quantity(record.trainer.updates["critic"], "s")
+        yield "critic", f"{scoring_text} of the forward passes, {update_text} of the update"
 
 
 def _format_staleness(record: RolloutRecord) -> str:
@@ -203,7 +206,8 @@ def _format_weight_sync(record: RolloutRecord) -> str:
 def list_timeline_spans(run: SchemeRun) -> list[tuple[int, str, int, Seconds, Seconds]]:
     """Return `(row, phase, step, start, end)` for the trainer in row 0 and each generator below.
 
-    A generator's span names its oldest unfinished batch.
+    The step of a generator's span is that of its oldest unfinished batch. Adjacent spans of one
+    step are merged.
     """
     spans = [(0, f"{phase}_s", step, start, end) for phase, step, start, end in run.trainer_spans]
     for generator, step, start, end in sorted(run.generator_spans):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import erf, exp, log, sqrt
-from operator import mul
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
@@ -96,7 +95,8 @@ def _mixture_bounds(
             _TAIL_Z_SCORE * (point - shift) / (high if point > shift else -low) for shift in shifts
         )
         probabilities = (0.5 * (1 + erf(z_score / sqrt(2))) for z_score in z_scores)
-        return sum(map(mul, probabilities, weights)) / sum(weights)
+        pairs = zip(probabilities, weights, strict=True)
+        return sum(probability * weight for probability, weight in pairs) / sum(weights)
 
     def quantile(probability: float) -> Ratio:
         below, above = min(shifts) + low, max(shifts) + high

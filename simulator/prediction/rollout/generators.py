@@ -1,4 +1,4 @@
-"""Lay out a plan's generators, divide their memory, and build them for the simulation."""
+"""Choose the TP size and memory budget of the generators (inference engines, such as vLLM)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.rollout.lengths import (
-    deal_to_generators,
     select_representative_shares,
+    split_among_generators,
 )
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.generation import (
@@ -38,7 +38,7 @@ _COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-R
 _MAX_MEMORY_FRACTION: Ratio = 0.9  # vLLM's own default
 _MAX_WEIGHT_FRACTION: Ratio = 0.5  # of a generator's memory, at the default TP size
 _LOGIT_BYTES = 12.0  # the sampler holds three fp32 tensors
-_MAX_SIMULATED_RESPONSES = 40_000  # beyond them, some generators stand for all
+_MAX_SIMULATED_RESPONSES = 40_000  # with more, only a sample of the generators is simulated
 _MIN_SIMULATED_GENERATORS = 4
 
 
@@ -48,7 +48,7 @@ class GeneratorLayout:
 
     Fields:
         reserve_bytes: The CUDA context, and the activations of a prefill chunk or of sampling.
-        budget_bytes: `memory_fraction` of the GPU. What weights and reserve leave is the KV cache.
+        budget_bytes: `memory_fraction` of the GPU's memory, for weights, reserve and KV cache.
         min_cache_bytes: The cache of the longest sequence, without which vLLM refuses to start.
     """
 
@@ -85,18 +85,16 @@ def get_rollout(plan: ResolvedPlan) -> RolloutSection:
 
 
 def generator_dtype_bytes(plan: ResolvedPlan) -> Bytes:
-    """Return the size of a generator's weights and cached values, which are never quantized."""
+    """Return the bytes per element of a generator's weights and KV cache; neither is quantized."""
     return get_dtype_bytes(high_precision_dtype(plan.training.precision))
 
 
 def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
-    """Choose what `[rollout]` leaves open, and estimate the generators' costs."""
+    """Choose the unset TP size and memory fraction, and estimate the generators' costs."""
     rollout, shape = get_rollout(plan), plan.built_model.shape
     assert shape is not None
-    model, dtype_bytes = (
-        build_generator_model(plan.built_model.name, shape),
-        generator_dtype_bytes(plan),
-    )
+    model = build_generator_model(plan.built_model.name, shape)
+    dtype_bytes = generator_dtype_bytes(plan)
     num_gpus = count_generator_gpus(rollout, plan.cluster)
     fraction = rollout.memory_fraction or (
         _SEPARATE_MEMORY_FRACTION if rollout.gpus else _COLOCATED_MEMORY_FRACTION
@@ -104,15 +102,21 @@ def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
     budget = fraction * plan.built_cluster.device.memory
     sizes = [rollout.tensor] if rollout.tensor else list_generator_tp_sizes(shape, num_gpus)
     weights_by_size = {size: dtype_bytes * count_generator_params(model, size) for size in sizes}
-    roomy_sizes = (s for s in sizes if weights_by_size[s] <= _MAX_WEIGHT_FRACTION * budget)
-    tp_size = next(roomy_sizes, sizes[-1])
+    sizes_with_cache_space = (
+        s for s in sizes if weights_by_size[s] <= _MAX_WEIGHT_FRACTION * budget
+    )
+    tp_size = next(sizes_with_cache_space, sizes[-1])
     count = num_gpus // tp_size
-    per_step = ceil(rollout.num_generated_prompts * rollout.samples_per_prompt / count)
+    responses_per_generator = ceil(
+        rollout.num_generated_prompts * rollout.samples_per_prompt / count
+    )
     costs = estimate_generator_costs(
         model,
         _build_cost_model(plan, model, ParallelDims(tp_size, count, 1)),
         dtype_bytes,
-        max_sequences=min(rollout.max_sequences, per_step * (rollout.max_staleness + 1)),
+        max_sequences=min(
+            rollout.max_sequences, responses_per_generator * (rollout.max_staleness + 1)
+        ),
         has_cuda_graph=rollout.cuda_graph,
     )
     chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / tp_size
@@ -133,7 +137,7 @@ def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
 
 
 def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
-    """Return the overrides with the smallest TP size at which generators fit, and their memory."""
+    """Return overrides for the smallest TP size at which generators fit, and their budget."""
     rollout, shape, current = get_rollout(plan), plan.built_model.shape, lay_out_generators(plan)
     assert shape is not None
     sizes = list_generator_tp_sizes(shape, count_generator_gpus(rollout, plan.cluster))
@@ -147,7 +151,7 @@ def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | 
 
 
 def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> CostModel:
-    """Build a cost model of the plan's hardware and site, without the trainer's software."""
+    """Build a cost model for inference: the plan's hardware, with compiled kernels."""
     precision = high_precision_dtype(plan.training.precision)
     software = {
         "training": TrainingSection.model_validate({"precision": precision}),
@@ -169,24 +173,24 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
 def build_generators(
     rollout: RolloutSection,
     layout: GeneratorLayout,
-    steps: Sequence[Sequence[int]],
+    lengths_by_step: Sequence[Sequence[int]],
     num_steps: int,
     max_generators: int | None = None,
 ) -> list[ContinuousBatchingGenerator]:
-    """Build the generators that are simulated for `num_steps` steps, which repeat `steps`."""
-    step_size = len(steps[0])
-    num_busy = min(layout.count, step_size)
-    num_affordable = num_busy * _MAX_SIMULATED_RESPONSES // (num_steps * step_size)
-    num_simulated = max_generators or max(num_affordable, _MIN_SIMULATED_GENERATORS)
+    """Build the generators to simulate for `num_steps` steps, cycling through `lengths_by_step`."""
+    responses_per_step = len(lengths_by_step[0])
+    num_busy = min(layout.count, responses_per_step)
+    num_within_limit = num_busy * _MAX_SIMULATED_RESPONSES // (num_steps * responses_per_step)
+    num_simulated = max_generators or max(num_within_limit, _MIN_SIMULATED_GENERATORS)
     shares_by_step = [
-        select_representative_shares(deal_to_generators(lengths, num_busy), num_simulated)
-        for lengths in steps
+        select_representative_shares(split_among_generators(lengths, num_busy), num_simulated)
+        for lengths in lengths_by_step
     ]
     limits = BatchingLimits(
         rollout.max_sequences,
-        layout.cache_bytes if layout.fits else inf,  # as for the trainer, times assume a fit
+        layout.cache_bytes if layout.fits else inf,  # after an OOM, report the time if it fit
         round(rollout.prompt_length),
-        1 / min(rollout.samples_per_prompt, step_size // num_busy),
+        prompt_share=1 / min(rollout.samples_per_prompt, responses_per_step // num_busy),
     )
     return [
         ContinuousBatchingGenerator(layout.costs, limits, shares)

@@ -1,4 +1,4 @@
-"""Draw the response lengths of a few RL steps, and deal them to the generators.
+"""Draw the response lengths of a few RL steps, and split them among the generators.
 
 Lengths are the evenly spaced quantiles of their distribution, so their mean and their tail have no
 sampling error. Only their order is random. Responses to one prompt have similar lengths.
@@ -6,7 +6,9 @@ sampling error. Only their order is random. Responses to one prompt have similar
 Assumes: without a file, lengths are log-normal up to the maximum. The default spread, and the 60 %
 of the variance that a prompt's responses share, are not measured.
 
-Source of the runaway responses: Qwen2-7B on GSM8K has a mean of 200 tokens, yet 0 to 0.2 % of its
+A few "runaway" responses never stop, and reach the maximum length.
+
+Source: Qwen2-7B on GSM8K has a mean of 200 tokens, yet 0 to 0.2 % of its
 responses reach 1,024 (dingxianzhong/play-verl @7716a61, `response_length/clip_ratio`).
 """
 
@@ -35,24 +37,28 @@ _NUM_BISECTIONS = 60
 
 
 def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]:
-    """Return the response lengths of each of several steps, prompt after prompt."""
+    """Return the response lengths of several steps. A prompt's responses are consecutive."""
     group_size = rollout.samples_per_prompt
-    step_size = rollout.num_generated_prompts * group_size
-    num_steps = min(max(_TARGET_SAMPLES // step_size, _MIN_STEPS), _MAX_STEPS)
-    num_samples = num_steps * step_size
+    responses_per_step = rollout.num_generated_prompts * group_size
+    num_steps = min(max(_TARGET_SAMPLES // responses_per_step, _MIN_STEPS), _MAX_STEPS)
+    num_samples = num_steps * responses_per_step
     quantiles = _list_quantiles(rollout, min(num_samples, _MAX_QUANTILES))
     gauss = Random(seed).gauss  # noqa: S311 - a simulation
-    shared, own = sqrt(_SHARED_VARIANCE), sqrt(1 - _SHARED_VARIANCE)
-    prompt_scores = [gauss(0.0, shared) for _ in range(num_samples // group_size)]
-    scores = [gauss(score, own) for score in prompt_scores for _ in range(group_size)]
+    between_prompts_std, within_prompt_std = sqrt(_SHARED_VARIANCE), sqrt(1 - _SHARED_VARIANCE)
+    prompt_scores = [gauss(0.0, between_prompts_std) for _ in range(num_samples // group_size)]
+    scores = [gauss(score, within_prompt_std) for score in prompt_scores for _ in range(group_size)]
+    # The sample with the k-th smallest score gets the k-th quantile (a Gaussian copula).
     lengths = [0] * num_samples
     for rank, sample in enumerate(sorted(range(num_samples), key=scores.__getitem__)):
         lengths[sample] = quantiles[(2 * rank + 1) * len(quantiles) // (2 * num_samples)]
-    return [lengths[first : first + step_size] for first in range(0, num_samples, step_size)]
+    return [
+        lengths[first : first + responses_per_step]
+        for first in range(0, num_samples, responses_per_step)
+    ]
 
 
 def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
-    """Return the RL steps of a run of trained tokens or samples, or of epochs over prompts."""
+    """Return the number of RL steps in a run, given in tokens, samples or epochs over prompts."""
     if run.epochs is not None:
         return ceil(run.epochs * (run.dataset or 0) / rollout.num_generated_prompts)
     response_length = rollout.response_length or fmean(_list_quantiles(rollout, 1))
@@ -61,35 +67,37 @@ def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
 
 
 def _list_quantiles(rollout: RolloutSection, count: int) -> list[int]:
-    """Return `count` equally likely lengths, or all those of the file, in order."""
-    mean, longest = rollout.response_length, rollout.max_response_length
+    """Return `count` quantiles of the response length, or the sorted lengths of `lengths_file`."""
+    mean, max_length = rollout.response_length, rollout.max_response_length
     if rollout.lengths_file is not None:
-        return sorted(min(n, longest) for n in read_response_lengths(rollout.lengths_file))
+        return sorted(min(n, max_length) for n in read_response_lengths(rollout.lengths_file))
     assert mean is not None
     spread, num_runaways = rollout.length_spread, 0
     if spread is None:
-        fraction = min(_RUNAWAY_FRACTION, _MAX_RUNAWAY_TOKEN_FRACTION * mean / longest)
+        fraction = min(_RUNAWAY_FRACTION, _MAX_RUNAWAY_TOKEN_FRACTION * mean / max_length)
         spread, num_runaways = DEFAULT_SPREAD, round(fraction * count)
     num_regular, normal = count - num_runaways, NormalDist(0.0, 1.0)
     shape = [exp(spread * normal.inv_cdf((i + 0.5) / num_regular)) for i in range(num_regular)]
-    median = _solve_median(shape, longest, mean * count - num_runaways * longest)
-    lengths = [max(round(min(median * value, longest)), 1) for value in shape]
-    return lengths + [longest] * num_runaways
+    median = _solve_median(shape, max_length, mean * count - num_runaways * max_length)
+    lengths = [max(round(min(median * value, max_length)), 1) for value in shape]
+    return lengths + [max_length] * num_runaways
 
 
-def _solve_median(shape: Sequence[float], longest: int, total: float) -> float:
-    """Return the factor at which the ascending `shape`, cut at `longest`, adds up to `total`."""
+def _solve_median(shape: Sequence[float], max_length: int, total: float) -> float:
+    """Return the factor by which the sorted `shape`, clipped at `max_length`, sums to `total`."""
     sums = [0.0, *accumulate(shape)]
-    low, high = 0.0, longest / shape[0]
+    low, high = 0.0, max_length / shape[0]
     for _ in range(_NUM_BISECTIONS):
         middle = (low + high) / 2
-        num_uncut = bisect_left(shape, longest / middle)
-        is_too_short = middle * sums[num_uncut] + longest * (len(shape) - num_uncut) < total
+        num_unclipped = bisect_left(shape, max_length / middle)
+        is_too_short = (
+            middle * sums[num_unclipped] + max_length * (len(shape) - num_unclipped) < total
+        )
         low, high = (middle, high) if is_too_short else (low, middle)
     return high
 
 
-def deal_to_generators(lengths: Sequence[int], num_generators: int) -> list[Sequence[int]]:
+def split_among_generators(lengths: Sequence[int], num_generators: int) -> list[Sequence[int]]:
     """Split a step's responses into consecutive, equally large shares, as verl and NeMo-RL do."""
     bounds = [index * len(lengths) // num_generators for index in range(num_generators + 1)]
     return [lengths[first:last] for first, last in pairwise(bounds)]
@@ -98,7 +106,7 @@ def deal_to_generators(lengths: Sequence[int], num_generators: int) -> list[Sequ
 def select_representative_shares(
     shares: Sequence[Sequence[int]], count: int
 ) -> list[Sequence[int]]:
-    """Return `count` ≥ 2 shares that stand for all: typical ones, and the two that may end last.
+    """Return `count` ≥ 2 representative shares: typical ones, and the two that may finish last.
 
     Those two are the share with the most tokens and the share with the longest response.
     """
@@ -110,5 +118,5 @@ def select_representative_shares(
     longest = max(reversed(by_tokens), key=lambda index: max(shares[index]))
     if longest not in chosen:
         chosen[min(by_tokens.index(longest) * count // len(shares), count - 2)] = longest
-    # In their own order, no simulated generator always gets the largest share.
+    # Keep the original order, so that no simulated generator gets the largest share in every step.
     return [shares[index] for index in sorted(chosen)]

@@ -1,7 +1,7 @@
-"""The peak memory of each phase of an RL step, and what must wait in host memory.
+"""The peak memory of each phase of an RL step, and what is offloaded to host memory.
 
 Models stay on the GPUs if they fit. Otherwise, as in verl and NeMo-RL, the reference model is
-loaded only for its forward pass, and a colocated trainer makes room for the generators.
+loaded only for its forward pass, and a colocated trainer is offloaded during generation.
 
 Limits: the automatic micro-batch size and checkpointing assume a resident reference model. The
 host's memory is not checked.
@@ -41,8 +41,8 @@ class RolloutMemory(NamedTuple):
     """The memory of a GPU over an RL step.
 
     Fields:
-        offloaded_reference: The reference's weights, if they are loaded for each scoring pass.
-        offloaded_states: The trainer's states that leave the GPU during generation.
+        offloaded_reference: Bytes of reference weights that are on the GPU only for scoring.
+        offloaded_states: Bytes of the trainer's model states that are offloaded during generation.
     """
 
     by_phase: PhaseMemory
@@ -52,7 +52,7 @@ class RolloutMemory(NamedTuple):
 
 
 class TrainerMemory(NamedTuple):
-    """The trainer's peaks, its states between updates, and the reference's offloaded weights."""
+    """The trainer's peak memory in each phase, its resident states, and what it offloads."""
 
     scoring: PeakMemory
     update: PeakMemory
@@ -72,9 +72,14 @@ def find_trainer_memory(plan: ResolvedPlan) -> TrainerMemory:
     update, states, reference_bytes = _find_update_peak(plan), resident_bytes(plan), 0.0
     if has_reference(plan.training) and fit_verdict(update.breakdown, capacity) != "yes":
         training = plan.training.with_derived(reference_model=False)
-        alone = replace(plan, source=plan.source.model_copy(update={"training": training}))
-        update, own_states = _find_update_peak(alone), resident_bytes(alone)
-        states, reference_bytes = own_states, max(sum(states) - sum(own_states), 0.0)
+        without_reference = replace(
+            plan, source=plan.source.model_copy(update={"training": training})
+        )
+        update, trained_states = (
+            _find_update_peak(without_reference),
+            resident_bytes(without_reference),
+        )
+        states, reference_bytes = trained_states, max(sum(states) - sum(trained_states), 0.0)
     return TrainerMemory(scoring, update, states, reference_bytes)
 
 

@@ -1,7 +1,7 @@
 """Form the micro-batches of an RL update from its samples, and find the slowest rank's work.
 
 Packed samples fill micro-batches up to a budget of `batch.micro` x `model.sequence_length` tokens
-(verl's dynamic batch size, NeMo-RL's sequence packing). Every data-parallel rank gets equally many.
+(verl's dynamic batch size, NeMo-RL's sequence packing). All data-parallel ranks get the same count.
 With any other padding, a micro-batch is `batch.micro` consecutive samples. Ranks then differ in
 their tokens, and wait for each other in every micro-batch if it has collectives between them.
 
@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.micro_batches import MIN_MICROBATCHES_PER_RANK
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 
-_MAX_SAMPLES = 4096  # whose updates are averaged, unless one update has more
+_MAX_SAMPLES = 4096  # average over the first updates with this many samples; at least one
 
 
 class MicroBatches(NamedTuple):
@@ -29,7 +29,7 @@ class MicroBatches(NamedTuple):
 
     Fields:
         tokens: Mean tokens of a micro-batch, with padding.
-        attended_length: Mean length of the sample that a token belongs to.
+        attended_length: The token-weighted mean sample length, which sets the attention FLOP.
     """
 
     number: int
@@ -43,13 +43,13 @@ def get_padding(plan: ResolvedPlan) -> str:
 
 
 def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> MicroBatches:
-    """Return the micro-batches of a typical update, given the samples of one or more."""
+    """Return the mean micro-batches of an update, from the samples of one or more updates."""
     size = plan.batch.global_
     num_updates = max(min(len(sample_lengths), _MAX_SAMPLES) // size, 1)
-    form = _pack if get_padding(plan) == "packed" else _batch_by_count
+    form = _batch_by_tokens if get_padding(plan) == "packed" else _batch_by_count
     updates = [form(plan, sample_lengths[i * size : (i + 1) * size]) for i in range(num_updates)]
     count = _round_up_to_schedule(plan, round(fmean(update.number for update in updates)))
-    # The first updates stand for all, so they are scaled to the mean length of all.
+    # Only the first updates were formed, so correct for their mean sample length.
     scale = fmean(sample_lengths) / fmean(sample_lengths[: num_updates * size])
     tokens = scale * fmean(update.number * update.tokens for update in updates) / count
     return MicroBatches(
@@ -60,22 +60,21 @@ def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Mic
 
 
 def mean_attended_length(lengths: Sequence[int]) -> float:
-    """Return the mean over all tokens of the length of their sample."""
+    """Return the mean sample length, weighted by each sample's tokens."""
     return sum(length * length for length in lengths) / sum(lengths)
 
 
 def count_packs(lengths: Sequence[int], capacity: int) -> int:
-    """Return the packs that best-fit decreasing needs for samples that each fit `capacity`."""
+    """Return the number of packs of `capacity` tokens that best-fit decreasing packing needs."""
     free_space: list[int] = []
     for length in sorted(lengths, reverse=True):
         index = bisect_left(free_space, length)
-        insort(
-            free_space, (free_space.pop(index) if index < len(free_space) else capacity) - length
-        )
+        space = free_space.pop(index) if index < len(free_space) else capacity
+        insort(free_space, space - length)
     return len(free_space)
 
 
-def _pack(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
+def _batch_by_tokens(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
     dp_size, pp_size = plan.parallelism.data, plan.parallelism.pipeline
     max_length, longest = plan.built_model.tokens_per_sample, max(lengths)
     count = ceil(count_packs(lengths, plan.batch.micro * max_length) / dp_size)
@@ -97,6 +96,7 @@ def _batch_by_count(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
         batches = [[max(b) if padding == "longest" else max_length] * size for b in batches]
     tokens = list(map(sum, batches))
     if parallelism.zero > 1 or parallelism.expert > 1:
+        # Each micro-batch has collectives, so it lasts as long as on its slowest rank.
         slowest = sum(max(tokens[index::count]) for index in range(count))
     else:
         slowest = max(sum(tokens[first : first + count]) for first in range(0, len(tokens), count))
@@ -105,7 +105,7 @@ def _batch_by_count(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
 
 
 def _round_up_to_schedule(plan: ResolvedPlan, count: int) -> int:
-    """Return the first number of micro-batches from `count` on that the schedule accepts."""
+    """Round a number of micro-batches up to one that the pipeline schedule accepts."""
     dp_size = plan.parallelism.data
     while any(
         check_batch(

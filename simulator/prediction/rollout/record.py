@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Phases(NamedTuple):
-    """The time of each phase of an RL step. They add up to the step only without staleness.
+    """The time of each phase of an RL step. With staleness, generation overlaps the others.
 
     Fields:
         generation_s: The time in which any generator is busy.
@@ -42,7 +42,7 @@ class TrainerPhases(NamedTuple):
 
 
 class IdleShares(NamedTuple):
-    """The fraction of a step in which a GPU waits; equal if colocated."""
+    """The fraction of a step in which each side's GPUs are idle; equal if they are colocated."""
 
     generators: Ratio
     trainer: Ratio
@@ -54,7 +54,7 @@ class RolloutRecord:
 
     Fields:
         resolved: The whole job's plan.
-        generator_totals: Sums over the simulated generators, but the highest peak.
+        generator_totals: Sums over the simulated generators; `peak_cache_bytes` is their maximum.
         sample_length: Mean tokens of a trained sample, with its prompt.
         sample_flop: Model FLOP of all phases per trained sample.
     """
@@ -81,7 +81,7 @@ class RolloutRecord:
 
     @property
     def num_updates(self) -> int:
-        """The optimizer steps of one RL step."""
+        """The number of optimizer steps in one RL step."""
         return self.section.num_samples // self.resolved.batch.global_
 
     @property
@@ -96,7 +96,7 @@ class RolloutRecord:
         return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
 
     def find_generator_fix(self) -> tuple[dict[str, Any], Bytes] | None:
-        """Return the overrides with which a generator fits, and its memory then, or None."""
+        """Return overrides that make a generator fit and its new memory budget, or None."""
         # Every prediction loads this module, but only RL plans need the generation engine.
         from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415
 

@@ -1,9 +1,9 @@
-"""Predict a plan with `[rollout]`, whose step is one RL step."""
+"""Predict one RL step of a plan with `[rollout]`: generation, scoring, updates and weight sync."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import astuple, fields, replace
+from dataclasses import asdict, astuple, replace
 from math import ceil
 from statistics import fmean
 from typing import NamedTuple
@@ -64,13 +64,13 @@ class TrainerStep(NamedTuple):
 def predict_rollout(
     plan: ResolvedPlan, predict_update: Callable[[ResolvedPlan], Prediction], seed: int
 ) -> Prediction:
-    """Predict one RL step; `predict_update` predicts an ordinary plan."""
+    """Predict one RL step; `predict_update` predicts one optimizer step of the trainer."""
     rollout, layout = get_rollout(plan), lay_out_generators(plan)
-    steps = draw_response_lengths(rollout, seed)
-    sample_lengths = list_sample_lengths(plan, steps)
+    lengths_by_step = draw_response_lengths(rollout, seed)
+    sample_lengths = list_sample_lengths(plan, lengths_by_step)
     trainer_step = predict_trainer(plan, layout, sample_lengths, predict_update, seed)
     micro_batches, update, memory, trainer, sync, times = trainer_step
-    run, generator_totals = simulate_rl_steps(plan, layout, steps, times)
+    run, generator_totals = simulate_rl_steps(plan, layout, lengths_by_step, times)
     record = RolloutPrediction(
         resolved=plan,
         phases=Phases(run.generation_time, *times),
@@ -96,7 +96,7 @@ def predict_trainer(
     predict_update: Callable[[ResolvedPlan], Prediction],
     seed: int,
 ) -> TrainerStep:
-    """Predict all of an RL step but generation."""
+    """Predict the scoring passes, the updates and the weight sync of an RL step."""
     micro_batches = form_micro_batches(plan, sample_lengths)
     update = predict_update(build_update_plan(plan, micro_batches))
     memory = find_rollout_memory(plan, layout)
@@ -110,23 +110,24 @@ def predict_trainer(
 def simulate_rl_steps(
     plan: ResolvedPlan,
     layout: GeneratorLayout,
-    steps: Sequence[Sequence[int]],
+    lengths_by_step: Sequence[Sequence[int]],
     times: TrainerTimes,
     max_generators: int | None = None,
 ) -> tuple[SchemeRun, GeneratorTotals]:
-    """Simulate the plan's scheme in its steady state, on the response lengths of `steps`.
+    """Simulate generators and trainer in their steady state, with each step's response lengths.
 
-    With `max_generators`, that many stand for all.
+    Args:
+        max_generators: Simulate only this many generators, on representative responses.
     """
     rollout = get_rollout(plan)
-    num_steps, num_warmup_steps = len(steps), rollout.max_staleness
+    num_steps, num_warmup_steps = len(lengths_by_step), rollout.max_staleness
     if rollout.has_in_flight_updates:
-        # The first batches start together, and so do their successors for some rounds.
+        # The first `period` batches start at once, so the step time oscillates with that period.
         period = rollout.max_staleness + 1
         num_steps = period * ceil(max(num_steps, _MIN_ASYNCHRONOUS_STEPS) / period)
         num_warmup_steps = 2 * period
     generators = build_generators(
-        rollout, layout, steps, num_warmup_steps + num_steps, max_generators
+        rollout, layout, lengths_by_step, num_warmup_steps + num_steps, max_generators
     )
     run = simulate_scheme(
         generators,
@@ -142,7 +143,7 @@ def simulate_rl_steps(
 
 
 def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun) -> Seconds:
-    """Return a generator's busy time per step, averaged also over those that get no response."""
+    """Return the mean busy time per step over all generators, including any without responses."""
     rollout = get_rollout(plan)
     num_responses = rollout.num_generated_prompts * rollout.samples_per_prompt
     return run.mean_busy_time * min(num_responses / layout.count, 1.0)
@@ -153,7 +154,7 @@ def _find_idle_shares(
 ) -> IdleShares:
     busy_time = _mean_busy_time(plan, layout, run)
     busy_times = [busy_time + times.weight_sync, sum(times)]
-    if not get_rollout(plan).gpus:
+    if not get_rollout(plan).gpus:  # colocated: each GPU does the work of both
         busy_times = [busy_time + sum(times)] * 2
     return IdleShares(*(max(1 - time / run.step_time, 0.0) for time in busy_times))
 
@@ -172,21 +173,24 @@ def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flo
         for op, n in operators
         for kernel in (*op.backward_input(shard), *op.backward_weight(shard))
     )
-    sizes = {r: forward_flop(plan, r) / forward_flop(plan, "policy") for r in scoring_roles(plan)}
-    num_forwards = get_rollout(plan).oversampling + sum(sizes.values())
-    num_updates = sum(sizes[role] for role in trained_roles(plan))
+    policy_flop = forward_flop(plan, "policy")
+    relative_flop = {role: forward_flop(plan, role) / policy_flop for role in scoring_roles(plan)}
+    num_forwards = get_rollout(plan).oversampling + sum(relative_flop.values())
+    num_updates = sum(relative_flop[role] for role in trained_roles(plan))
     return num_forwards * forward + num_updates * (forward + backward)
 
 
 def _build_prediction(record: RolloutPrediction) -> Prediction:
-    """Turn the prediction of one update into that of the RL step."""
+    """Return the RL step's `Prediction`; fields that it does not change describe one update."""
     plan, update, step_time = record.resolved, record.update, record.run.step_time
     device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
     peak = record.memory.trainer_peak
     samples_per_s = record.section.num_samples / step_time
     peak_rate = num_gpus * peak_flops(device, plan.training.precision)
     mfu = record.sample_flop * samples_per_s / peak_rate
-    update_share = record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
+    update_fraction = (
+        record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
+    )
     fits = peak.breakdown.total <= device.memory and record.generators.fits
     interval = rollout_interval()
     return replace(
@@ -196,7 +200,7 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
         samples_per_s=samples_per_s,
         tokens_per_s=samples_per_s * record.sample_length,
         mfu=mfu,
-        hfu=mfu + (update.hfu - update.mfu) * update_share,
+        hfu=mfu + (update.hfu - update.mfu) * update_fraction,
         world_size=num_gpus,
         memory_peak_bytes=peak.breakdown.total,
         memory=peak.breakdown,
@@ -212,13 +216,16 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
 
 
 def _build_breakdown(record: RolloutPrediction) -> Breakdown:
-    """Return the step's components, averaged over all GPUs. Scoring divides as an update does."""
+    """Return the step's components, averaged over all GPUs.
+
+    Scoring time is split among the components in the same proportions as an update.
+    """
     plan, phases, layout = record.resolved, record.phases, record.generators
     num_gpus, totals, sync = plan.cluster.num_devices, record.generator_totals, record.weight_sync
     training_time = (phases.logprob_s + phases.update_s) * plan.world_size / num_gpus
-    scale = training_time / record.update.step_time_s
-    parts = {f.name: scale * getattr(record.update.breakdown, f.name) for f in fields(Breakdown)}
-    # An iteration that runs into a weight update is not counted twice.
+    training_scale = training_time / record.update.step_time_s
+    parts = {name: training_scale * time for name, time in asdict(record.update.breakdown).items()}
+    # A decode iteration can overlap the start of the weight sync; count that time only once.
     busy_time = min(_mean_busy_time(plan, layout, record.run), record.run.step_time - sync.time)
     scale = busy_time / totals.busy_time * layout.count * layout.tp_size / num_gpus
     compute_time = totals.busy_time - totals.communication_time - totals.host_time

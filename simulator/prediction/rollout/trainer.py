@@ -1,4 +1,4 @@
-"""The trainer's share of an RL step: its scoring passes and its updates."""
+"""The trainer's phases of an RL step: scoring (forward passes for log-probs) and updates."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.post_training_passes import (
 )
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches, get_padding
 from rehearsal.simulator.prediction.rollout.record import TrainerPhases
 from rehearsal.simulator.pricing.generation import get_parameter
@@ -27,18 +28,18 @@ from rehearsal.topologies.units import Bytes, Seconds
 
 
 def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> ResolvedPlan:
-    """Return the ordinary plan of one update on the trainer's GPUs, with these micro-batches."""
+    """Return a plan without `[rollout]` for one optimizer step on the trainer's GPUs."""
     max_length = plan.built_model.tokens_per_sample
     is_padded = get_padding(plan) in {"longest", "max-length"}
-    num_rows = plan.batch.micro if is_padded else ceil(micro_batches.tokens / max_length)
-    length = min(round_up_tokens(micro_batches.tokens / num_rows, plan.parallelism), max_length)
+    micro_size = plan.batch.micro if is_padded else ceil(micro_batches.tokens / max_length)
+    length = min(round_up_tokens(micro_batches.tokens / micro_size, plan.parallelism), max_length)
     changes: dict[str, Any] = {
         **automatic_values(plan),
         **dict.fromkeys(("rollout", "run", "expect")),
         "model.sequence_length": length,
-        "batch.global": micro_batches.number * num_rows * plan.parallelism.data,
-        "batch.micro": num_rows,
-        # Full packs of equal samples have the micro-batch's tokens and attention scores.
+        "batch.global": micro_batches.number * micro_size * plan.parallelism.data,
+        "batch.micro": micro_size,
+        # Packed samples of equal length give the same tokens and attention FLOP as the real ones.
         "batch.padding": "packed",
         "batch.mean_length": min(micro_batches.attended_length, length),
         "batch.length_deviation": 0,
@@ -53,7 +54,7 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
             changes["parallelism.site_axis"] = None
     try:
         update = plan.source.replace(changes)
-    except PlanError:  # a part of a torus, for one, is no topology of its own
+    except PlanError:  # the trainer's nodes alone form no valid topology, as in part of a torus
         update = with_ideal_switch(plan.source).replace({**changes, "cluster.topology_file": None})
     return resolve_plan(update, plan.explicit_profile)
 
@@ -81,9 +82,12 @@ def time_trainer_phases(
     return TrainerPhases(scoring, updates)
 
 
-def list_sample_lengths(plan: ResolvedPlan, steps: Sequence[Sequence[int]]) -> list[int]:
-    """Return the lengths, with their prompts, of the samples that some steps train on."""
-    rollout = plan.source.rollout
-    assert rollout is not None
+def list_sample_lengths(plan: ResolvedPlan, lengths_by_step: Sequence[Sequence[int]]) -> list[int]:
+    """Return the length of prompt plus response for each trained sample of the given steps."""
+    rollout = get_rollout(plan)
     prompt_length = round(rollout.prompt_length)
-    return [prompt_length + length for step in steps for length in step[: rollout.num_samples]]
+    return [
+        prompt_length + length
+        for lengths in lengths_by_step
+        for length in lengths[: rollout.num_samples]
+    ]

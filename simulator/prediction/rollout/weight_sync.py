@@ -6,11 +6,11 @@ generators then copy their slices on the same GPU. Separate ones receive each bu
 over all GPUs, which uses every NIC. Python converts and loads each tensor of the checkpoint format.
 Only trainable weights are sent, so LoRA sends its adapters.
 
-If the trainer's states do not fit beside a colocated generator, they wait in host memory during
-generation. Both copies count here.
+If the trainer's model states and a colocated generator do not fit on the GPU together, the states
+are offloaded during generation. The copies to and from the host both count as weight sync.
 
-Limits: the parts do not overlap. On a topology graph, a collective between nodes is slowed as one
-over all the GPUs that its group spans.
+Limits: the parts do not overlap. On a topology graph, an inter-node collective gets the slowdown
+of a single collective over all GPUs from its first rank to its last.
 
 Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/grpo.py` (`refit_policy_generation`) and
 `utils/packed_tensor.py` (buckets of 2 % of GPU memory).
@@ -37,7 +37,7 @@ from rehearsal.simulator.primitives.workload import Message, Pattern
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
-_COPY_PASSES = 4  # shards are concatenated, and tensors packed into buckets: two reads, two writes
+_COPY_PASSES = 4  # a read and a write each to concatenate shards and to fill buckets
 
 
 class WeightCollective(NamedTuple):
@@ -62,8 +62,8 @@ class WeightSync:
 
     Fields:
         copy_time: Copies within GPU memory.
-        host_time: Python's handling of each tensor, and waking and filling a colocated generator.
-        offloaded_bytes, offload_time: The trainer's states that make room for a generator.
+        host_time: Python overhead per tensor, plus wake-up and loading of a colocated generator.
+        offloaded_bytes, offload_time: For offloading the trainer's states during generation.
     """
 
     collectives: tuple[WeightCollective, ...]
@@ -79,7 +79,7 @@ class WeightSync:
 
     @property
     def time(self) -> Seconds:
-        """The time for which generators and trainer stop."""
+        """The total time, during which neither the generators nor the trainer work."""
         return self.communication_time + self.copy_time + self.host_time + self.offload_time
 
 
@@ -120,14 +120,14 @@ def _iter_collectives(plan: ResolvedPlan) -> Iterator[tuple[Pattern, str, GroupL
     expert_bytes = dtype_bytes * sum(
         count * layer.expert_parameters for layer, count in model.layer_counts.items()
     )
-    dense_bytes, experts = total_bytes - expert_bytes, dims.device_layout("expert")
+    dense_bytes, expert_layout = total_bytes - expert_bytes, dims.device_layout("expert")
     expert_tp_size = 1 if dims.has_unsharded_experts else dims.tensor
-    local_bytes = dense_bytes / dims.tensor + expert_bytes / (experts.ranks * expert_tp_size)
+    local_bytes = dense_bytes / dims.tensor + expert_bytes / (expert_layout.ranks * expert_tp_size)
     if plan.parallelism.zero == 3:
         yield "all-gather", "shard", dims.device_layout("shard"), local_bytes / dims.pipeline
     stage_stride = dims.tensor if dims.is_pp_before_dp else dims.ranks_per_stage
     yield "all-gather", "pipeline", GroupLayout(dims.pipeline, stage_stride), local_bytes
-    yield "all-gather", "expert", experts, expert_bytes / expert_tp_size
+    yield "all-gather", "expert", expert_layout, expert_bytes / expert_tp_size
     tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
     yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
     if get_rollout(plan).gpus:
@@ -138,7 +138,7 @@ def _time_collective(
     plan: ResolvedPlan, cost_model: CostModel, message: Message, layout: GroupLayout, seed: int
 ) -> Seconds:
     """Return the time of a collective that all groups of one layout run at once."""
-    # The DP groups of this mesh have the layout.
+    # Build a mesh whose data-parallel groups have the size and stride of `layout`.
     group_model = replace(cost_model, dims=ParallelDims(layout.stride, layout.ranks, 1))
     time = float(group_model.message_time(message))
     if not plan.cluster.has_graph or (
@@ -172,7 +172,7 @@ def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, span: int, 
 
 
 def count_checkpoint_tensors(model: Model) -> int:
-    """Return the trainable tensors of a Hugging Face checkpoint, which has one per expert."""
+    """Count the trainable tensors in Hugging Face's format, where each expert has its own."""
     return sum(
         count * _count_tensors(operator)
         for layer, count in model.layer_counts.items()
