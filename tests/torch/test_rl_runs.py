@@ -81,7 +81,7 @@ def test_mean_staleness_is_as_predicted_with_timed_compute(changes, use_ranks): 
 
 
 def without_weight_loading():
-    return patch.object(Generator, "load")
+    return patch.object(Generator, "load_weights")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Sample responses token by token on one rank, or sleep for as long as that is predicted to take.
+"""Sample responses token by token on one rank, or sleep for the predicted generation time.
 
 Prompts are random tokens. A response ends at its drawn length, as with vLLM's `ignore_eos`.
 
@@ -26,6 +26,7 @@ from rehearsal.calibration.modules.attention import (
 )
 from rehearsal.calibration.modules.model_module import set_token_positions
 from rehearsal.calibration.modules.pointwise import BalancedRouter
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.rl.task import RolloutTask
 from rehearsal.simulator.prediction.rollout.generators import (
@@ -36,15 +37,15 @@ from rehearsal.simulator.prediction.rollout.generators import (
 from rehearsal.simulator.prediction.rollout.lengths import split_among_generators
 from rehearsal.topologies.units import Seconds
 
-_POLL_INTERVAL: Seconds = 0.01  # of a sleeping generator, for new weights
+_POLL_INTERVAL: Seconds = 0.01  # how often a sleeping generator checks for new weights
 
 
 class Sample(NamedTuple):
     """A prompt with its response.
 
     Fields:
-        version: That of the weights which sampled the first token.
-        logprobs: One per token of the response.
+        version: The version of the weights that sampled the first response token.
+        logprobs: The log-probability of each response token when it was sampled.
     """
 
     version: int
@@ -53,26 +54,28 @@ class Sample(NamedTuple):
 
 
 class _Request(NamedTuple):
+    """A response to generate for one RL step."""
+
     step: int
     position: int  # in the step's batch
-    length: int
+    response_length: int
 
 
 @dataclass(slots=True)
 class _Batch:
-    """Sequences that started together, and their keys and values by attention module."""
+    """Sequences that started together, with their KV cache by attention module."""
 
     requests: list[_Request]
     samples: list[Sample]
-    cache: dict[nn.Module, tuple[Tensor, Tensor]] = field(default_factory=dict)
+    kv_cache: dict[nn.Module, tuple[Tensor, Tensor]] = field(default_factory=dict)
 
 
 class Generator:
-    """A whole copy of the policy that produces one share of each step's responses.
+    """An unsharded copy of the policy that generates its share of each RL step's responses.
 
     Fields:
         weights: The tensors that a weight sync replaces.
-        version: The number of RL steps that have trained them.
+        version: The number of RL steps for which the weights have been trained.
     """
 
     def __init__(self, task: RolloutTask, index: int, num_generators: int) -> None:
@@ -84,53 +87,58 @@ class Generator:
         assert model.shape is not None
         self._vocabulary, self._max_length = model.shape.vocabulary, model.tokens_per_sample
         self._module = build_module(model, dtype=dtype, device=self._device, seed=seed).eval()
-        self.weights = {n: w for n, w in self._module.named_parameters() if w.requires_grad}
+        self.weights = {
+            name: weight for name, weight in self._module.named_parameters() if weight.requires_grad
+        }
         self.version = 0
         self._rng = torch.Generator(self._device).manual_seed(hash((seed, index)))
         self._waiting: deque[_Request] = deque()
         self._running: list[_Batch] = []
-        self._finished: dict[int, dict[int, Sample]] = {}
-        self._cache: dict[nn.Module, tuple[Tensor, Tensor]] = {}
+        self._samples_by_step: dict[int, dict[int, Sample]] = {}
+        self._kv_cache: dict[nn.Module, tuple[Tensor, Tensor]] = {}
         modules = list(self._module.modules())
-        self._has_cache = not any(isinstance(module, BalancedRouter) for module in modules)
-        self._masks: list[Any] = [
-            each for each in modules if isinstance(each, FlashAttentionModule | MaskedSoftmaxModule)
+        self._uses_kv_cache = not any(isinstance(module, BalancedRouter) for module in modules)
+        self._attention_modules: list[Any] = [
+            module
+            for module in modules
+            if isinstance(module, FlashAttentionModule | MaskedSoftmaxModule)
         ]
         for module in modules:
-            if self._has_cache and isinstance(module, QkvLayout | MlaLayout):
+            if self._uses_kv_cache and isinstance(module, QkvLayout | MlaLayout):
                 module.register_forward_hook(self._extend_cache)
 
     @property
     def is_idle(self) -> bool:
-        """Whether all submitted shares are complete."""
-        return not self._finished
+        """Whether the responses of all submitted steps are complete."""
+        return not self._samples_by_step
 
-    @torch.no_grad()
-    def load(self, vector: Tensor) -> None:
+    def load_weights(self, flat_weights: Tensor) -> None:
         """Copy the flattened weights into the model. Running sequences keep their KV cache."""
-        weights = list(self.weights.values())
-        for weight, values in zip(weights, vector.split([w.numel() for w in weights]), strict=True):
-            weight.copy_(values.view_as(weight))
+        copy_from_flat(list(self.weights.values()), flat_weights)
 
     def submit(self, step: int) -> None:
         """Queue this generator's share of a step's batch."""
-        self._finished[step] = {}
+        self._samples_by_step[step] = {}
         self._waiting += self._list_requests(step)
 
     def advance(self) -> dict[int, list[Sample]]:
-        """Add one token to each running sequence; return the shares that this completes."""
-        room = self._rollout.max_sequences - sum(len(batch.requests) for batch in self._running)
-        if requests := [self._waiting.popleft() for _ in range(min(room, len(self._waiting)))]:
-            samples = [Sample(self.version, self._draw_prompt(each), []) for each in requests]
+        """Decode one token of each running sequence; return the samples of each completed step."""
+        num_free_slots = self._rollout.max_sequences - sum(
+            len(batch.requests) for batch in self._running
+        )
+        if requests := [
+            self._waiting.popleft() for _ in range(min(num_free_slots, len(self._waiting)))
+        ]:
+            samples = [Sample(self.version, self._draw_prompt(request), []) for request in requests]
             self._running.append(_Batch(requests, samples))
         for batch in self._running:
             self._decode(batch)
         self._running = [batch for batch in self._running if batch.requests]
-        unfinished = {each.step for each in self._waiting}
-        unfinished |= {each.step for batch in self._running for each in batch.requests}
+        unfinished_steps = {request.step for request in self._waiting}
+        unfinished_steps |= {request.step for batch in self._running for request in batch.requests}
         return {
-            step: [sample for _, sample in sorted(self._finished.pop(step).items())]
-            for step in self._finished.keys() - unfinished
+            step: [sample for _, sample in sorted(self._samples_by_step.pop(step).items())]
+            for step in self._samples_by_step.keys() - unfinished_steps
         }
 
     def _list_requests(self, step: int) -> list[_Request]:
@@ -149,73 +157,78 @@ class Generator:
         """Sample the next token of each sequence, and retire those that are complete."""
         logprobs = self._compute_next_logits(batch).float().log_softmax(-1)
         tokens = torch.multinomial(logprobs.exp(), 1, generator=self._rng)
-        chosen = zip(tokens[:, 0].tolist(), logprobs.gather(1, tokens)[:, 0].tolist(), strict=True)
-        kept = []
-        for row, (token, logprob) in enumerate(chosen):
+        sampled = zip(tokens[:, 0].tolist(), logprobs.gather(1, tokens)[:, 0].tolist(), strict=True)
+        running_rows = []
+        for row, (token, logprob) in enumerate(sampled):
             request, sample = batch.requests[row], batch.samples[row]
             sample.tokens.append(token)
             sample.logprobs.append(logprob)
-            if len(sample.logprobs) < request.length:
-                kept.append(row)
+            if len(sample.logprobs) < request.response_length:
+                running_rows.append(row)
             else:
-                self._finished[request.step][request.position] = sample
-        if len(kept) < len(batch.requests):
-            batch.requests = [batch.requests[row] for row in kept]
-            batch.samples = [batch.samples[row] for row in kept]
-            batch.cache = {module: (k[kept], v[kept]) for module, (k, v) in batch.cache.items()}
+                self._samples_by_step[request.step][request.position] = sample
+        if len(running_rows) < len(batch.requests):
+            batch.requests = [batch.requests[row] for row in running_rows]
+            batch.samples = [batch.samples[row] for row in running_rows]
+            batch.kv_cache = {
+                module: (k[running_rows], v[running_rows])
+                for module, (k, v) in batch.kv_cache.items()
+            }
 
     def _compute_next_logits(self, batch: _Batch) -> Tensor:
         tokens = torch.tensor([sample.tokens for sample in batch.samples], device=self._device)
         length = tokens.shape[1]
-        if not self._has_cache:
+        if not self._uses_kv_cache:
             padded = nn.functional.pad(tokens, (0, self._max_length - length))
             return torch.as_tensor(self._module(padded))[:, length - 1]
-        first = length - 1 if batch.cache else 0
-        for module in self._masks:  # a single new token attends to the whole cache
-            module.operator = replace(module.operator, is_causal=not batch.cache)
-        self._cache = batch.cache
-        set_token_positions(self._module, torch.arange(first, length, device=self._device))
-        return torch.as_tensor(self._module(tokens[:, first:]))[:, -1]
+        first_uncached = length - 1 if batch.kv_cache else 0
+        for module in self._attention_modules:  # a single new token attends to the whole cache
+            module.operator = replace(module.operator, is_causal=not batch.kv_cache)
+        self._kv_cache = batch.kv_cache
+        set_token_positions(self._module, torch.arange(first_uncached, length, device=self._device))
+        return torch.as_tensor(self._module(tokens[:, first_uncached:]))[:, -1]
 
     def _extend_cache(self, module: nn.Module, _: Any, qkv: QkvTensors) -> QkvTensors:
         queries, keys, values = qkv
-        if module in self._cache:
-            old_keys, old_values = self._cache[module]
+        if module in self._kv_cache:
+            old_keys, old_values = self._kv_cache[module]
             keys, values = torch.cat((old_keys, keys), 2), torch.cat((old_values, values), 2)
-        self._cache[module] = keys, values
+        self._kv_cache[module] = keys, values
         return queries, keys, values
 
 
 class TimedGenerator(Generator):
-    """A generator that sleeps through the predicted iterations, and returns constant responses."""
+    """A generator that sleeps for the predicted decode time and returns dummy responses."""
 
     def __init__(self, task: RolloutTask, index: int, num_generators: int) -> None:
         super().__init__(task, index, num_generators)
         layout = lay_out_generators(task.plan)
-        # With one step, every generator is simulated; the engine itself has no last step.
+        # Passing one step builds an engine for every generator. It still accepts later steps.
         engines = build_generators(self._rollout, layout, task.response_lengths, 1)
         self._engine = engines[index % len(engines)]
 
     def submit(self, step: int) -> None:
         """Queue this generator's share of a step's batch."""
-        self._finished[step] = {}
+        self._samples_by_step[step] = {}
         self._engine.submit(step)
 
     def advance(self) -> dict[int, list[Sample]]:
-        """Sleep for a few iterations; return the shares that they complete."""
+        """Sleep for a few decode iterations; return the samples of each completed step."""
         start = time.perf_counter()
         elapsed, shares = self._engine.run(_POLL_INTERVAL, self.version)
         samples_by_step = {}
         for step, versions in shares:
-            del self._finished[step]
-            ordered = sorted(Counter(versions).elements())
+            del self._samples_by_step[step]
+            sorted_versions = sorted(Counter(versions).elements())
             samples_by_step[step] = [
-                self._make_up_sample(request, ordered[row % len(ordered)])
+                self._make_dummy_sample(request, sorted_versions[row % len(sorted_versions)])
                 for row, request in enumerate(self._list_requests(step))
             ]
         time.sleep(max(start + elapsed - time.perf_counter(), 0.0))
         return samples_by_step
 
-    def _make_up_sample(self, request: _Request, version: int) -> Sample:
-        response = [request.position % self._vocabulary] * request.length
-        return Sample(version, self._draw_prompt(request) + response, [0.0] * request.length)
+    def _make_dummy_sample(self, request: _Request, version: int) -> Sample:
+        response = [request.position % self._vocabulary] * request.response_length
+        return Sample(
+            version, self._draw_prompt(request) + response, [0.0] * request.response_length
+        )

@@ -33,8 +33,10 @@ from rehearsal.calibration.torch_engine.rl.task import RolloutTask
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 
-_CLIP_RANGE, _KL_WEIGHT, _MIN_DEVIATION = 0.2, 0.04, 1e-6
-# The last dimension of the targets, because torch's pipeline runtime takes only one tensor.
+_CLIP_RANGE, _KL_WEIGHT = 0.2, 0.04
+_STD_EPSILON = 1e-6  # for groups whose rewards are all equal
+# Torch's pipeline runtime takes one target tensor, so these are its last dimension. The last three
+# are log-probabilities: from the generator, the policy before its update, and the reference model.
 _TOKEN, _MASK, _ADVANTAGE, _SAMPLED, _OLD, _REFERENCE = _COLUMNS = range(6)
 
 LogProbFn = Callable[[Tensor, Tensor], Tensor]
@@ -46,14 +48,16 @@ def compute_grpo_loss(
     """Return a micro-batch's clipped surrogate loss plus its KL penalty."""
     tokens, mask, advantages, _, old, reference = targets.unbind(-1)
     logprobs = logprob_fn(logits.float(), tokens.long())
-    ratios, log_ratios = (mask * (logprobs - old)).exp(), mask * (reference - logprobs)
+    ratios = (mask * (logprobs - old)).exp()
+    reference_log_ratios = mask * (reference - logprobs)
     clipped = ratios.clamp(1 - _CLIP_RANGE, 1 + _CLIP_RANGE)
-    gains = torch.minimum(ratios * advantages, clipped * advantages)
-    return (mask * (kl_weight * (log_ratios.exp() - log_ratios - 1) - gains)).mean()
+    surrogate = torch.minimum(ratios * advantages, clipped * advantages)
+    kl = reference_log_ratios.exp() - reference_log_ratios - 1
+    return (mask * (kl_weight * kl - surrogate)).mean()
 
 
 class Policy:
-    """One rank's part of the trained model and of its reference."""
+    """One rank's shard of the policy model and of the reference model."""
 
     def __init__(
         self, task: RolloutTask, groups: ProcessGroups, progress: Callable[[str], None]
@@ -64,15 +68,15 @@ class Policy:
         self._logprob_fn = ObjectiveLossFn("grpo", tp_group).log_probabilities
         loss_fn = partial(compute_grpo_loss, self._logprob_fn, _KL_WEIGHT * self._has_reference)
         self.trainer = Trainer(task.update, groups, None, progress, loss_fn)
-        frozen = build_reference_task(
+        reference_task = build_reference_task(
             replace(task.update, reference_layer_ranges=task.reference_layer_ranges)
         )
-        self._reference = frozen and build_local_model(
-            frozen, groups, None, progress, is_frozen=True
+        self._reference = reference_task and build_local_model(
+            reference_task, groups, None, progress, is_frozen=True
         )
 
     def build_batch(self, samples: Sequence[Sample]) -> tuple[Tensor, Tensor]:
-        """Return this rank's inputs and targets, by update, sample and token."""
+        """Return this rank's inputs and targets, with the dimensions (update, sample, token)."""
         plan, groups = self._plan, self._groups
         samples = samples[: self._rollout.num_samples]  # oversampling discards the others
         inputs = torch.zeros(len(samples), plan.built_model.tokens_per_sample, dtype=torch.long)
@@ -85,10 +89,12 @@ class Policy:
             response[:, _MASK], response[:, _ADVANTAGE] = 1.0, advantages[row]
             response[:, _SAMPLED] = torch.tensor(logprobs)
         positions = get_cp_token_indices(plan, "cpu")[groups.cp_rank]
-        inputs, targets = (self._take_rows(each[:, positions]) for each in (inputs, targets))
+        inputs, targets = (
+            self._select_local_samples(tensor[:, positions]) for tensor in (inputs, targets)
+        )
         return inputs, targets
 
-    def score(self, inputs: Tensor, targets: Tensor) -> None:
+    def fill_logprobs(self, inputs: Tensor, targets: Tensor) -> None:
         """Write the policy's and the reference's log-probabilities into `targets`."""
         policy = self.trainer.local_model
         targets[..., _OLD] = self._compute_logprobs(policy, inputs, targets)
@@ -104,7 +110,7 @@ class Policy:
             layer.uses_adapters = True
 
     def measure_logprob_gap(self, targets: Tensor) -> float:
-        """Return the largest difference between scored and sampled log-probabilities."""
+        """Return the largest difference between the trainer's and generators' log-probabilities."""
         gaps = targets[..., _MASK] * (targets[..., _OLD] - targets[..., _SAMPLED])
         return float(gaps.abs().max())
 
@@ -115,27 +121,28 @@ class Policy:
         if self.trainer.zero2_optimizer is not None:
             self.trainer.zero2_optimizer.sync_parameters()
 
-    def _take_rows(self, batch: Tensor) -> Tensor:
+    def _select_local_samples(self, batch: Tensor) -> Tensor:
+        """Split the samples into updates, and return this data-parallel rank's part of each."""
         dp_size = self._plan.parallelism.data
         by_rank = torch.unflatten(batch, 0, (-1, dp_size, self._plan.batch.global_ // dp_size))
         return by_rank[:, self._groups.dp_rank].contiguous().to(self._groups.device)
 
     def _compute_advantages(self, samples: Sequence[Sample]) -> Tensor:
-        """Standardize the rewards within each prompt's group, or over all if groups have one."""
+        """Standardize rewards within each prompt's group; over the batch if groups have size 1."""
         responses = (sample.tokens[-len(sample.logprobs) :] for sample in samples)
-        rewards = torch.tensor([fmean(token % 2 == 0 for token in each) for each in responses])
+        rewards = torch.tensor([fmean(token % 2 == 0 for token in tokens) for tokens in responses])
         group_size = self._rollout.samples_per_prompt
         rewards = rewards.view(-1, group_size if group_size > 1 else len(samples))
-        deviations = rewards.std(1, correction=0, keepdim=True) + _MIN_DEVIATION
-        return ((rewards - rewards.mean(1, keepdim=True)) / deviations).flatten()
+        std = rewards.std(1, correction=0, keepdim=True) + _STD_EPSILON
+        return ((rewards - rewards.mean(1, keepdim=True)) / std).flatten()
 
     @torch.no_grad()
     def _compute_logprobs(self, model: LocalModel, inputs: Tensor, targets: Tensor) -> Tensor:
         """Run the micro-batches forward through the pipeline; every stage gets the result."""
-        logprobs, size = targets.new_zeros(inputs.shape), self._plan.batch.micro
-        columns = (inputs, targets[..., _TOKEN].long(), logprobs)
+        logprobs, micro_batch_size = targets.new_zeros(inputs.shape), self._plan.batch.micro
+        tensors = (inputs, targets[..., _TOKEN].long(), logprobs)
         for tokens, labels, out in zip(
-            *(c.flatten(0, 1).split(size) for c in columns), strict=True
+            *(tensor.flatten(0, 1).split(micro_batch_size) for tensor in tensors), strict=True
         ):
             if (logits := self._run_stages(model, tokens)) is not None:
                 out.copy_(self._logprob_fn(logits.float(), labels))
@@ -155,14 +162,14 @@ class Policy:
         assert shape is not None
         ranks = [stage_ranks[0] for stage_ranks in parallelism.placement]
         num_tokens = tokens.shape[1] // (parallelism.tensor if parallelism.sequence else 1)
-        dtype, values = TORCH_DTYPES[self._plan.training.precision], tokens
+        dtype, activations = TORCH_DTYPES[self._plan.training.precision], tokens
         for index, chunk, _ in model.stages:
             if ranks[index] != groups.pp_rank:
                 continue
             if index and ranks[index - 1] != groups.pp_rank:
-                values = tokens.new_empty((len(tokens), num_tokens, shape.hidden), dtype=dtype)
-                dist.recv(values, group=groups.group("pipeline"), group_src=ranks[index - 1])
-            values = chunk(values)
+                activations = tokens.new_empty((len(tokens), num_tokens, shape.hidden), dtype=dtype)
+                dist.recv(activations, group=groups.group("pipeline"), group_src=ranks[index - 1])
+            activations = chunk(activations)
             if index + 1 < len(ranks) and ranks[index + 1] != groups.pp_rank:
-                dist.send(values, group=groups.group("pipeline"), group_dst=ranks[index + 1])
-        return values if ranks[-1] == groups.pp_rank else None
+                dist.send(activations, group=groups.group("pipeline"), group_dst=ranks[index + 1])
+        return activations if ranks[-1] == groups.pp_rank else None

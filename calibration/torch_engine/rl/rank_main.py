@@ -1,8 +1,8 @@
 """The RL loop of one rank, which trains, generates, or does both in turn.
 
-The trainer's ranks come first. Batch j is submitted once the generators hold version j minus the
-staleness bound. Samples and the request for a weight sync pass through the rendezvous store, which
-a generator can poll between two tokens.
+The trainer has the lowest ranks. The batch of step j is submitted once the generators hold weights
+of version j - `max_staleness`. Samples and the request for a weight sync pass through the
+rendezvous store, which a generator can poll between two tokens.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.topologies.units import Seconds
 
-_NUM_DDP_WARMUP_STEPS = 2  # it rebuilds its buckets in the second
+_NUM_DDP_WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 _POLL_INTERVAL: Seconds = 0.01
 
 
@@ -75,19 +75,19 @@ class _Rank:
 
     def run(self) -> RolloutReport:
         """Run all steps, and record the collectives of the last."""
-        task, generator, bound = self._task, self._generator, self._rollout.max_staleness
+        task, generator, max_staleness = self._task, self._generator, self._rollout.max_staleness
         self._barrier("start")
         self._sync_weights()  # the trainer may have initialized them in a wider dtype
-        for step in range(bound if generator else 0):
-            assert generator is not None
-            generator.submit(step)
+        if generator is not None:
+            for step in range(max_staleness):
+                generator.submit(step)
         for step in range(task.num_steps):
             self._context.report_progress(f"RL step {step}")
             is_last = step == task.num_steps - 1
             with self._time("step"):
                 if generator is not None:
                     generator.version = step
-                    generator.submit(step + bound)
+                    generator.submit(step + max_staleness)
                     self._generate(generator, step)
                 if self._policy is not None:
                     self._train(self._policy, step, is_last=is_last)
@@ -107,6 +107,10 @@ class _Rank:
                     self._store.set(f"samples/{batch}/{self._generator_index}", json.dumps(samples))
 
     def _train(self, policy: Policy, step: int, *, is_last: bool) -> None:
+        """Wait for a step's samples and train on them.
+
+        Under `--compute timed`, only the last step computes, so that its collectives are recorded.
+        """
         keys = [f"samples/{step}/{index}" for index in range(self._num_generators)]
         self._wait_for(keys)
         samples = [Sample(*row) for key in keys for row in json.loads(self._store.get(key))]
@@ -115,7 +119,7 @@ class _Rank:
         with self._time("logprob"):
             if is_last or not is_timed:
                 batch = policy.build_batch(samples)
-                policy.score(*batch)
+                policy.fill_logprobs(*batch)
         if not is_timed and set(self._staleness[-1]) == {0}:
             self._logprob_gaps.append(policy.measure_logprob_gap(batch[1]))
         with self._time("update"):
@@ -147,10 +151,11 @@ class _Rank:
             assert self._generator is not None
             size = sum(weight.numel() for weight in self._generator.weights.values())
             weights = torch.empty(size, dtype=self._dtype, device=self._task.update.device)
-        for bucket in weights.tensor_split(self._task.num_buckets) if self._rollout.gpus else ():
-            dist.broadcast(bucket, 0, self._sync_group)
+        if self._rollout.gpus:  # colocated generators have the weights already
+            for bucket in weights.tensor_split(self._task.num_buckets):
+                dist.broadcast(bucket, 0, self._sync_group)
         if self._generator is not None:
-            self._generator.load(weights)
+            self._generator.load_weights(weights)
 
     @contextmanager
     def _time(self, phase: str) -> Iterator[None]:

@@ -27,14 +27,14 @@ from rehearsal.simulator.prediction.rollout.record import Phases
 
 
 def build_rollout_task(
-    record: RolloutPrediction, *, steps: int, warm_up: int, is_timed: bool, **task_fields: Any
+    prediction: RolloutPrediction, *, steps: int, warm_up: int, is_timed: bool, **task_fields: Any
 ) -> RolloutTask:
     """Build the task of a predicted RL plan; `task_fields` are those of its `TrainingTask`."""
-    job, rollout = record.update.job, record.section
+    job, rollout = prediction.update.job, prediction.section
     if rollout.has_in_flight_updates:  # batches arrive in bursts, so whole cycles are timed
         period = rollout.max_staleness + 1
         steps = period * ceil(steps / period)
-    warm_up = max(warm_up, record.run.num_warmup_steps)
+    warm_up = max(warm_up, prediction.run.num_warmup_steps)
     update = build_task(job, steps=steps, warm_up=warm_up, **task_fields)
     reference_stages = (
         get_role_stages(job.resolved, job.stages, "reference")[1]
@@ -42,12 +42,14 @@ def build_rollout_task(
         else ()
     )
     return RolloutTask(
-        plan=record.resolved,
+        plan=prediction.resolved,
         update=replace(update, all_reduce_specs=()),  # their groups would span the generators
         reference_layer_ranges=layer_ranges(reference_stages),
         response_lengths=draw_response_lengths(rollout, update.seed),
-        num_buckets=max((each.calls for each in record.weight_sync.collectives), default=1),
-        target_times=TrainerTimes(*record.phases[1:]) if is_timed else None,
+        num_buckets=max(
+            (collective.calls for collective in prediction.weight_sync.collectives), default=1
+        ),
+        target_times=TrainerTimes(*prediction.phases[1:]) if is_timed else None,
     )
 
 
@@ -59,31 +61,32 @@ def aggregate_rollout_reports(
     Raises:
         RunError: A sample was too stale, or a generator's weights differ from the trainer's.
     """
-    rollout, first, timed = get_rollout(task.plan), reports[0], slice(task.update.warm_up, -1)
+    rollout, rank0_report = get_rollout(task.plan), reports[0]
+    timed_steps = slice(task.update.warm_up, -1)
     _check_weights(reports)
-    if (worst := max(map(max, first.staleness))) > rollout.max_staleness:
+    if (max_staleness := max(map(max, rank0_report.staleness))) > rollout.max_staleness:
         raise RunError(
-            f"a sample was {worst} steps old, above the bound of {rollout.max_staleness}"
+            f"a sample was {max_staleness} steps old, above the bound of {rollout.max_staleness}"
         )
     generation = max(
-        fmean(each.generation_times[timed]) for each in reports if each.generation_times
+        fmean(report.generation_times[timed_steps]) for report in reports if report.generation_times
     )
-    trainer_times = map(fmean, zip(*first.trainer_times[timed], strict=True))
-    gaps = [each.logprob_gap for each in reports if each.logprob_gap is not None]
-    rank_reports = [each.rank_report for each in reports]
-    losses = zip(*(each.losses for each in rank_reports if each.losses), strict=True)
+    trainer_times = map(fmean, zip(*rank0_report.trainer_times[timed_steps], strict=True))
+    gaps = [report.logprob_gap for report in reports if report.logprob_gap is not None]
+    rank_reports = [report.rank_report for report in reports]
+    losses = zip(*(report.losses for report in rank_reports if report.losses), strict=True)
     lengths = [n for step in task.response_lengths for n in step[: rollout.num_samples]]
     return RunMeasurement(
-        step_times=first.rank_report.times[timed],
+        step_times=rank0_report.rank_report.times[timed_steps],
         warm_up=task.update.warm_up,
         world_size=len(reports),
         samples=rollout.num_samples,
         tokens=rollout.num_samples * (round(rollout.prompt_length) + fmean(lengths)),
         comm_table=build_comm_table(rank_reports),
-        memory_peak_bytes=max(each.memory_peak for each in rank_reports),
-        environment={**first.rank_report.environment, "backend": backend},
+        memory_peak_bytes=max(report.memory_peak for report in rank_reports),
+        environment={**rank0_report.rank_report.environment, "backend": backend},
         losses=tuple(map(fmean, losses)),
-        staleness=sum(first.staleness[timed], Counter()),
+        staleness=sum(rank0_report.staleness[timed_steps], Counter()),
         rollout=RolloutMeasurement(
             rollout.scheme, Phases(generation, *trainer_times), max(gaps, default=None)
         ),
@@ -91,7 +94,7 @@ def aggregate_rollout_reports(
 
 
 def _check_weights(reports: Sequence[RolloutReport]) -> None:
-    trainer_checksums = {item for each in reports for item in each.trainer_checksums.items()}
+    trainer_checksums = {item for report in reports for item in report.trainer_checksums.items()}
     for rank, report in enumerate(reports):
         if different := report.generator_checksums.items() - trainer_checksums:
             raise RunError(

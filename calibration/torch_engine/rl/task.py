@@ -23,7 +23,7 @@ class RolloutTask:
     Fields:
         update: One optimizer step on the trainer's ranks. Its `warm_up` and `steps` count RL steps.
         reference_layer_ranges: The stages of the reference model; empty without one.
-        response_lengths: Those of several steps, repeated cyclically.
+        response_lengths: The length of every response in each of several RL steps, which repeat.
         num_buckets: Calls into which each collective of the weight sync is split.
         target_times: With `--compute timed`, the predicted times of the trainer's phases.
     """
@@ -46,7 +46,8 @@ class RolloutReport:
     """What one rank measured in an RL run. Lists have one entry per step.
 
     Fields:
-        trainer_checksums, generator_checksums: Of each trainable tensor, after the last sync.
+        trainer_checksums, generator_checksums: The CRC of each trainable tensor after the last
+            weight sync.
         logprob_gap: The largest difference between the trainer's and a generator's log-probability
             of a token that was sampled from the same weights; None if there was no such token.
     """
@@ -61,16 +62,18 @@ class RolloutReport:
 
 
 def sync_axis(group: str) -> Axis:
-    """Return the ledger's name for a group of the weight sync, apart from the update's axes."""
+    """Return the axis name of a weight-sync group, which differs from those of the update."""
     return cast("Axis", f"sync-{group}")
 
 
-def iter_predicted_rows(record: RolloutPrediction) -> Iterator[CommTableRow]:
+def iter_predicted_rows(prediction: RolloutPrediction) -> Iterator[CommTableRow]:
     """Yield the collectives of one RL step's updates and weight sync, summed over their groups."""
-    for row in record.update.ledger:
-        count = record.num_updates
+    for row in prediction.update.ledger:
+        count = prediction.num_updates
         yield CommTableRow(row.op, row.axis, count * row.bytes, count * row.count)
-    for each in record.weight_sync.collectives:
-        num_groups = max(record.resolved.world_size // each.ranks, 1)
-        num_bytes = float(round(num_groups * each.bytes))
-        yield CommTableRow(each.op, sync_axis(each.group), num_bytes, num_groups * each.calls)
+    for collective in prediction.weight_sync.collectives:
+        num_groups = max(prediction.resolved.world_size // collective.ranks, 1)
+        num_bytes = float(round(num_groups * collective.bytes))
+        yield CommTableRow(
+            collective.op, sync_axis(collective.group), num_bytes, num_groups * collective.calls
+        )

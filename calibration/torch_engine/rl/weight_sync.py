@@ -1,4 +1,4 @@
-"""Bring the trainer's sharded weights to the generators.
+"""Gather the trainer's sharded weights for the generators.
 
 Every trainable element has an index in one flat vector, and one owner among the ranks that gather
 it. Ranks all-gather their elements across ZeRO-3 shards, pipeline stages, and EP and TP ranks. The
@@ -43,30 +43,30 @@ class WeightGatherer:
         self._dtype = TORCH_DTYPES[trainer.plan.training.precision]
         self._sizes_by_axis: dict[Axis, list[int]] = {}
         module = build_module(trainer.plan.built_model, device="meta")
-        whole = StageModule(module, range(len(module.layers)))
-        expert_ids = {id(weight) for weight, _ in iter_expert_weights(get_layers(whole))}
+        full_model = StageModule(module, range(len(module.layers)))
+        expert_ids = {id(weight) for weight, _ in iter_expert_weights(get_layers(full_model))}
         self._names: list[str] = []
         indices, expert_flags, offset = [], [], 0
-        for name, weight in whole.named_parameters():
+        for name, weight in full_model.named_parameters():
             if not weight.requires_grad:
                 continue
             expert_flags.append(torch.full((weight.numel(),), id(weight) in expert_ids))
             if self._owns_layer(int(name.split(".")[1])):
-                whole_indices = torch.arange(offset, offset + weight.numel()).view(weight.shape)
+                flat_indices = torch.arange(offset, offset + weight.numel()).view(weight.shape)
                 self._names.append(name)
-                indices.append(self._deduplicate(name, self._take_shard(name, whole_indices)))
+                indices.append(self._deduplicate(name, self._take_shard(name, flat_indices)))
             offset += weight.numel()
         device = trainer.task.device
-        stage_indices = self._gather_stages(
+        stage_indices = self._gather_over_fsdp_and_pp(
             torch.cat([torch.empty(0, dtype=torch.long), *indices]).to(device)
         )
         self._is_expert = torch.cat(expert_flags).to(device)[stage_indices]
-        self._order = self._gather_layers(stage_indices).argsort()
+        self._order = self._gather_over_ep_and_tp(stage_indices).argsort()
 
     def gather(self) -> Tensor:
         """Return the current weights in the generators' dtype, in the order of the parameters."""
         values = torch.cat([part.to(self._dtype) for part in self._iter_local_values()])
-        return self._gather_layers(self._gather_stages(values))[self._order]
+        return self._gather_over_ep_and_tp(self._gather_over_fsdp_and_pp(values))[self._order]
 
     def _iter_local_values(self) -> Iterator[Tensor]:
         yield torch.empty(0, device=self._trainer.task.device)  # a stage may train nothing
@@ -78,30 +78,30 @@ class WeightGatherer:
         stage = next(index for index, (_, end) in enumerate(ranges) if layer < end)
         return self._trainer.plan.parallelism.placement[stage][0] == self._groups.pp_rank
 
-    def _take_shard(self, name: str, whole: Tensor) -> Tensor:
-        """Slice a whole tensor as TP, EP and FSDP have sliced the parameter."""
+    def _take_shard(self, name: str, tensor: Tensor) -> Tensor:
+        """Slice an unsharded tensor as TP, EP and FSDP have sliced the parameter."""
         for axis, dim in self._trainer.local_model.shard_dims.get(name, ()):
             group = self._groups.group(axis)
-            whole = whole.chunk(group.size(), dim)[group.rank()]
+            tensor = tensor.chunk(group.size(), dim)[group.rank()]
         parameter = self._trainer.parameters[name]
         if isinstance(parameter, DTensor) and isinstance(shard := parameter.placements[-1], Shard):
             group = self._groups.group("shard")
-            chunks = whole.chunk(group.size(), shard.dim)
-            return chunks[group.rank()] if group.rank() < len(chunks) else whole[:0]
-        return whole
+            chunks = tensor.chunk(group.size(), shard.dim)
+            return chunks[group.rank()] if group.rank() < len(chunks) else tensor[:0]
+        return tensor
 
     def _deduplicate(self, name: str, local: Tensor) -> Tensor:
-        """Flatten a local tensor. Of one that all TP ranks hold, each sends only a part."""
+        """Flatten a local tensor. If all TP ranks hold a copy, return only this rank's part."""
         if "tensor" in dict(self._trainer.local_model.shard_dims.get(name, ())):
             return local.flatten()
         return local.flatten().tensor_split(int(self._groups.dims.tensor))[self._groups.tp_rank]
 
-    def _gather_stages(self, local: Tensor) -> Tensor:
+    def _gather_over_fsdp_and_pp(self, local: Tensor) -> Tensor:
         if self._trainer.plan.parallelism.zero == 3:
             local = self._all_gather(local, "shard")
         return self._all_gather(local, "pipeline")
 
-    def _gather_layers(self, local: Tensor) -> Tensor:
+    def _gather_over_ep_and_tp(self, local: Tensor) -> Tensor:
         if self._groups.has_group("expert"):
             experts = self._all_gather(local[self._is_expert], "expert")
             local = torch.cat((local[~self._is_expert], experts))
