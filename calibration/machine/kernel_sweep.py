@@ -29,11 +29,12 @@ from rehearsal.calibration.machine.operator_timing import (
     iter_operator_calls,
     time_operator_calls,
 )
-from rehearsal.calibration.machine.step_benchmark import TORCH_DTYPES, build_update_fn
+from rehearsal.calibration.machine.step_benchmark import build_update_fn
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.modules import build_module
 from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
 from rehearsal.calibration.modules.tensor_options import TensorOptions
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model

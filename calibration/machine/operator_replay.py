@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from rehearsal.calibration.machine.step_benchmark import cast_inputs
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.modules.layer import LayerModule
+from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
 from rehearsal.calibration.torch_engine.training_task import DROPOUT
 from rehearsal.models.elementwise_functions import Loss
 from rehearsal.models.model import Model
@@ -52,7 +52,7 @@ def record_operators(
     ]
     inputs, targets = make_random_batch(model, batch_size, device=device)
     with torch.no_grad():
-        outputs = root_module(*cast_inputs(inputs, dtype))
+        outputs = root_module(*cast_inputs(as_tuple(inputs), dtype))
     for hook in hooks:
         hook.remove()
     yield from recorded

@@ -15,6 +15,8 @@ from torch import nn
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
+from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import sum_squares
@@ -22,12 +24,6 @@ from rehearsal.calibration.torch_engine.training_task import DROPOUT
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-TORCH_DTYPES = {
-    "fp32": torch.float32,
-    "tf32": torch.float32,
-    "fp16": torch.float16,
-    "bf16": torch.bfloat16,
-}
 ExecutionMode = Literal["eager", "compiled", "graph"]
 _WARMUP_STEPS = 3
 
@@ -75,7 +71,7 @@ def build_step_fn(
     module: Any = build_module(model, dtype=dtype, device=device, dropout=DROPOUT)
     update = build_update_fn(plan, list(module.parameters()), device, is_captured=mode == "graph")
     inputs, targets = make_random_batch(model, plan.batch.global_, device=device)
-    cast_batch = cast_inputs(inputs, dtype)
+    cast_batch = cast_inputs(as_tuple(inputs), dtype)
     loss_fn = get_loss_function(model)
     forward = torch.compile(module) if mode == "compiled" else module
 
@@ -107,9 +103,3 @@ def measure_step(
     peak = hardware.peak_memory() or math.nan
     median, spread = statistics.median(step_times), relative_spread(step_times)
     return StepMeasurement(median, statistics.median(wall_times), spread, peak)
-
-
-def cast_inputs(inputs: Any, dtype: torch.dtype) -> tuple[Any, ...]:
-    """Cast a model's floating-point inputs to `dtype`."""
-    values = inputs if isinstance(inputs, tuple) else (inputs,)
-    return tuple(value.to(dtype) if value.is_floating_point() else value for value in values)

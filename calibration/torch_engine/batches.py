@@ -79,3 +79,8 @@ def cast_inputs(inputs: Any, dtype: torch.dtype) -> Any:
     if isinstance(inputs, tuple):
         return tuple(cast_inputs(tensor, dtype) for tensor in inputs)
     return inputs.to(dtype) if inputs.is_floating_point() else inputs
+
+
+def as_tuple(values: Any) -> tuple[Any, ...]:
+    """Return a module's inputs or outputs as a tuple, even if there is only one."""
+    return values if isinstance(values, tuple) else (values,)

@@ -24,7 +24,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules import StageModule, build_module, make_random_batch
 from rehearsal.calibration.modules.initialization import allocate_parameters, iter_init_specs
-from rehearsal.calibration.torch_engine.batches import cast_inputs
+from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
 from rehearsal.calibration.torch_engine.dispatch_recorder import get_storage
 from rehearsal.calibration.torch_engine.local_model import (
     TORCH_DTYPES,
@@ -32,7 +32,10 @@ from rehearsal.calibration.torch_engine.local_model import (
     parallelize_chunk,
 )
 from rehearsal.calibration.torch_engine.mixed_precision import unwrap_optimizer
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.process_groups import (
+    ProcessGroups,
+    create_process_groups,
+)
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.calibration.torch_engine.training_task import RankReport, StageBoundary, TrainingTask
 from rehearsal.simulator.planning.objectives import sequences_per_sample
@@ -107,8 +110,7 @@ def _fake_rank(task: TrainingTask, rank: int) -> Iterator[ProcessGroups]:
     """Initialize a fake process group as `rank`, and make new tensors fake in the context."""
     plan = task.plan
     with fake_world(plan.world_size, rank):
-        groups = ProcessGroups(plan.parallelism.parallel_dims, rank, task.device)
-        groups.create_groups(required_axes(plan.parallelism))
+        groups = create_process_groups(plan.parallelism, rank, task.device)
         with FakeAllocationMode(), warnings.catch_warnings():
             # Torch's warnings address authors of training code, not our users.
             warnings.filterwarnings("ignore", module="torch")
@@ -141,18 +143,15 @@ def _infer_boundaries(task: TrainingTask, *, has_gradient: bool) -> list[StageBo
             chunk = StageModule(full_module, range(*layer_range))
             parallelize_chunk(chunk, plan, groups)
             allocate_parameters(iter_init_specs(chunk), task.device)
-            activations = (
-                chunk(*activations) if isinstance(activations, tuple) else chunk(activations)
-            )
+            activations = chunk(*as_tuple(activations))
             boundaries.append(_describe_tensors(activations, has_gradient=has_gradient))
     return boundaries
 
 
 def _describe_tensors(activations: Any, *, has_gradient: bool) -> StageBoundary:
-    tensors = activations if isinstance(activations, tuple) else (activations,)
     return tuple(
         (tuple(tensor.shape), tensor.dtype, has_gradient and tensor.is_floating_point())
-        for tensor in tensors
+        for tensor in as_tuple(activations)
     )
 
 

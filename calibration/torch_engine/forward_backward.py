@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
-from rehearsal.calibration.torch_engine.batches import split_batch
+from rehearsal.calibration.torch_engine.batches import as_tuple, split_batch
 from rehearsal.calibration.torch_engine.local_model import LocalModel
 from rehearsal.calibration.torch_engine.objective_training import has_objective_loss
 from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
@@ -54,8 +54,7 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
         is_last_microbatch = microbatch == last_backward.microbatch
         with _maybe_no_sync(module, is_synced=is_last_microbatch):
             if action.kind == "F":
-                batch = inputs[microbatch]
-                args = batch if isinstance(batch, tuple) else (batch,)
+                args = as_tuple(inputs[microbatch])
                 pending_losses[microbatch] = loss_fn(module(*args), targets[microbatch])
                 losses.append(pending_losses[microbatch].detach())
             else:
@@ -136,14 +135,14 @@ def _run_pipeline(
     has_first_stage = 0 in stage_indices
     has_last_stage = task.plan.parallelism.num_stages - 1 in stage_indices
     losses: list[torch.Tensor] = []
-    input_args = inputs if isinstance(inputs, tuple) else (inputs,)
+    input_args = as_tuple(inputs) if has_first_stage else ()
     if isinstance(targets, tuple):
         targets = torch.cat(
             [head_targets.reshape(len(head_targets), -1) for head_targets in targets], 1
         )
     loss_kwargs = {"target": targets, "losses": losses} if has_last_stage else {}
     # Otherwise the last stage keeps the logits of all micro-batches, and joins them.
-    runtime.step(*(input_args if has_first_stage else ()), return_outputs=False, **loss_kwargs)
+    runtime.step(*input_args, return_outputs=False, **loss_kwargs)
     # Undo the division in `_scaled_microbatch_loss`.
     return [microbatch_loss * task.plan.num_microbatches for microbatch_loss in losses]
 

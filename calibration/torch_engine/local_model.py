@@ -423,7 +423,7 @@ def parallelize_chunk(
                 continue
             is_ring = settings.context_method == "ring"
             apply_context_parallel(
-                [layer], group, token_indices, is_ring=is_ring, is_balanced=is_balanced
+                layer, group, token_indices, is_ring=is_ring, is_balanced=is_balanced
             )
     if parallelism.sequence:
         local_tokens = get_cp_token_indices(plan, groups.device)[groups.cp_rank]
@@ -490,7 +490,7 @@ def _apply_expert_parallel(
             continue
         ep_group = groups.group("expert") if ep_size > 1 else None
         tp_mesh = groups.device_mesh("tensor") if parallelism.tensor > 1 else None
-        apply_expert_parallel([layer], ExpertGroups(ep_group, tp_mesh, parallelism.sequence))
+        apply_expert_parallel(layer, ExpertGroups(ep_group, tp_mesh, parallelism.sequence))
         for parameter, dim in iter_expert_weights([layer]):
             ep_dims: ShardDims = (("expert", 0),) if ep_size > 1 else ()
             tp_dims: ShardDims = (("tensor", dim),) if parallelism.tensor > 1 else ()

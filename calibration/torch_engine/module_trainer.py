@@ -30,7 +30,10 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     compute_gradient_norm,
     to_local_tensor,
 )
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.process_groups import (
+    ProcessGroups,
+    create_process_groups,
+)
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, format_root_cause
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
@@ -62,8 +65,7 @@ class _TracedModule(NamedTuple):
 def train_module(task: TrainingTask, target: str, rank_context: RankContext) -> RankReport:
     """Train the module of `FILE.py:FUNCTION` for a few steps on this rank."""
     select_device(task, rank_context, task.plan.world_size)
-    groups = ProcessGroups(task.plan.parallelism.parallel_dims, rank_context.rank, task.device)
-    groups.create_groups(required_axes(task.plan.parallelism))
+    groups = create_process_groups(task.plan.parallelism, rank_context.rank, task.device)
     trainer: Any = ModuleTrainer(task, target, groups)
     return measure_steps(trainer, task, rank_context)
 

@@ -21,7 +21,7 @@ pass a tensor of all shards, and a server adds into its shard.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import lru_cache
@@ -175,18 +175,6 @@ class P2PCommunicator:
         return group
 
 
-def execute_rounds(
-    rounds: Sequence[P2PRound], blocks: Sequence[Tensor], peers: P2PCommunicator
-) -> None:
-    """Execute one rank's send/receive rounds of a collective, in place on `blocks`.
-
-    Raises:
-        RuntimeError: A peer died or timed out.
-    """
-    for p2p_round in rounds:
-        start_round(p2p_round, blocks, peers).finish()
-
-
 def split_into_blocks(tensor: Tensor, num_blocks: int) -> list[Tensor]:
     """Split a tensor into views whose lengths differ by at most one.
 
@@ -281,78 +269,31 @@ def run_collective_algorithm(
             f"{algorithm.pattern} with algorithm {algorithm.name} needs in-network reduction"
             " (SHARP or NVLS)"
         )
-    prepare_buffer, get_message_bytes, extract_result = _BUFFER_HANDLERS[algorithm.pattern]
-    rank_rounds = build_rank_rounds(
-        algorithm, num_ranks, get_message_bytes(tensor, num_ranks), options, peers.rank
-    )
-    buffer = prepare_buffer(tensor, peers, num_ranks, rank_rounds.steps)
-    if rank_rounds.rounds:
-        blocks = split_into_blocks(buffer, rank_rounds.steps[0].num_blocks)
-        execute_rounds(rank_rounds.rounds, blocks, peers)
-    return extract_result(buffer, peers, num_ranks)
-
-
-def _tensor_bytes(tensor: Tensor, _num_ranks: int) -> float:
-    return float(tensor.numel() * tensor.element_size())
-
-
-def _gathered_bytes(tensor: Tensor, num_ranks: int) -> float:
-    return num_ranks * _tensor_bytes(tensor, num_ranks)
-
-
-def _prepare_in_place(
-    tensor: Tensor, _peers: P2PCommunicator, _num_ranks: int, _steps: Sequence[CollectiveStep]
-) -> Tensor:
-    return tensor
-
-
-def _prepare_local_block(
-    tensor: Tensor, peers: P2PCommunicator, num_ranks: int, _steps: Sequence[CollectiveStep]
-) -> Tensor:
-    """Allocate the full buffer with only this rank's block (or row) filled."""
-    buffer = tensor.new_zeros(num_ranks * len(tensor))
-    split_into_blocks(buffer, num_ranks)[peers.rank].copy_(tensor)
+    pattern, rank = algorithm.pattern, peers.rank
+    is_gather = pattern in {"all-gather", "gather"}
+    size = float(num_ranks * tensor.nbytes if is_gather else tensor.nbytes)
+    steps, rounds = build_rank_rounds(algorithm, num_ranks, size, options, rank)
+    buffer = tensor
+    if is_gather or pattern == "all-to-all":
+        # The buffer has a block, or a row of blocks, for every rank's input.
+        buffer = tensor.new_zeros(num_ranks * len(tensor))
+        split_into_blocks(buffer, num_ranks)[rank].copy_(tensor)
+    elif pattern == "neighbour-exchange":
+        buffer = _allocate_exchange_rows(tensor, rank, steps)
+    if rounds:
+        blocks = split_into_blocks(buffer, steps[0].num_blocks)
+        for p2p_round in rounds:
+            start_round(p2p_round, blocks, peers).finish()
+    if pattern in {"reduce-scatter", "scatter"}:
+        return split_into_blocks(buffer, num_ranks)[rank]
+    if pattern == "all-to-all":
+        return buffer.reshape(num_ranks, num_ranks, -1)[:, rank].reshape(-1)
     return buffer
 
 
-def _prepare_exchange_rows(
-    tensor: Tensor, peers: P2PCommunicator, _num_ranks: int, steps: Sequence[CollectiveStep]
-) -> Tensor:
+def _allocate_exchange_rows(tensor: Tensor, rank: int, steps: Sequence[CollectiveStep]) -> Tensor:
     """Allocate a buffer row per neighbor-exchange message; fill those this rank sends."""
     if not steps:
         return tensor.new_zeros(0)
-    senders = torch.from_numpy(steps[0].round.sender)
-    is_local = (senders == peers.rank).to(tensor.dtype)
+    is_local = (torch.from_numpy(steps[0].round.sender) == rank).to(tensor.dtype)
     return (is_local[:, None] * tensor[None, :]).ravel()
-
-
-def _extract_all(buffer: Tensor, _peers: P2PCommunicator, _num_ranks: int) -> Tensor:
-    return buffer
-
-
-def _extract_local_block(buffer: Tensor, peers: P2PCommunicator, num_ranks: int) -> Tensor:
-    return split_into_blocks(buffer, num_ranks)[peers.rank]
-
-
-def _extract_local_column(buffer: Tensor, peers: P2PCommunicator, num_ranks: int) -> Tensor:
-    return buffer.reshape(num_ranks, num_ranks, -1)[:, peers.rank].reshape(-1)
-
-
-_PrepareFn = Callable[[Tensor, P2PCommunicator, int, Sequence[CollectiveStep]], Tensor]
-_SizeFn = Callable[[Tensor, int], float]
-_ExtractFn = Callable[[Tensor, P2PCommunicator, int], Tensor]
-
-_BUFFER_HANDLERS: dict[str, tuple[_PrepareFn, _SizeFn, _ExtractFn]] = {
-    "all-reduce": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "reduce": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "broadcast": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "push": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "pull": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "barrier": (_prepare_in_place, _tensor_bytes, _extract_all),
-    "reduce-scatter": (_prepare_in_place, _tensor_bytes, _extract_local_block),
-    "scatter": (_prepare_in_place, _tensor_bytes, _extract_local_block),
-    "all-gather": (_prepare_local_block, _gathered_bytes, _extract_all),
-    "gather": (_prepare_local_block, _gathered_bytes, _extract_all),
-    "all-to-all": (_prepare_local_block, _tensor_bytes, _extract_local_column),
-    "neighbour-exchange": (_prepare_exchange_rows, _tensor_bytes, _extract_all),
-}

@@ -208,3 +208,10 @@ class ProcessGroups:
             for group in list_groups(self.dims.group_layout(axis), stage_size):
                 for stage in stages:
                     yield tuple(stage * stage_size + i for i in group)
+
+
+def create_process_groups(parallelism: ParallelismSection, rank: int, device: str) -> ProcessGroups:
+    """Create all process groups that a parallel layout needs; all ranks must call this."""
+    groups = ProcessGroups(parallelism.parallel_dims, rank, device)
+    groups.create_groups(required_axes(parallelism))
+    return groups

@@ -6,13 +6,16 @@ but no mesh, schedule, gradient reduction or training loop.
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.modules import StageModule, build_module, get_loss_function
-from rehearsal.calibration.torch_engine.batches import cast_inputs, get_global_batch, split_batch
+from rehearsal.calibration.torch_engine.batches import (
+    as_tuple,
+    cast_inputs,
+    get_global_batch,
+    split_batch,
+)
 from rehearsal.calibration.torch_engine.local_model import (
     TORCH_DTYPES,
     apply_activation_checkpointing,
@@ -95,7 +98,7 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
             *(split_batch(values, num_microbatches) for values in (inputs, targets)), strict=True
         ):
             rank_context.report_progress(f"step {step} of the single process")
-            outputs: Any = module(*samples) if isinstance(samples, tuple) else module(samples)
+            outputs = module(*as_tuple(samples))
             loss = loss_fn(outputs, labels) / num_microbatches
             (scale * loss).backward()
             total_loss += float(loss.detach())

@@ -59,7 +59,10 @@ from rehearsal.calibration.torch_engine.parallelism.zero import (
 )
 from rehearsal.calibration.torch_engine.parameter_servers.host import HostProcess
 from rehearsal.calibration.torch_engine.parameter_servers.worker import ParameterServerWorker
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.process_groups import (
+    ProcessGroups,
+    create_process_groups,
+)
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
@@ -121,8 +124,7 @@ def measure_steps(
 def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | HostProcess:
     """Build a worker's `Trainer`, or the host process of a parameter server."""
     plan = task.plan
-    groups = ProcessGroups(plan.parallelism.parallel_dims, rank_context.rank, task.device)
-    groups.create_groups(required_axes(plan.parallelism))
+    groups = create_process_groups(plan.parallelism, rank_context.rank, task.device)
     transport_group = groups.create_transport_group() if plan.data_parallel.uses_servers else None
     if transport_group is not None and plan.synchronization.sum_on == "device":
         groups.create_device_transport_group(plan.world_size)

@@ -15,7 +15,6 @@ from random import Random
 from threading import Event, Lock
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.torch_engine.async_training.connections import (
@@ -116,14 +115,14 @@ class AdPsgdExchange:
         peer_weights = torch.empty_like(local_weights)
         if not is_responder:
             self._send_weights(connection, local_weights)
-        dist.recv(peer_weights, connection.peer, group=connection.data_group)
+        connection.recv(peer_weights)
         if is_responder:
             self._send_weights(connection, local_weights)
         # Add a difference instead of assigning the mean: steps may have changed the weights since.
         self._add_to_weights((peer_weights - local_weights) / 2)
 
     def _send_weights(self, connection: PeerConnection, weights: torch.Tensor) -> None:
-        dist.send(weights, connection.peer, group=connection.data_group)
+        connection.send(weights)
         if self.recorder is not None:
             self.recorder.record_message("send", "data", 1, weights.nbytes)
 

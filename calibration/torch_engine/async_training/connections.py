@@ -50,6 +50,14 @@ class PeerConnection(NamedTuple):
     control_group: dist.ProcessGroup
     data_group: dist.ProcessGroup
 
+    def send(self, values: torch.Tensor) -> None:
+        """Send a tensor on the data group."""
+        dist.send(values, self.peer, group=self.data_group)
+
+    def recv(self, buffer: torch.Tensor) -> None:
+        """Receive a tensor on the data group."""
+        dist.recv(buffer, self.peer, group=self.data_group)
+
     def isend(self, values: torch.Tensor) -> dist.Work:
         """Start sending a tensor on the data group."""
         return cast("dist.Work", dist.isend(values, self.peer, group=self.data_group))

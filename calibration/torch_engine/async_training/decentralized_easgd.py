@@ -112,7 +112,7 @@ class DecentralizedElasticAveraging:
         """Send this worker's latest weights whenever a neighbor asks, until it disconnects."""
         try:
             while connection.recv_request(1)[0]:
-                dist.send(self._snapshot, connection.peer, group=connection.data_group)
+                connection.send(self._snapshot)
         except RuntimeError as error:
             if not is_peer_disconnect(error):
                 raise

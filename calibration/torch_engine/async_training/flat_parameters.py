@@ -13,6 +13,7 @@ from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
     unpadded_shard,
 )
 from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 
 ParameterExchange = Callable[[int], None]
 """Called after each step of a worker, with the number of steps completed in this run."""
@@ -39,9 +40,6 @@ def flatten_parameters(parameters: Sequence[nn.Parameter]) -> torch.Tensor:
 @torch.no_grad()
 def load_flat_parameters(parameters: Sequence[nn.Parameter], flat_weights: torch.Tensor) -> None:
     """Copy a flat tensor into the parameters and their replicas on the worker's devices."""
-    shards = [unpadded_shard(parameter) for parameter in parameters]
-    chunks = flat_weights.split([shard.numel() for shard in shards])
-    for shard, chunk in zip(shards, chunks, strict=True):
-        shard.copy_(chunk.view_as(shard))
+    copy_from_flat([unpadded_shard(parameter) for parameter in parameters], flat_weights)
     if isinstance(parameters, OwnedParameters):
         parameters.sync_copies()

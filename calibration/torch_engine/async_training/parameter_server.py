@@ -153,12 +153,12 @@ class SingleDeviceChannel:
         codec = self._codec
         # Encoding gives the message's size, and keeps random-k in step with the worker.
         message = codec.encode(self._template) if codec else torch.empty_like(self._template)
-        dist.recv(message, self._connection.peer, group=self._connection.data_group)
+        self._connection.recv(message)
         return codec.decode(message, len(self._template)) if codec else message
 
     def send(self, values: Tensor) -> None:
         """Send the server's parameter shard in response to the worker's pull."""
-        dist.send(values, self._connection.peer, group=self._connection.data_group)
+        self._connection.send(values)
 
 
 class AsyncParameterServer:

@@ -18,9 +18,6 @@ from rehearsal.calibration.torch_engine.async_training.local_sgd import (
     PeriodicAverager,
     PostLocalSgd,
 )
-from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
-    ParameterServerClient,
-)
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
 from rehearsal.calibration.torch_engine.async_training.update_policies import (
     UpdatePolicy,
@@ -35,11 +32,10 @@ from rehearsal.calibration.torch_engine.async_training.worker_exchanges import (
     DownpourExchange,
     ElasticAveragingExchange,
     ProjectAdamExchange,
+    ServerWorker,
     StaleSynchronousExchange,
 )
-from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 
@@ -47,20 +43,16 @@ _Parameters = Sequence[nn.Parameter]
 _PeerExchangeFactory = Callable[
     [SynchronizationSection, _Parameters, ProcessGroups, int], ParameterExchange
 ]
-_ServerExchangeFactory = Callable[
-    [ResolvedPlan, nn.Module, _Parameters, ParameterServerClient], ParameterExchange
-]
 
 
 class ServerScheme(NamedTuple):
     """The worker side and the server side of a scheme with parameter servers.
 
     Fields:
-        build_exchange: Takes the global plan, the model, its parameters and the client.
         build_policy: Takes the synchronization section and the number of workers.
     """
 
-    build_exchange: _ServerExchangeFactory
+    build_exchange: Callable[[ServerWorker], ParameterExchange]
     build_policy: Callable[[SynchronizationSection, int], UpdatePolicy]
 
 
@@ -97,42 +89,6 @@ def _build_local_sgd(
     return PeriodicAverager(sync, parameters, group)
 
 
-def _adapt_exchange(
-    exchange_class: Callable[
-        [SynchronizationSection, _Parameters, ParameterServerClient], ParameterExchange
-    ],
-) -> _ServerExchangeFactory:
-    """Wrap an exchange class that takes `(sync, parameters, client)` as a scheme factory."""
-    return lambda global_plan, _, parameters, client: exchange_class(
-        global_plan.synchronization, parameters, client
-    )
-
-
-def _adapt_exchange_with_workers(
-    exchange_class: Callable[
-        [SynchronizationSection, _Parameters, ParameterServerClient, int], ParameterExchange
-    ],
-) -> _ServerExchangeFactory:
-    """Wrap an exchange class that also takes the number of workers as a scheme factory."""
-
-    def build_exchange(
-        global_plan: ResolvedPlan,
-        _: nn.Module,
-        parameters: _Parameters,
-        client: ParameterServerClient,
-    ) -> ParameterExchange:
-        num_workers = global_plan.world_size // devices_per_worker(global_plan)
-        return exchange_class(global_plan.synchronization, parameters, client, num_workers)
-
-    return build_exchange
-
-
-def _build_project_adam(
-    global_plan: ResolvedPlan, network: nn.Module, _: _Parameters, client: ParameterServerClient
-) -> ParameterExchange:
-    return ProjectAdamExchange(global_plan, network, client)
-
-
 PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
     "elastic-averaging": DecentralizedElasticAveraging,
     "local-sgd": _build_local_sgd,
@@ -141,18 +97,14 @@ PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
     "hogwild": _build_no_exchange,
 }
 SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
-    "asynchronous": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
-    "downpour": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
-    "sandblaster": ServerScheme(_adapt_exchange(DownpourExchange), build_full_batch_policy),
-    "stale-synchronous": ServerScheme(
-        _adapt_exchange_with_workers(StaleSynchronousExchange), build_stale_synchronous_policy
-    ),
-    "backup-workers": ServerScheme(_adapt_exchange(DownpourExchange), build_backup_worker_policy),
-    "elastic-averaging": ServerScheme(
-        _adapt_exchange_with_workers(ElasticAveragingExchange), build_async_policy
-    ),
-    "asynchronous-diloco": ServerScheme(_adapt_exchange(AsyncDilocoExchange), build_quorum_policy),
-    "project-adam": ServerScheme(_build_project_adam, build_async_policy),
+    "asynchronous": ServerScheme(DownpourExchange, build_async_policy),
+    "downpour": ServerScheme(DownpourExchange, build_async_policy),
+    "sandblaster": ServerScheme(DownpourExchange, build_full_batch_policy),
+    "stale-synchronous": ServerScheme(StaleSynchronousExchange, build_stale_synchronous_policy),
+    "backup-workers": ServerScheme(DownpourExchange, build_backup_worker_policy),
+    "elastic-averaging": ServerScheme(ElasticAveragingExchange, build_async_policy),
+    "asynchronous-diloco": ServerScheme(AsyncDilocoExchange, build_quorum_policy),
+    "project-adam": ServerScheme(ProjectAdamExchange, build_async_policy),
 }
 
 

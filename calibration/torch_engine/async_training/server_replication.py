@@ -12,7 +12,6 @@ from threading import Condition
 from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
 
 from rehearsal.calibration.torch_engine.async_training.connections import (
     PeerConnection,
@@ -98,7 +97,7 @@ class ShardReplicator:
         while (shard := self._wait_for_shard()) is not None:
             for connection in self._secondaries:
                 connection.send_control(1)
-                dist.send(shard, connection.peer, group=connection.data_group)
+                connection.send(shard)
         for connection in self._secondaries:
             connection.send_control(0)
 
@@ -111,4 +110,4 @@ class ShardReplicator:
 
     def _receive_loop(self, primary: int, connection: PeerConnection) -> None:
         while connection.recv_request(1)[0]:
-            dist.recv(self.replicas[primary], connection.peer, group=connection.data_group)
+            connection.recv(self.replicas[primary])

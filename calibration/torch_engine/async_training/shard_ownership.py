@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from rehearsal.calibration.modules import build_module
 from rehearsal.calibration.modules.initialization import flat_indices, get_local_shard
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor
 from rehearsal.models.model import Model
 
@@ -102,14 +103,7 @@ class OwnedParameters(list[nn.Parameter]):
         send_buffer = torch.cat([self._empty, *chain(*send_tensors)])
         recv_buffer = self._empty.new_empty(sum(recv_sizes))
         dist.all_to_all_single(recv_buffer, send_buffer, recv_sizes, send_sizes, self._group)
-        flat_recv_tensors = list(chain(*recv_tensors))
-        chunks = (
-            recv_buffer.split([tensor.numel() for tensor in flat_recv_tensors])
-            if flat_recv_tensors
-            else ()
-        )
-        for recv_tensor, chunk in zip(flat_recv_tensors, chunks, strict=True):
-            recv_tensor.copy_(chunk.view_as(recv_tensor))
+        copy_from_flat(list(chain(*recv_tensors)), recv_buffer)
 
 
 def _parameter_offsets(model: Model) -> dict[str, int]:

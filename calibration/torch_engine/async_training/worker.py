@@ -52,6 +52,7 @@ from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
     WorkerGroups,
 )
 from rehearsal.calibration.torch_engine.async_training.step_timing import stagger_start
+from rehearsal.calibration.torch_engine.async_training.worker_exchanges import ServerWorker
 from rehearsal.calibration.torch_engine.async_training.worker_plans import (
     devices_per_worker,
     with_fixed_period,
@@ -138,7 +139,9 @@ class AsyncWorker(Trainer):
         self._exchange: ParameterExchange
         if client is not None:
             build_exchange = SERVER_SCHEMES[sync.scheme].build_exchange
-            self._exchange = build_exchange(global_plan, stage.chunk, parameters, client)
+            self._exchange = build_exchange(
+                ServerWorker(global_plan, stage.chunk, parameters, client)
+            )
         elif sync.by_layer and global_groups.has_group("data"):
             self._exchange = LayerwiseAverager(
                 sync,

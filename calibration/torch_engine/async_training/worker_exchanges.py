@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -23,18 +23,32 @@ from rehearsal.calibration.torch_engine.async_training.parameter_server_client i
     ParameterServerClient,
 )
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import unpadded_shard
+from rehearsal.calibration.torch_engine.async_training.worker_plans import count_workers
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import EASGD_MOVING_RATE
+
+
+class ServerWorker(NamedTuple):
+    """What an exchange with parameter servers needs of its worker.
+
+    Fields:
+        global_plan: The plan of all workers.
+        module: The worker's first stage.
+        parameters: The parameters that this device sends and receives.
+    """
+
+    global_plan: ResolvedPlan
+    module: nn.Module
+    parameters: Sequence[nn.Parameter]
+    client: ParameterServerClient
 
 
 class ProjectAdamExchange:
     """Pushes linear layers' inputs and output gradients to the servers, as in Project Adam."""
 
-    def __init__(
-        self, global_plan: ResolvedPlan, network: nn.Module, client: ParameterServerClient
-    ) -> None:
+    def __init__(self, worker: ServerWorker) -> None:
+        global_plan, network, _, client = worker
         self._push_interval, self._client = global_plan.synchronization.n_push, client
         self._parameters = list(network.parameters())
         model, num_servers = global_plan.built_model, build_process_layout(global_plan).num_hosts
@@ -95,13 +109,9 @@ def _save_factors(factors: list[torch.Tensor], _: Any, inputs: Any, output: torc
 class DownpourExchange:
     """Pushes accumulated gradients to servers, which run the optimizer."""
 
-    def __init__(
-        self,
-        sync: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: ParameterServerClient,
-    ) -> None:
-        self._sync, self._parameters, self._client = sync, parameters, client
+    def __init__(self, worker: ServerWorker) -> None:
+        global_plan, _, self._parameters, self._client = worker
+        self._sync = global_plan.synchronization
         self._grad_sum: torch.Tensor | None = None
 
     def __call__(self, steps: int) -> None:
@@ -126,18 +136,13 @@ class ElasticAveragingExchange:
         from memory.
     """
 
-    def __init__(
-        self,
-        sync: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: ParameterServerClient,
-        num_workers: int,
-    ) -> None:
-        self._period, self._parameters, self._client = sync.period, parameters, client
-        self._prefetch = sync.prefetch
+    def __init__(self, worker: ServerWorker) -> None:
+        global_plan, _, self._parameters, self._client = worker
+        sync = global_plan.synchronization
+        self._period, self._prefetch = sync.period, sync.prefetch
         if self._prefetch == self._period:
-            client.start_pull(flatten_parameters(parameters))
-        self._moving_rate = EASGD_MOVING_RATE / num_workers
+            self._client.start_pull(flatten_parameters(self._parameters))
+        self._moving_rate = EASGD_MOVING_RATE / count_workers(global_plan)
         self._elastic_difference: torch.Tensor | None = None
 
     def __call__(self, steps: int) -> None:
@@ -165,15 +170,11 @@ class StaleSynchronousExchange:
     equals a synchronous step.
     """
 
-    def __init__(
-        self,
-        sync: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: ParameterServerClient,
-        num_workers: int,
-    ) -> None:
-        self._staleness_bound, self._parameters, self._client = sync.bound, parameters, client
-        self._step_weight, self._weights = 1 / num_workers, flatten_parameters(parameters)
+    def __init__(self, worker: ServerWorker) -> None:
+        global_plan, _, self._parameters, self._client = worker
+        self._staleness_bound = global_plan.synchronization.bound
+        self._step_weight = 1 / count_workers(global_plan)
+        self._weights = flatten_parameters(self._parameters)
         self._min_worker_step = 0  # steps of every worker that the weights include
 
     def __call__(self, steps: int) -> None:
@@ -193,14 +194,10 @@ class StaleSynchronousExchange:
 class AsyncDilocoExchange:
     """Pushes a worker's weight changes to servers, which run DiLoCo's outer optimizer."""
 
-    def __init__(
-        self,
-        sync: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: ParameterServerClient,
-    ) -> None:
-        self._period, self._parameters, self._client = sync.period, parameters, client
-        self._global_weights = flatten_parameters(parameters)
+    def __init__(self, worker: ServerWorker) -> None:
+        global_plan, _, self._parameters, self._client = worker
+        self._period = global_plan.synchronization.period
+        self._global_weights = flatten_parameters(self._parameters)
 
     def __call__(self, steps: int) -> None:
         """At the end of a period, push the weight change and load the new global weights."""

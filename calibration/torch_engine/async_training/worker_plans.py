@@ -61,14 +61,18 @@ def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
         "parallelism.data": None,
     }
     if sync.threads:
-        changes["synchronization.workers"] = sync.workers or global_plan.parallelism.data
+        changes["synchronization.workers"] = count_workers(global_plan)
     return resolve_plan(global_plan.source.replace(changes))
+
+
+def count_workers(global_plan: ResolvedPlan) -> int:
+    """Return the number of workers, each of which may have several devices or threads."""
+    return global_plan.synchronization.workers or global_plan.parallelism.data
 
 
 def devices_per_worker(global_plan: ResolvedPlan) -> int:
     """Return the number of devices, or of threads, in one worker."""
-    num_workers = global_plan.synchronization.workers or global_plan.parallelism.data
-    return global_plan.world_size // num_workers
+    return global_plan.world_size // count_workers(global_plan)
 
 
 def has_model_parallel_workers(global_plan: ResolvedPlan) -> bool:

@@ -107,9 +107,8 @@ class _BlockingGroup:
         return getattr(self._group, name)
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Any:
-        if not tensors[0].numel():  # the hook's uncompressed tensors: there are none
-            return _CompletedWork(tensors)
-        self._group.allreduce(tensors, options).wait()
+        if tensors[0].numel():  # the hook's vector of uncompressed tensors is empty
+            self._group.allreduce(tensors, options).wait()
         return _CompletedWork(tensors)
 
 

@@ -27,7 +27,7 @@ from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.initialization import keep_chunk
 from rehearsal.calibration.modules.matmul import LinearModule
 from rehearsal.calibration.torch_engine.parallelism.first_dim_collectives import (
-    all_gather_first_dim,
+    GatherSecondDim,
     start_all_gather,
     start_reduce_scatter,
 )
@@ -61,7 +61,7 @@ def _sharded_linear_forward(
     linear: LinearModule, group: dist.ProcessGroup, inputs: Tensor, *, is_first: bool, is_last: bool
 ) -> Tensor:
     """Compute this rank's output features; the last layer gathers all of them."""
-    full_inputs: Tensor = inputs if is_first else _GatherActivations.apply(inputs, group)
+    full_inputs: Tensor = inputs if is_first else GatherSecondDim.apply(inputs, group)
     outputs = functional.linear(full_inputs, linear.weight, linear.bias)
     if not is_last:
         return outputs
@@ -69,29 +69,7 @@ def _sharded_linear_forward(
     return logits
 
 
-def _all_gather_columns(shard: Tensor, group: dist.ProcessGroup) -> Tensor:
-    return all_gather_first_dim(shard.t(), group).t()
-
-
-class _GatherActivations(torch.autograd.Function):
-    """All-gathers a layer's input, and reduce-scatters its gradient."""
-
-    @staticmethod
-    @override
-    def forward(ctx: Any, shard: Tensor, group: dist.ProcessGroup) -> Tensor:
-        ctx.group = group
-        return _all_gather_columns(shard, group)
-
-    @staticmethod
-    @override
-    @once_differentiable
-    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
-        grad_shard, work = start_reduce_scatter(grad_output.t(), ctx.group)
-        work.wait()
-        return grad_shard.t(), None
-
-
-class _GatherLogits(torch.autograd.Function):
+class _GatherLogits(GatherSecondDim):
     """All-gathers the logits.
 
     Every rank computes the same loss, so the backward pass needs no reduction.
@@ -99,14 +77,8 @@ class _GatherLogits(torch.autograd.Function):
 
     @staticmethod
     @override
-    def forward(ctx: Any, shard: Tensor, group: dist.ProcessGroup) -> Tensor:
-        ctx.group = group
-        return _all_gather_columns(shard, group)
-
-    @staticmethod
-    @override
     @once_differentiable
-    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor, None]:
         group = ctx.group
         return grad_output.chunk(group.size(), dim=1)[group.rank()], None
 

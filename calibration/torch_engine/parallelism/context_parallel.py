@@ -23,13 +23,15 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import FlashAttentionModule, QkvTensors
+from rehearsal.calibration.modules.model_module import set_token_positions
 from rehearsal.calibration.torch_engine.parallelism.blockwise_attention import (
     BlockwiseBackward,
     BlockwiseForward,
 )
 from rehearsal.calibration.torch_engine.parallelism.first_dim_collectives import (
+    GatherSecondDim,
     all_gather_first_dim,
-    start_reduce_scatter,
+    reduce_scatter_first_dim,
 )
 from rehearsal.calibration.torch_engine.parallelism.ring_attention import (
     AttentionRing,
@@ -48,28 +50,10 @@ def _full_sequence_forward(
     forward: Any, group: dist.ProcessGroup, positions_by_rank: list[Tensor], local_hidden: Tensor
 ) -> Tensor:
     positions = torch.cat(positions_by_rank)
-    full_hidden: Tensor = _GatherSequence.apply(local_hidden, group)
+    full_hidden: Tensor = GatherSecondDim.apply(local_hidden, group)
     full_hidden = full_hidden.index_select(1, positions.argsort())
     local_output: Tensor = forward(full_hidden).index_select(1, positions_by_rank[group.rank()])
     return local_output
-
-
-class _GatherSequence(torch.autograd.Function):
-    """All-gathers tokens in rank order, and reduce-scatters their gradient."""
-
-    @staticmethod
-    @override
-    def forward(ctx: Any, local: Tensor, group: dist.ProcessGroup) -> Tensor:
-        ctx.group = group
-        return all_gather_first_dim(local.transpose(0, 1), group).transpose(0, 1)
-
-    @staticmethod
-    @override
-    @once_differentiable
-    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor, None]:
-        local_grad, work = start_reduce_scatter(grad_output.transpose(0, 1), ctx.group)
-        work.wait()
-        return local_grad.transpose(0, 1), None
 
 
 def shard_sequence_positions(
@@ -87,28 +71,25 @@ def shard_sequence_positions(
 
 
 def apply_context_parallel(
-    layers: list[LayerModule],
+    layer: LayerModule,
     group: dist.ProcessGroup,
     positions_by_rank: list[Tensor],
     *,
     is_ring: bool,
     is_balanced: bool,
 ) -> None:
-    """Patch `layers` to run on this rank's tokens and attend to the keys of all CP ranks.
+    """Patch `layer` to run on this rank's tokens and attend to the keys of all CP ranks.
 
     Args:
         is_ring: Use ring attention instead of all-gathering keys and values.
         is_balanced: As passed to `shard_sequence_positions`.
     """
-    positions = positions_by_rank[group.rank()]
-    for layer in layers:
-        for module in layer.children():
-            if hasattr(module, "positions"):
-                module.positions = positions
-            if isinstance(module, FlashAttentionModule):
-                ring = AttentionRing(group, module.operator.is_causal, is_balanced)
-                attention_fn = RingAttention.apply if is_ring else AllGatherAttention.apply
-                module.forward = partial(_attention_forward, module, attention_fn, ring)  # type: ignore[method-assign]
+    set_token_positions(layer, positions_by_rank[group.rank()])
+    for module in layer.children():
+        if isinstance(module, FlashAttentionModule):
+            ring = AttentionRing(group, module.operator.is_causal, is_balanced)
+            attention_fn = RingAttention.apply if is_ring else AllGatherAttention.apply
+            module.forward = partial(_attention_forward, module, attention_fn, ring)  # type: ignore[method-assign]
 
 
 def _attention_forward(
@@ -160,6 +141,5 @@ class AllGatherAttention(torch.autograd.Function):
             if tile := ring.get_tile(step, queries.shape[2]):
                 owner, kernel_state = ring.group.rank() - step, ctx.states[step]
                 attention.write_kv_gradient(grad_blocks[owner], blocks[owner], tile, kernel_state)
-        grad_kv, work = start_reduce_scatter(grad_blocks.flatten(0, 1), ring.group)
-        work.wait()
+        grad_kv = reduce_scatter_first_dim(grad_blocks.flatten(0, 1), ring.group)
         return attention.finish(), grad_kv, None

@@ -56,22 +56,21 @@ class ExpertGroups(NamedTuple):
         return ep_size * (self.tp_mesh.size() if self.tp_mesh and self.is_sequence_parallel else 1)
 
 
-def apply_expert_parallel(layers: list[LayerModule], groups: ExpertGroups) -> None:
-    """Shard the experts of `layers` in place, and route tokens to them."""
-    for layer in layers:
-        experts = [expert for expert in layer.children() if isinstance(expert, ExpertLinearModule)]
-        if not experts:
-            continue
-        for expert in experts:
-            _shard_expert_weight(expert, groups)
-        num_local_experts = len(experts[0].weight)
-        for module in layer.children():
-            if isinstance(module, DispatchModule):
-                module.forward = partial(_dispatch_forward, module, groups, num_local_experts)  # type: ignore[method-assign]
-            elif isinstance(module, CombineModule):
-                module.forward = partial(_combine_forward, module, groups, num_local_experts)  # type: ignore[method-assign]
-            elif isinstance(module, SwiGluModule):
-                module.forward = partial(_gated_forward_unweighted, module)  # type: ignore[method-assign]
+def apply_expert_parallel(layer: LayerModule, groups: ExpertGroups) -> None:
+    """Shard the experts of `layer` in place, and route tokens to them."""
+    experts = [expert for expert in layer.children() if isinstance(expert, ExpertLinearModule)]
+    if not experts:
+        return
+    for expert in experts:
+        _shard_expert_weight(expert, groups)
+    num_local_experts = len(experts[0].weight)
+    for module in layer.children():
+        if isinstance(module, DispatchModule):
+            module.forward = partial(_dispatch_forward, module, groups, num_local_experts)  # type: ignore[method-assign]
+        elif isinstance(module, CombineModule):
+            module.forward = partial(_combine_forward, module, groups, num_local_experts)  # type: ignore[method-assign]
+        elif isinstance(module, SwiGluModule):
+            module.forward = partial(_gated_forward_unweighted, module)  # type: ignore[method-assign]
 
 
 def set_router_positions(layers: list[LayerModule], positions: Tensor) -> None:

@@ -11,6 +11,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.futures import Future
 
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, start_all_reduce
 
 
@@ -30,14 +31,11 @@ class PendingGradientSum(NamedTuple):
     flat_sum: torch.Tensor
     work: Future[Any] | None
 
-    @torch.no_grad()
     def finish(self) -> None:
         """Wait for the all-reduce, and copy the result into the gradients."""
         if self.work is not None:
             self.work.wait()
-        sizes = [tensor.numel() for tensor in self.gradients]
-        for gradient, summed_grad in zip(self.gradients, self.flat_sum.split(sizes), strict=True):
-            gradient.copy_(summed_grad.view_as(gradient))
+        copy_from_flat(self.gradients, self.flat_sum)
 
 
 @torch.no_grad()

@@ -24,11 +24,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, LocalModel, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, set_grad_dtype
 from rehearsal.calibration.torch_engine.optimizers import OptimizerClassAndKwargs, make_optimizer
+from rehearsal.calibration.torch_engine.parallelism.first_dim_collectives import (
+    start_all_gather,
+    start_reduce_scatter,
+)
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
-from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import PendingGradientSum
 from rehearsal.calibration.torch_engine.parallelism.zero_buckets import (
     Zero2Bucket,
     group_layers_into_buckets,
@@ -235,7 +239,7 @@ class Zero2Optimizer:
             gradients = [bucket.unpadded_grad_shard for bucket in self.buckets]
             flat_sum = torch.cat(gradients)
             dist.all_reduce(flat_sum, group=self._groups.group("copies"))
-            PendingGradientSum(gradients, flat_sum, None).finish()
+            copy_from_flat(gradients, flat_sum)
         for bucket in self.buckets:
             if (embedding_grad := bucket.tied_grad_shard) is not None:
                 dist.all_reduce(embedding_grad, group=self._groups.group("embedding"))
@@ -252,8 +256,7 @@ class Zero2Optimizer:
         flat_grads = flat_grads.div_(self._plan.parallelism.num_replicas)
         for parameter in bucket.parameters:
             parameter.grad = None
-        shard = flat_grads.new_empty(len(bucket.shard))
-        work = dist.reduce_scatter_tensor(shard, flat_grads, group=self._shard_group, async_op=True)
+        shard, work = start_reduce_scatter(flat_grads, self._shard_group)
         self._pending_reductions.append((bucket, shard, work))
 
     def _wait_for_reduction(self) -> None:
@@ -267,10 +270,7 @@ class Zero2Optimizer:
 
     def _start_all_gather(self, local_shard: Tensor) -> tuple[Tensor, Any]:
         """Start an all-gather; return the output buffer and the work handle."""
-        shard = local_shard.detach().to(self._gather_dtype)
-        gathered = shard.new_empty(self._sharding.num_shards * len(shard))
-        work = dist.all_gather_into_tensor(gathered, shard, group=self._shard_group, async_op=True)
-        return gathered, work
+        return start_all_gather(local_shard.detach().to(self._gather_dtype), self._shard_group)
 
     def _wait_for_parameters(self, *_: Any) -> None:
         """Wait for a bucket's parameters before its first layer runs."""

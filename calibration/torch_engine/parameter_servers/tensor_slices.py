@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from rehearsal.calibration.modules import LayerModule, StageModule
 from rehearsal.simulator.pricing.parameter_servers import assign_variables
@@ -112,17 +112,6 @@ def write_slices(
         _locate_slices(layout, slices), source.split(lengths), strict=True
     ):
         target[start:end] = chunk
-
-
-@torch.no_grad()
-def unpack_into_parameters(
-    values: Tensor, parameters: Sequence[nn.Parameter], slices: TensorSlices
-) -> None:
-    """Copy `values` into the parameters that `slices` name; each slice is a whole tensor."""
-    lengths = [tensor_slice.length for tensor_slice in slices]
-    for tensor_slice, chunk in zip(slices, values.split(lengths), strict=True):
-        parameter = parameters[tensor_slice.tensor_index]
-        parameter.copy_(chunk.view_as(parameter))
 
 
 def _locate_slices(layout: TensorSlices, slices: TensorSlices) -> list[tuple[int, int]]:

@@ -18,6 +18,7 @@ from torch.profiler import record_function
 
 from rehearsal.calibration.modules import StageModule
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
+from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
     build_push_pull_layout,
@@ -36,7 +37,6 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     TensorSlices,
     pack_slices,
     total_length,
-    unpack_into_parameters,
 )
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
 
@@ -139,7 +139,8 @@ class ParameterServerWorker:
         slices, transfer = self._pending_pulls.pop(0)
         values = _finish_profiled("pull", transfer)
         assert values is not None, "a pull returns parameters on a worker"
-        unpack_into_parameters(values, self._layout.parameters, slices)
+        # Each slice of a pull is a whole tensor.
+        copy_from_flat([self._layout.parameters[index] for index, _, _ in slices], values)
 
     def _wait_for_pull(self, *_: Any) -> None:
         """Wait for a group of layers' parameters to be pulled before its first layer runs."""

@@ -20,7 +20,9 @@ import torch.distributed as dist
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, gather_full_parameters
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.process_groups import (
+    create_process_groups,
+)
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.rl.generation import Generator, Sample, TimedGenerator
 from rehearsal.calibration.torch_engine.rl.policy import Policy
@@ -51,8 +53,7 @@ class _Rank:
         self._device = get_device(task.update.device)
         self._dtype = TORCH_DTYPES[task.plan.training.precision]
         parallelism = task.update.plan.parallelism
-        groups = ProcessGroups(parallelism.parallel_dims, context.rank, task.update.device)
-        groups.create_groups(required_axes(parallelism))
+        groups = create_process_groups(parallelism, context.rank, task.update.device)
         self._sync_group = new_group()
         groups.axis_by_group_name[self._sync_group.group_name] = sync_axis("generators")
         self._recorder = Recorder(groups.axis_by_group_name)
