@@ -19,16 +19,14 @@ from math import sqrt
 from os import getloadavg
 from random import Random
 
-from rehearsal.calibration.studies import results_file
 from rehearsal.calibration.studies.random_networks import TOPOLOGIES, sample_network
 from rehearsal.calibration.studies.study_records import (
     PlanTable,
     SampledPlan,
     StudyMeasurement,
     StudyRow,
-    format_error_tables,
+    format_study,
     iter_sampled_rows,
-    serialize_row,
 )
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import simulate
@@ -39,7 +37,7 @@ from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 NAME = "emulated-apart-plans"
 METRIC_NAMES = ("sent", "measured_staleness", "distance", "limit", "load")
 _TARGET_RUN_TIME: Seconds = 8.0
-_MIN_STEP_TIME, _MAX_STEP_TIME = 0.2, 2.5  # [s]
+_STEP_TIME_RANGE = (0.2, 2.5)  # [s]
 _KS_CRITICAL_VALUE = 1.63  # at the 1 % level
 
 _FP32_BYTES = 4
@@ -143,13 +141,7 @@ SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)
 
 def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` random asynchronous or local-SGD plans, each with its prediction."""
-    rng = Random(seed)  # noqa: S311 - not for cryptography
-    rows = iter_sampled_rows(
-        lambda scheme: sample_plan(rng, scheme),
-        SCHEME_NAMES,
-        predict_row,
-        (_MIN_STEP_TIME, _MAX_STEP_TIME),
-    )
+    rows = iter_sampled_rows(seed, sample_plan, SCHEME_NAMES, predict_row, _STEP_TIME_RANGE)
     return list(islice(rows, int(num_plans)))
 
 
@@ -238,16 +230,12 @@ def format_report(rows: Sequence[StudyRow], seed: int) -> list[str]:
     compared = [metrics for metrics in all_metrics if "distance" in metrics]
     agreeing = [metrics for metrics in compared if metrics["distance"] <= metrics["limit"]]
     summary = {
-        "seed": seed,
-        "plans": len(rows),
         "profile": "gloo-emulated",
         "staleness_compared": len(compared),
         "staleness_agrees": len(agreeing),
     }
-    lines = results_file.format_header(
+    title = (
         "Random plans of asynchronous and local-SGD schemes on emulated networks:"
-        " predicted, then run.",
-        f"apart --seed {seed} --plans {len(rows)}",
+        " predicted, then run."
     )
-    lines += [*results_file.format_keys(summary), *format_error_tables(rows)]
-    return [*lines, *results_file.format_rows(map(serialize_row, rows))]
+    return format_study(title, "apart", seed, summary, rows)

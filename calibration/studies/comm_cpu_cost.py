@@ -20,7 +20,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
@@ -29,31 +29,24 @@ import torch
 from scipy.optimize import least_squares
 from torch import multiprocessing
 
-from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.setns import die_with_parent
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.studies import results_file
+from rehearsal.calibration.studies.two_host_link import COLLECTIVES, CollectiveCase, start_two_hosts
 from rehearsal.calibration.torch_engine.p2p_collectives import (
     P2PCommunicator,
-    run_collective_algorithm,
 )
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
-from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots, local_slots
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
-from rehearsal.calibration.torch_engine.timed.runner import default_link_shape
 from rehearsal.calibration.torch_engine.timed.task import agree_on_start_time
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.topologies.graphs.direct_networks import ring
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
 
 NAME = "gloo-two-hosts-cores"
 _LINK_RATES = ("100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
 _MESSAGE_SIZES = ("64 kB", "500 kB", "2 MB")
-_COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
 _CASE_DURATION: Seconds = 2.0  # approximate
-_FP32_BYTES = 4
 _SIGNIFICANT_DIGITS = 4
 _LOSS_SCALE: Count = 0.05  # in cores; larger residuals count linearly
 
@@ -150,35 +143,14 @@ def measure_cpu_costs(
     with saturate_cores() as load_workers:
         for rate in rates:
             bandwidth = parse_quantity(rate, "B/s")
-            two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
-            with (
-                EmulatedNetwork(two_hosts, default_link_shape(bandwidth)) as network,
-                LocalWorld(emulated_slots(network, (0, 1))) as world,
-            ):
-                for collective in _COLLECTIVES:
-                    for size in _MESSAGE_SIZES:
-                        case = _CommCase(rate, *collective, size, duration)
-                        rank0_trace, rank1_trace = world.run(partial(_run_case, case))
-                        yield _compute_cost(case, rank0_trace, rank1_trace, load_workers)
-
-
-class _CommCase(NamedTuple):
-    """A collective of one size, repeated on one link for about `duration` [s]."""
-
-    rate: str
-    pattern: str
-    algorithm: str
-    size: str
-    duration: Seconds
-
-    @property
-    def num_bytes(self) -> int:
-        return int(parse_quantity(self.size, "B"))
-
-    @property
-    def repeats(self) -> int:
-        rate = parse_quantity(self.rate, "B/s")
-        return max(1, round(self.duration * rate / self.num_bytes))
+            with start_two_hosts(bandwidth) as world:
+                for collective, size in product(COLLECTIVES, _MESSAGE_SIZES):
+                    case = CollectiveCase(*collective, size)
+                    repeats = max(1, round(duration * bandwidth / case.num_bytes))
+                    rank0_trace, rank1_trace = world.run(
+                        partial(_run_case, case, repeats, duration)
+                    )
+                    yield _compute_cost(rate, case, rank0_trace, rank1_trace, load_workers)
 
 
 class _HostTrace(NamedTuple):
@@ -189,29 +161,34 @@ class _HostTrace(NamedTuple):
     timestamps: tuple[Seconds, Seconds, Seconds, Seconds]
 
 
-def _run_case(case: _CommCase, context: RankContext) -> _HostTrace:
-    """Sleep, communicate and sleep again, and return this host's trace."""
+def _run_case(
+    case: CollectiveCase, repeats: int, duration: Seconds, context: RankContext
+) -> _HostTrace:
+    """Sleep for half of `duration`, communicate and sleep again; return this host's trace."""
     torch.set_num_threads(1)
-    algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
-    tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
+    tensor = torch.zeros(case.num_bytes // torch.float32.itemsize)
     peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank)
-    run_collective_algorithm(algorithm, tensor, peers, context.world_size)  # opens the connection
+    case.run(tensor, peers)  # opens the connection
     peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank)
     # The new `peers` excludes the warm-up from the traffic counters.
     sleep_until(sleep_start := agree_on_start_time(context))
-    sleep_until(send_start := sleep_start + case.duration / 2)
-    for _ in range(case.repeats):
-        run_collective_algorithm(algorithm, tensor, peers, context.world_size)
+    sleep_until(send_start := sleep_start + duration / 2)
+    for _ in range(repeats):
+        case.run(tensor, peers)
     torch.distributed.barrier()
     send_end = time.monotonic()
-    sleep_until(sleep_end := send_end + case.duration / 2)
+    sleep_until(sleep_end := send_end + duration / 2)
     return _HostTrace(
         peers.num_sent, peers.wire_bytes, (sleep_start, send_start, send_end, sleep_end)
     )
 
 
 def _compute_cost(
-    case: _CommCase, rank0_trace: _HostTrace, rank1_trace: _HostTrace, load_workers: LoadWorkers
+    rate: str,
+    case: CollectiveCase,
+    rank0_trace: _HostTrace,
+    rank1_trace: _HostTrace,
+    load_workers: LoadWorkers,
 ) -> CommCpuCost:
     """Compute a collective's CPU cost from the GEMM rates before, during and after it."""
     durations = [end - start for start, end in pairwise(rank0_trace.timestamps)]
@@ -221,7 +198,7 @@ def _compute_cost(
     # Averaging the sleeps before and after cancels a linear drift in machine speed.
     idle_rate = (gemm_rates[0] + gemm_rates[2]) / 2
     return CommCpuCost(
-        case.rate,
+        rate,
         case.pattern,
         case.size,
         rank0_trace.num_messages + rank1_trace.num_messages,

@@ -233,4 +233,4 @@ def format_report(runs: Sequence[TimeToLoss], num_seeds: Count) -> list[str]:
 
 def load_runs(path: Path) -> list[TimeToLoss]:
     """Load the runs of a results file, or none if it does not exist."""
-    return [TimeToLoss(**row) for row in results_file.read_rows(path)] if path.exists() else []
+    return [TimeToLoss(**row) for row in results_file.read(path)["row"]] if path.exists() else []

@@ -36,9 +36,8 @@ from rehearsal.calibration.studies.study_records import (
     StudyMeasurement,
     StudyRow,
     count_contended,
-    format_error_tables,
+    format_study,
     iter_sampled_rows,
-    serialize_row,
 )
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides
 from rehearsal.calibration.torch_engine.validation import predict_and_run
@@ -54,8 +53,7 @@ _STRATEGY_CYCLE = (
     *("ring", "pipeline-data", "tree", "pipeline", "halving-doubling"),
     *("ring", "tensor-data", "pipeline-data", "parameter-server", "pipeline"),
 )
-_MIN_STEP_TIME: Seconds = 0.3
-_MAX_STEP_TIME: Seconds = 2.5
+_STEP_TIME_RANGE = (0.3, 2.5)  # [s]
 _WARMUP_STEPS = 2
 _LINK = "ethernet-1"
 
@@ -263,12 +261,12 @@ def sample_predicted_rows(
     seed: int, num_plans: Count, folder: Path = results_file.RESULTS_DIR
 ) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them with the calibration profile in `folder`."""
-    rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(
-        lambda layout: sample_plan(rng, layout, _num_cores()),
+        seed,
+        partial(sample_plan, num_cores=_num_cores()),
         _STRATEGY_CYCLE,
-        lambda sampled_plan: predict_row(sampled_plan, folder),
-        (_MIN_STEP_TIME, _MAX_STEP_TIME),
+        partial(predict_row, folder=folder),
+        _STEP_TIME_RANGE,
     )
     return list(islice(rows, int(num_plans)))
 
@@ -327,16 +325,10 @@ def format_report(
     """Format the results file. Rows that have not run have no measured time."""
     environment = tomllib.loads((folder / PROFILE_FILE).read_text("utf-8"))["conditions"]
     summary = {
-        "seed": seed,
-        "plans": len(rows),
         "profile": PROFILE_FILE,
         "profile_date": environment["date"],
         "processor": environment["processor"],
         "contended": count_contended(rows)["contended"],
     }
-    lines = results_file.format_header(
-        "Random plans with real kernels on emulated networks: predicted, then run.",
-        f"real --seed {seed} --plans {len(rows)}",
-    )
-    lines += [*results_file.format_keys(summary), *format_error_tables(rows)]
-    return [*lines, *results_file.format_rows(map(serialize_row, rows))]
+    title = "Random plans with real kernels on emulated networks: predicted, then run."
+    return format_study(title, "real", seed, summary, rows)

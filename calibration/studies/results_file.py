@@ -79,11 +79,6 @@ def read(path: Path) -> dict[str, Any]:
     return document
 
 
-def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Return the `[[row]]` entries of a study's TOML results file."""
-    return list(read(path)["row"])
-
-
 def format_environment(tables: Mapping[str, Any]) -> str:
     """Format the date, versions and machine of a file's header on one line."""
     return ", ".join(f"{key} {tables[key]}" for key in _ENVIRONMENT_KEYS if key in tables)

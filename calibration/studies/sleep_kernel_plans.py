@@ -18,7 +18,6 @@ from math import sqrt
 from random import Random
 from typing import Any
 
-from rehearsal.calibration.studies import results_file
 from rehearsal.calibration.studies.random_networks import (
     TOPOLOGIES,
     SampledNetwork,
@@ -31,9 +30,8 @@ from rehearsal.calibration.studies.study_records import (
     StudyMeasurement,
     StudyRow,
     count_contended,
-    format_error_tables,
+    format_study,
     iter_sampled_rows,
-    serialize_row,
 )
 from rehearsal.calibration.torch_engine.timed.rank_programs import expected_wire_bytes
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
@@ -41,7 +39,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
+from rehearsal.topologies.units import Bytes, Count, parse_quantity
 
 NAME = "emulated-plans"
 METRIC_NAMES = ("measured_bytes", "cpu_share", "load")
@@ -49,8 +47,7 @@ _STRATEGY_CYCLE = (
     *("ring", "pipeline-data", "tree", "tensor-data", "halving-doubling"),
     *("pipeline-data", "parameter-server", "pipeline", "pipeline-data"),
 )
-_MIN_STEP_TIME: Seconds = 0.4
-_MAX_STEP_TIME: Seconds = 3.0
+_STEP_TIME_RANGE = (0.4, 3.0)  # [s]
 
 _FP32_BYTES = 4
 _FLOP_RATE = parse_quantity("1 TFLOP/s", "FLOP/s")  # roughly a GTX 580; only used to choose sizes
@@ -180,13 +177,7 @@ _SAMPLER_BY_STRATEGY: dict[str, Callable[[Random, SampledNetwork], PlanTable]] =
 
 def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` random plans, each with its predicted step time."""
-    rng = Random(seed)  # noqa: S311 - not for cryptography
-    rows = iter_sampled_rows(
-        lambda layout: sample_plan(rng, layout),
-        _STRATEGY_CYCLE,
-        predict_row,
-        (_MIN_STEP_TIME, _MAX_STEP_TIME),
-    )
+    rows = iter_sampled_rows(seed, sample_plan, _STRATEGY_CYCLE, predict_row, _STEP_TIME_RANGE)
     return list(islice(rows, int(num_plans)))
 
 
@@ -238,15 +229,6 @@ def is_as_predicted(row: StudyRow) -> bool:
 
 def format_report(rows: Sequence[StudyRow], seed: int) -> list[str]:
     """Format the results file. Rows that have not run have no measured time."""
-    summary = {
-        "seed": seed,
-        "plans": len(rows),
-        "profile": "gloo-emulated",
-        **count_contended(rows),
-    }
-    lines = results_file.format_header(
-        "Random plans on emulated networks: predicted first, then run.",
-        f"study --seed {seed} --plans {len(rows)}",
-    )
-    lines += [*results_file.format_keys(summary), *format_error_tables(rows)]
-    return [*lines, *results_file.format_rows(map(serialize_row, rows))]
+    summary = {"profile": "gloo-emulated", **count_contended(rows)}
+    title = "Random plans on emulated networks: predicted first, then run."
+    return format_study(title, "study", seed, summary, rows)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import cycle
 from pathlib import Path
+from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -86,7 +87,8 @@ class StudyRow:
 
 
 def iter_sampled_rows(
-    sample: Callable[[str], SampledPlan],
+    seed: int,
+    sample: Callable[[Random, str], SampledPlan],
     kinds: Iterable[str],
     predict: Callable[[SampledPlan], StudyRow],
     step_time_range: tuple[Seconds, Seconds],
@@ -95,11 +97,12 @@ def iter_sampled_rows(
 
     A plan is resampled until it is valid and its step time is within the range.
     """
+    rng = Random(seed)  # noqa: S311 - not for cryptography
     min_time, max_time = step_time_range
     for kind in cycle(kinds):
         while True:
             try:
-                row = predict(sample(kind))
+                row = predict(sample(rng, kind))
             # Invalid plans are expected; the samplers do not check every constraint.
             except RehearsalError:
                 continue
@@ -113,7 +116,19 @@ def summarize_rows(rows: Iterable[StudyRow]) -> ErrorStats | None:
     return summarize([(row.sampled_plan.name, row.error) for row in rows if row.measurement])
 
 
-def format_error_tables(rows: Sequence[StudyRow]) -> Iterable[str]:
+def format_study(
+    title: str, command: str, seed: int, summary: Mapping[str, object], rows: Sequence[StudyRow]
+) -> list[str]:
+    """Format a study's results file: its header, `summary`, error statistics and rows."""
+    return [
+        *results_file.format_header(title, f"{command} --seed {seed} --plans {len(rows)}"),
+        *results_file.format_keys({"seed": seed, "plans": len(rows), **summary}),
+        *_format_error_tables(rows),
+        *results_file.format_rows(map(_serialize_row, rows)),
+    ]
+
+
+def _format_error_tables(rows: Sequence[StudyRow]) -> Iterable[str]:
     """Yield TOML error summaries for all plans, contended plans and each kind of plan."""
     measured_rows = [row for row in rows if row.measurement]
     subsets = {
@@ -145,7 +160,7 @@ def _summarize_errors_as_dict(rows: Sequence[StudyRow]) -> dict[str, object]:
     }
 
 
-def serialize_row(row: StudyRow) -> dict[str, object]:
+def _serialize_row(row: StudyRow) -> dict[str, object]:
     """Convert a study's plan, prediction and measurement to a dict for the results file."""
     values: dict[str, object] = {
         **row.stored_keys,
@@ -219,11 +234,6 @@ def _deserialize_row(values: PlanTable, metric_names: Sequence[str], environment
     # Rewriting the file updates its header, so each row keeps its own environment.
     stored_keys = {**values, "conditions": values.get("conditions", environment)}
     return replace(row, measurement=measurement, stored_keys=stored_keys)
-
-
-def load_measured_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
-    """Load the rows of a results file that have a measurement."""
-    return [row for row in load_rows(path, metric_names) if row.measurement]
 
 
 def count_contended(rows: Sequence[StudyRow]) -> Mapping[str, Count]:

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import csv
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -38,11 +39,10 @@ from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_qua
 
 CSV_PATH = Path(__file__).parents[1] / "measured" / "gloo-two-hosts.csv"
 _LINK_RATES = ("50 Mbit/s", "100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
-_COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
+COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
 # OS scheduling dominates the time of smaller messages.
 _MESSAGE_SIZES = ("64 kB", "250 kB", "500 kB", "2 MB", "8 MB")
 _MAX_MESSAGE_TIME: Seconds = 0.8
-_FP32_BYTES = 4
 
 
 class CollectiveCase(NamedTuple):
@@ -57,18 +57,30 @@ class CollectiveCase(NamedTuple):
         """The message size in bytes."""
         return int(parse_quantity(self.size, "B"))
 
+    def run(self, tensor: torch.Tensor, peers: P2PCommunicator) -> None:
+        """Run one host's side of the collective on `tensor`."""
+        algorithm = COLLECTIVE_ALGORITHMS[self.pattern, self.algorithm]  # type: ignore[index]  # known keys
+        run_collective_algorithm(algorithm, tensor, peers, 2)
 
-def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveCase, Seconds]]:
-    """Return the median time of each collective and size on a link of `rate` [B/s]."""
-    cases = [
-        CollectiveCase(*collective, size) for collective in _COLLECTIVES for size in _MESSAGE_SIZES
-    ]
-    cases = [case for case in cases if case.num_bytes < _MAX_MESSAGE_TIME * rate]
+
+@contextmanager
+def start_two_hosts(rate: BytesPerSecond) -> Iterator[LocalWorld]:
+    """Start one rank on each of two emulated hosts, which a link of `rate` connects [B/s]."""
     two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=rate, latency=0.0))
     with (
         EmulatedNetwork(two_hosts, default_link_shape(rate)) as network,
         LocalWorld(emulated_slots(network, (0, 1))) as world,
     ):
+        yield world
+
+
+def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveCase, Seconds]]:
+    """Return the median time of each collective and size on a link of `rate` [B/s]."""
+    cases = [
+        CollectiveCase(*collective, size) for collective in COLLECTIVES for size in _MESSAGE_SIZES
+    ]
+    cases = [case for case in cases if case.num_bytes < _MAX_MESSAGE_TIME * rate]
+    with start_two_hosts(rate) as world:
         times_by_rank = world.run(partial(_time_cases, cases=cases, repeats=repeats))
     times_by_case = zip(*times_by_rank, strict=True)  # by case, then by rank
     # A repetition takes as long as its slower rank.
@@ -89,12 +101,11 @@ def _time_cases(
 
 
 def _time_once(context: RankContext, case: CollectiveCase, tag: int) -> Seconds:
-    algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
-    tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
+    tensor = torch.zeros(case.num_bytes // torch.float32.itemsize)
     peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank, tag=tag)
     start = agree_on_start_time(context)
     sleep_until(start)
-    run_collective_algorithm(algorithm, tensor, peers, context.world_size)
+    case.run(tensor, peers)
     return time.monotonic() - start
 
 

@@ -24,7 +24,6 @@ from rehearsal.calibration.studies.study_records import (
     SampledPlan,
     StudyMeasurement,
     StudyRow,
-    load_measured_rows,
     load_rows,
     merge_for_resume,
 )
@@ -155,7 +154,7 @@ def test_resumed_study_keeps_the_measurements_of_finished_plans(tmp_path, profil
     )
     assert resumed_first_row.measurement == measured_row.measurement
     assert resumed_pending_row.measurement is None
-    (reloaded,) = load_measured_rows(path, study.METRIC_NAMES)
+    reloaded, _ = load_rows(path, study.METRIC_NAMES)
     assert (reloaded.sampled_plan, reloaded.measurement) == (
         first_row.sampled_plan,
         measured_row.measurement,
