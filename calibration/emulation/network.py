@@ -180,6 +180,11 @@ class EmulatedNetwork:
             if "LOWER_UP" not in interface_flags[node][cable_name(link)]
         )
 
+    def describe_down_links(self) -> str:
+        """Name the disconnected links, for an error message; empty if all are up."""
+        names = [self.routed_network.link_name(link) for link in self.links_down()]
+        return f"disconnected links: {', '.join(names)}" if names else ""
+
     def bytes_sent(self) -> IntArray:
         """Return the bytes sent over each link, headers included."""
         bytes_by_node = self._request(do="counters")

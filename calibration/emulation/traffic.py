@@ -137,5 +137,5 @@ def _gather_responses(
 
 def _format_down_links(network: EmulatedNetwork) -> str:
     """Return an error suffix that lists the disconnected links, if any."""
-    names = [network.routed_network.link_name(link) for link in network.links_down()]
-    return f"; disconnected links: {', '.join(names)}" if names else ""
+    description = network.describe_down_links()
+    return description and f"; {description}"

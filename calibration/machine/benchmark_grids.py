@@ -35,24 +35,29 @@ class BenchmarkGrid(NamedTuple):
     head_widths: tuple[int, ...] = (64, 128)
 
 
-def _gpt_config(
-    num_layers: int, hidden_size: int, num_heads: int, seq_len: int, vocab_size: int
-) -> Any:
+def transformer_config(family: str, *sizes: int, **other_keys: Any) -> dict[str, Any]:
+    """Return a `[model]` table; `sizes` are layers, hidden, heads, sequence length, vocabulary."""
     names = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
-    values = (num_layers, hidden_size, num_heads, seq_len, vocab_size)
-    # Kernels are looked up by their bytes, so the model must match the eager kernels.
-    return dict(zip(names, values, strict=True)) | {"kernels": "eager"}
+    return {"family": family, **dict(zip(names, sizes, strict=True)), **other_keys}
 
 
-def _llama_config(*sizes: int) -> Any:
-    kv_heads = sizes[2] // 2
-    llama_keys = {"kv_heads": kv_heads, "feed_forward": 3 * sizes[1]}
-    return {"family": "llama", **_gpt_config(*sizes), **llama_keys}
-
-
-def _lstm_config(hidden_size: int, seq_len: int, vocab_size: int) -> Any:
-    shape = {"layers": 1, "hidden": hidden_size, "sequence_length": seq_len}
+def lstm_config(num_layers: int, hidden_size: int, seq_len: int, vocab_size: int) -> dict[str, Any]:
+    """Return the `[model]` table of an LSTM."""
+    shape = {"layers": num_layers, "hidden": hidden_size, "sequence_length": seq_len}
     return {"family": "lstm", **shape, "vocabulary": vocab_size}
+
+
+def _block_config(
+    family: str, hidden_size: int, num_heads: int, seq_len: int, vocab_size: int
+) -> dict[str, Any]:
+    """Return the `[model]` table of a transformer with one block."""
+    # Kernels are looked up by their bytes, so the model must match the eager kernels.
+    config = transformer_config(
+        family, 1, hidden_size, num_heads, seq_len, vocab_size, kernels="eager"
+    )
+    if family == "llama":
+        config |= {"kv_heads": num_heads // 2, "feed_forward": 3 * hidden_size}
+    return config
 
 
 TOY_GRID = BenchmarkGrid(
@@ -64,7 +69,7 @@ TOY_GRID = BenchmarkGrid(
     kernels_and_strides=((3, 1),),
     models=(
         ({"family": "mlp", "widths": [16, 32, 10]}, (4, 32)),
-        ({"family": "gpt", **_gpt_config(1, 32, 2, 8, 50)}, (2, 8)),
+        (_block_config("gpt", 32, 2, 8, 50), (2, 8)),
     ),
     attention=((32, 2),),
     head_widths=(8,),
@@ -78,9 +83,9 @@ QUICK_GRID = BenchmarkGrid(
     kernels_and_strides=((3, 1), (1, 1)),
     models=(
         ({"family": "mlp", "widths": [300, 700, 10]}, (4, 64, 512)),
-        ({"family": "gpt", **_gpt_config(1, 96, 3, 48, 500)}, (1, 4, 16)),
-        ({"family": "llama", **_llama_config(1, 96, 4, 48, 500)}, (1, 4, 16)),
-        (_lstm_config(96, 20, 500), (4, 16)),
+        (_block_config("gpt", 96, 3, 48, 500), (1, 4, 16)),
+        (_block_config("llama", 96, 4, 48, 500), (1, 4, 16)),
+        (lstm_config(1, 96, 20, 500), (4, 16)),
         ({"name": "resnet18", "image": 64}, (1, 4)),
     ),
 )
@@ -93,8 +98,8 @@ STUDY_GRID = BenchmarkGrid(  # for emulated hosts: few models, large batches
     kernels_and_strides=((3, 1), (1, 1), (3, 2)),
     models=(
         ({"family": "mlp", "widths": [300, 700, 700]}, (32, 512, 4096)),
-        ({"family": "gpt", **_gpt_config(1, 144, 4, 64, 500)}, (2, 12, 48, 192)),
-        ({"family": "gpt", **_gpt_config(1, 272, 8, 64, 500)}, (2, 12, 48)),
+        (_block_config("gpt", 144, 4, 64, 500), (2, 12, 48, 192)),
+        (_block_config("gpt", 272, 8, 64, 500), (2, 12, 48)),
         ({"name": "resnet18", "image": 40}, (3, 12, 48)),
     ),
 )
@@ -107,12 +112,12 @@ CPU_GRID = BenchmarkGrid(
     kernels_and_strides=((3, 1), (1, 1), (3, 2)),
     models=(
         ({"family": "mlp", "widths": [300, 700, 10]}, (4, 32, 256, 2048)),
-        ({"family": "gpt", **_gpt_config(1, 96, 3, 48, 500)}, (1, 3, 12, 48)),
-        ({"family": "gpt", **_gpt_config(1, 320, 5, 96, 3000)}, (1, 6, 24)),
-        ({"family": "llama", **_llama_config(1, 96, 4, 48, 500)}, (1, 3, 12, 48)),
-        ({"family": "llama", **_llama_config(1, 320, 4, 96, 3000)}, (1, 6, 24)),
-        (_lstm_config(96, 20, 500), (2, 8, 32)),
-        (_lstm_config(320, 30, 3000), (2, 8, 32)),
+        (_block_config("gpt", 96, 3, 48, 500), (1, 3, 12, 48)),
+        (_block_config("gpt", 320, 5, 96, 3000), (1, 6, 24)),
+        (_block_config("llama", 96, 4, 48, 500), (1, 3, 12, 48)),
+        (_block_config("llama", 320, 4, 96, 3000), (1, 6, 24)),
+        (lstm_config(1, 96, 20, 500), (2, 8, 32)),
+        (lstm_config(1, 320, 30, 3000), (2, 8, 32)),
         ({"name": "resnet18", "image": 48}, (1, 3, 12)),
         ({"name": "resnet50", "image": 80}, (1, 4)),
         ({"name": "alexnet", "image": 96}, (1, 6, 24)),
@@ -127,12 +132,12 @@ GPU_GRID = BenchmarkGrid(
     kernels_and_strides=((3, 1), (1, 1), (3, 2), (7, 2)),
     models=(
         ({"family": "mlp", "widths": [3000, 7000, 1000]}, (32, 512, 8192)),
-        ({"family": "gpt", **_gpt_config(1, 768, 12, 384, 20_000)}, (1, 6, 24)),
-        ({"family": "gpt", **_gpt_config(1, 3072, 24, 768, 40_000)}, (1, 4)),
-        ({"family": "llama", **_llama_config(1, 768, 12, 384, 20_000)}, (1, 6, 24)),
-        ({"family": "llama", **_llama_config(1, 3072, 24, 768, 40_000)}, (1, 4)),
-        ({"family": "bert", **_gpt_config(1, 768, 12, 384, 20_000)}, (2, 16)),
-        (_lstm_config(768, 40, 10_000), (8, 64)),
+        (_block_config("gpt", 768, 12, 384, 20_000), (1, 6, 24)),
+        (_block_config("gpt", 3072, 24, 768, 40_000), (1, 4)),
+        (_block_config("llama", 768, 12, 384, 20_000), (1, 6, 24)),
+        (_block_config("llama", 3072, 24, 768, 40_000), (1, 4)),
+        (_block_config("bert", 768, 12, 384, 20_000), (2, 16)),
+        (lstm_config(1, 768, 40, 10_000), (8, 64)),
         ({"name": "resnet18", "image": 192}, (4, 32, 128)),
         ({"name": "resnet50", "image": 192}, (4, 32, 128)),
         ({"name": "alexnet", "image": 192}, (8, 128, 512)),
@@ -148,8 +153,8 @@ QUICK_GPU_GRID = GPU_GRID._replace(
     batch_sizes=(64,),
     kernels_and_strides=((3, 1), (1, 1)),
     models=(
-        ({"family": "gpt", **_gpt_config(1, 3072, 24, 768, 40_000)}, (1, 4)),
-        ({"family": "llama", **_llama_config(1, 3072, 24, 768, 40_000)}, (1, 4)),
+        (_block_config("gpt", 3072, 24, 768, 40_000), (1, 4)),
+        (_block_config("llama", 3072, 24, 768, 40_000), (1, 4)),
         ({"name": "resnet18", "image": 192}, (32,)),
     ),
 )

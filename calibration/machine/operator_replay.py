@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.modules.layer import LayerModule
@@ -91,19 +92,14 @@ def _record_inputs(
 
 def _clone_tensors(values: Any, *, is_model_input: bool) -> Any:
     """Clone nested tensors as leaves that require grad, except for model inputs."""
-    if isinstance(values, Tensor):
-        copy = values.detach().clone(memory_format=torch.preserve_format)
-        return copy.requires_grad_(values.is_floating_point() and not is_model_input)
-    if isinstance(values, tuple):
-        clones = [_clone_tensors(value, is_model_input=is_model_input) for value in values]
-        return type(values)(*clones) if hasattr(values, "_fields") else tuple(clones)
-    return values
+
+    def clone(tensor: Tensor) -> Tensor:
+        copy = tensor.detach().clone(memory_format=torch.preserve_format)
+        return copy.requires_grad_(tensor.is_floating_point() and not is_model_input)
+
+    return tree_map_only(Tensor, clone, values)
 
 
 def flatten_tensors(values: Any) -> list[Tensor]:
     """Return all tensors in nested tuples."""
-    if isinstance(values, Tensor):
-        return [values]
-    if isinstance(values, tuple):
-        return [tensor for value in values for tensor in flatten_tensors(value)]
-    return []
+    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor)]

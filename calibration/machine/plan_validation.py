@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.benchmark_grids import transformer_config
 from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.calibration.torch_engine.validation import validate_training
@@ -23,7 +24,6 @@ from rehearsal.topologies.units import format_quantity, parse_quantity
 TomlTable = dict[str, Any]
 
 _REPORT_DIGITS = 4
-_MODEL_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
 _TOY_MODEL_SIZES, _SMALL_GPU_MODEL_SIZES = (4, 64, 4, 16, 128), (8, 1024, 16, 2048, 32_000)
 # On a data-centre GPU, smaller kernels would finish before Python launches the next.
 _LARGE_GPU_MODEL_SIZES, _LARGE_GPU_MEMORY = (
@@ -75,14 +75,13 @@ def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
     if not is_toy and device != "cpu":
         is_large = hardware.total_memory() >= _LARGE_GPU_MEMORY
         model_sizes = _LARGE_GPU_MODEL_SIZES if is_large else _SMALL_GPU_MODEL_SIZES
-    sizes = dict(zip(_MODEL_KEYS, model_sizes, strict=True))
     for name, (fixed_ranks, parallelism) in PARALLEL_LAYOUTS.items():
         num_ranks = fixed_ranks or hardware.device_count()
         if not fixed_ranks and num_ranks <= _MAX_FIXED_RANKS:
             continue
-        model: TomlTable = {"family": "gpt", "attention": "flash", **sizes}
+        model = transformer_config("gpt", *model_sizes, attention="flash")
         if "expert" in parallelism:
-            model |= {"family": "llama", "feed_forward": sizes["hidden"], "experts": 4, "top_k": 2}
+            model |= {"family": "llama", "feed_forward": model["hidden"], "experts": 4, "top_k": 2}
         plan_sections = {
             "model": model,
             "batch": {"global": 4 * num_ranks, "micro": 1},

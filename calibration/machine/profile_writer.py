@@ -102,7 +102,7 @@ def _describe_catalogue_device(machine: MachineMeasurements) -> dict[str, Any]:
         "device": {
             "name": device.name,
             "title": machine.name,
-            "memory": format_quantity(machine.memory_bytes, "B", _SIGNIFICANT_DIGITS),
+            "memory": _format_measured(machine.memory_bytes, "B"),
             "memory_bandwidth": format_quantity(device.memory_bandwidth, "B/s", _SHEET_DIGITS),
             "num_units": device.num_units,
             "architecture": device.architecture,
@@ -131,7 +131,10 @@ def _describe_measured_device(
         **({"error": _CPU_ERROR_INTERVAL} if is_cpu else {}),
         "device": {
             **_build_device_section(machine, primary_table),
-            "peak": {name: _format_flop_rate(table.rate) for name, table in kernel_tables.items()},
+            "peak": {
+                name: _format_measured(table.rate, "FLOP/s")
+                for name, table in kernel_tables.items()
+            },
             "source": _build_citation_section(machine),
         },
     }
@@ -171,13 +174,13 @@ def _build_constants_section(
         "memory_efficiency": "1",
         "scores_efficiency": "1",
         "loss_efficiency": "1",
-        "kernel_time": format_quantity(kernel_table.start, "s", _SIGNIFICANT_DIGITS),
-        "host_forward": format_quantity(forward_time, "s", _SIGNIFICANT_DIGITS),
-        "host_backward": format_quantity(backward_time, "s", _SIGNIFICANT_DIGITS),
-        "host_message": format_quantity(forward_time, "s", _SIGNIFICANT_DIGITS),
+        "kernel_time": _format_measured(kernel_table.start, "s"),
+        "host_forward": _format_measured(forward_time, "s"),
+        "host_backward": _format_measured(backward_time, "s"),
+        "host_message": _format_measured(forward_time, "s"),
         "host_pass": "0 s",
         "host_step": "0 s",
-        "device_overhead": format_quantity(machine.memory_overhead, "B", _SIGNIFICANT_DIGITS),
+        "device_overhead": _format_measured(machine.memory_overhead, "B"),
         **_format_constants(machine.overhead_constants or {}),
     }
 
@@ -186,9 +189,13 @@ def _format_constants(constants: Mapping[str, float]) -> dict[str, str]:
     return {
         name: f"{value:.{_SIGNIFICANT_DIGITS}g}"
         if CONSTANT_UNITS[name] == "1"
-        else format_quantity(value, CONSTANT_UNITS[name], _SIGNIFICANT_DIGITS)
+        else _format_measured(value, CONSTANT_UNITS[name])
         for name, value in constants.items()
     }
+
+
+def _format_measured(value: float, unit: str) -> str:
+    return format_quantity(value, unit, _SIGNIFICANT_DIGITS)
 
 
 def _round(value: float) -> float:
@@ -217,8 +224,8 @@ def _build_device_section(
     return {
         "name": machine.name,
         "title": machine.name,
-        "memory": format_quantity(machine.memory_bytes, "B", _SIGNIFICANT_DIGITS),
-        "memory_bandwidth": format_quantity(kernel_table.bandwidth, "B/s", _SIGNIFICANT_DIGITS),
+        "memory": _format_measured(machine.memory_bytes, "B"),
+        "memory_bandwidth": _format_measured(kernel_table.bandwidth, "B/s"),
         "num_units": 1,
         **({"architecture": architecture} if machine.device == "cpu" else {}),
         **machine.device_links,
@@ -226,7 +233,7 @@ def _build_device_section(
 
 
 def _format_collective_timing(timing: CollectiveTiming) -> dict[str, Any]:
-    time = format_quantity(timing.time, "s", _SIGNIFICANT_DIGITS)
+    time = _format_measured(timing.time, "s")
     return timing._asdict() | {"size": f"{timing.size} B", "time": time}
 
 
@@ -234,10 +241,6 @@ def _build_citation_section(machine: MachineMeasurements) -> dict[str, str]:
     date = machine.environment["date"]
     locator = f"fastest GEMM and memory copy measured by `simulate calibrate`, {date}"
     return {"name": "measured", "locator": locator, "how": "measured"}
-
-
-def _format_flop_rate(rate: float) -> str:
-    return format_quantity(rate, "FLOP/s", _SIGNIFICANT_DIGITS)
 
 
 def _build_slowdowns_section(
@@ -257,9 +260,9 @@ def _build_slowdowns_section(
 
 def _build_kernels_section(kernel_table: KernelTable, sweep: KernelSweep) -> dict[str, Any]:
     return {
-        "start": format_quantity(kernel_table.start, "s", _SIGNIFICANT_DIGITS),
-        "rate": _format_flop_rate(kernel_table.rate),
-        "bandwidth": format_quantity(kernel_table.bandwidth, "B/s", _SIGNIFICANT_DIGITS),
+        "start": _format_measured(kernel_table.start, "s"),
+        "rate": _format_measured(kernel_table.rate, "FLOP/s"),
+        "bandwidth": _format_measured(kernel_table.bandwidth, "B/s"),
         "spread": round(sweep.median_spread(), _SIGNIFICANT_DIGITS),
         "columns": "kernel dimensions, FLOPs, bytes moved, median time [s]",
         "points": {

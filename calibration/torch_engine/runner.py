@@ -486,9 +486,10 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
             host_by_rank += place_servers(num_hosts, num_nodes)
         else:
             host_by_rank += range(num_hosts)
-        hint = partial(timed_runner.describe_down_links, network)
         slots = emulated_slots(network, host_by_rank)
-        with LocalWorld(slots, timeouts=timeouts, failure_hint=hint) as world:
+        with LocalWorld(
+            slots, timeouts=timeouts, failure_hint=network.describe_down_links
+        ) as world:
             yield world
 
 

@@ -88,7 +88,7 @@ def run_timed(
         rank_slots = emulated_slots(network, range(len(rank_programs)))
         timeouts = WorldTimeouts(collective=timeout)
         with LocalWorld(
-            rank_slots, timeouts=timeouts, failure_hint=partial(describe_down_links, network)
+            rank_slots, timeouts=timeouts, failure_hint=network.describe_down_links
         ) as world:
             context = run_context(network, world) if run_context else nullcontext()
             with context:
@@ -134,12 +134,6 @@ def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
     millisecond.
     """
     return TrafficShaping(burst=max(_MIN_BURST_BYTES, round(bandwidth * _BURST_TIME)))
-
-
-def describe_down_links(network: EmulatedNetwork) -> str:
-    """Name the links that are down, for an error message; empty if all are up."""
-    names = [network.routed_network.link_name(link) for link in network.links_down()]
-    return f"disconnected links: {', '.join(names)}" if names else ""
 
 
 def _aggregate_results(
