@@ -8,7 +8,7 @@ from benchmarks import search_quality
 from rehearsal import Plan, export_plan, search
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.score import build_row_plan
-from rehearsal.simulator.analyses.search import layout_optimizer, layout_search, search_hardware
+from rehearsal.simulator.analyses.search import layout_optimizer, layout_search
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.api import simulate as predict
@@ -297,7 +297,7 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     pinned = layout_keys("pipeline", "tensor", "micro", "recompute")
     devices = ["a100-sxm4-80gb", "h100-sxm5-80gb", "v100-sxm2-16gb"]
     user_plan = small_plan(precision="bf16").replace({"cluster.fabric": None})
-    result = search_hardware(user_plan, {"cluster.device": devices}, keep=pinned)
+    result = search(user_plan, over={"cluster.device": devices}, keep=pinned)
     assert result.best.cluster.device == "h100-sxm5-80gb"
     assert [row["cluster.device"] for row in result.rows] == devices[:2]
     assert result.results[0].best == search(user_plan, keep=pinned).ranked[0].measures

@@ -2,7 +2,6 @@
 
 from rehearsal.simulator.analyses.search.entry_point import search
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
-from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.search_result import Search
 
-__all__ = ["HardwareSearch", "Search", "search", "search_hardware"]
+__all__ = ["HardwareSearch", "Search", "search"]

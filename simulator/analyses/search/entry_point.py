@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, overload
+from typing import overload
 
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
-from rehearsal.simulator.analyses.search.layout_search import DEFAULT_MEMORY_MARGIN, search_layouts
-from rehearsal.simulator.analyses.search.request import Objective
+from rehearsal.simulator.analyses.search.layout_search import search_layouts
+from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
@@ -20,6 +20,8 @@ from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.topologies.units import Ratio, Seconds
+
+DEFAULT_MEMORY_MARGIN: Ratio = 0.05
 
 
 @overload
@@ -102,15 +104,23 @@ def search(  # noqa: PLR0913 - public API
 
     >>> search(plan, keep=["zero"]).best  # doctest: +SKIP
     """
-    nodes, keep = to_builtin_types((nodes, keep))
-    nodes = [nodes] if isinstance(nodes, int) else nodes
+    nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
     search_input = SearchInput.from_source(plan, overrides, keep)
-    options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin, "within": within}
-    options |= {"budget": budget, "any_library": any_library, "on": on, "fresh": fresh}
+    options = SearchOptions(
+        objective=objective,
+        nodes=[nodes] if isinstance(nodes, int) else nodes,
+        keep=keep,
+        margin=margin,
+        within=within or {},
+        budget=budget,
+        any_library=any_library,
+        on=on,
+        fresh=fresh,
+    )
     if over is not None:
-        return search_hardware(search_input, over, objective, **options)
-    result = search_layouts(search_input, objective, **options)
+        return search_hardware(search_input, over, options)
+    result = search_layouts(search_input, options)
     if result.is_interrupted or not search_input.plan.is_run:
         return result
     try:

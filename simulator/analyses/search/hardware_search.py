@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -11,9 +10,9 @@ from typing import Any
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
-from rehearsal.simulator.analyses.search.layout_search import search_layouts, to_search_input
+from rehearsal.simulator.analyses.search.layout_search import search_layouts
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS
-from rehearsal.simulator.analyses.search.request import Objective
+from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -23,7 +22,6 @@ from rehearsal.simulator.analyses.search.training_budget import (
 )
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
@@ -34,31 +32,25 @@ _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
 
 
 def search_hardware(
-    plan: Plan | SearchInput | str | os.PathLike[str],
-    over: SweepValues,
-    objective: Objective = "time",
-    *,
-    within: Mapping[str, float | str] | None = None,
-    budget: Seconds | None = None,
-    **kwargs: Any,
+    search_input: SearchInput, over: SweepValues, options: SearchOptions
 ) -> HardwareSearch:
-    """Search the layouts of `plan` for every combination of the values in `over`.
+    """Search the layouts of a plan for every combination of the values in `over`.
 
-    The arguments are those of `search`. `budget` is the time for all searches together.
+    The time budget covers all searches together.
 
     Raises:
         PlanError: an invalid argument or plan.
     """
-    start_time, keep, within = time.monotonic(), kwargs.get("keep", ()), within or {}
-    search_input, all_settings = to_search_input(plan, keep), expand_sweep(over)
-    if LAYOUT_KEYS["nodes"] in all_settings[0] and kwargs.get("nodes") is not None:
+    start_time, all_settings = time.monotonic(), expand_sweep(over)
+    if LAYOUT_KEYS["nodes"] in all_settings[0] and options.nodes is not None:
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
         raise PlanError([issue], "the request")
-    kwargs["keep"] = keep = [*keep, *(key for key in GENERATOR_KEYS if key in all_settings[0])]
+    keep = [*options.keep, *(key for key in GENERATOR_KEYS if key in all_settings[0])]
     variants = [_apply_settings(search_input, settings, keep) for settings in all_settings]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
-    tolerates_no_price = "money" in map(canonical_metric, (objective, *within)) and any(
+    needs_price = "money" in map(canonical_metric, (options.objective, *options.within))
+    tolerates_no_price = needs_price and any(
         plan.run and not list_unpriced_devices(plan) for plan in plans
     )
     results: list[HardwareResult] = []
@@ -69,21 +61,17 @@ def search_hardware(
             if isinstance(variant, str):
                 results.append(HardwareResult(settings=settings, search=None, error=variant))
                 continue
-            search_budget = budget
+            budget = options.budget
             if budget is not None and budget > 0:
                 remaining_time = budget - (time.monotonic() - start_time)
                 # Time that earlier searches did not use goes to the remaining ones.
-                search_budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
+                budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
             lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
-            goal, own_limits = (
-                _without_cost(objective, within) if lacks_price else (objective, within)
-            )
-            search = search_layouts(
-                variant, goal, within=own_limits, budget=search_budget, **kwargs
-            )
+            own_options = _without_cost(options) if lacks_price else options
+            search = search_layouts(variant, replace(own_options, keep=keep, budget=budget))
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
-            results.append(_with_standard_error(result, is_fresh=kwargs.get("fresh", False)))
+            results.append(_with_standard_error(result, is_fresh=options.fresh))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
     return HardwareSearch(results=tuple(results), limits=limits)
@@ -104,12 +92,13 @@ def _apply_settings(
         )
 
 
-def _without_cost(
-    objective: Objective, within: Mapping[str, float | str]
-) -> tuple[Objective, Mapping[str, float | str]]:
-    """Return an objective and limits that need no price."""
-    limits = {name: limit for name, limit in within.items() if canonical_metric(name) != "money"}
-    return "days" if canonical_metric(objective) == "money" else objective, limits
+def _without_cost(options: SearchOptions) -> SearchOptions:
+    """Return the options with an objective and limits that need no price."""
+    limits = {
+        name: limit for name, limit in options.within.items() if canonical_metric(name) != "money"
+    }
+    objective = "days" if canonical_metric(options.objective) == "money" else options.objective
+    return replace(options, objective=objective, within=limits)
 
 
 def _build_result(

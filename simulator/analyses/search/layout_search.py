@@ -6,10 +6,9 @@ the event engine. If no layout fits, single changes to the request are tried.
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
@@ -44,7 +43,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     list_layout_keys,
 )
 from rehearsal.simulator.analyses.search.request import (
-    Objective,
+    SearchOptions,
     SearchRequest,
     make_search_request,
 )
@@ -58,9 +57,7 @@ from rehearsal.simulator.analyses.search.training_budget import (
     find_closest_run,
     is_within_limits,
 )
-from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
-from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
@@ -71,7 +68,6 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 
-DEFAULT_MEMORY_MARGIN: Ratio = 0.05
 _MAX_RANKED_LAYOUTS = 10
 _MAX_RANKED_PER_FAMILY = 2
 _MAX_NEAR_OOM_LAYOUTS = 3
@@ -198,39 +194,16 @@ def iter_relaxations(
             return
 
 
-def search_layouts(  # noqa: PLR0913 - the arguments of `search`
-    plan: Plan | SearchInput | str | os.PathLike[str],
-    objective: Objective = "time",
-    *,
-    nodes: Sequence[int] | None = None,
-    keep: Sequence[str] = (),
-    margin: Ratio = DEFAULT_MEMORY_MARGIN,
-    within: Mapping[str, float | str] | None = None,
-    budget: Seconds | None = None,
-    any_library: bool = False,
-    on: str | None = None,
-    fresh: bool = False,
-) -> Search:
-    """Find the best layouts on the plan's own hardware; `search` documents the arguments."""
+def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
+    """Find the best layouts on the plan's own hardware."""
     start_time = time.monotonic()
-    nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
-    search_input = to_search_input(plan, keep)
     check_search_cost(search_input.plan)
     # A placeholder layout is never predicted, so there is nothing to choose for it.
     resolve = freeze_plan if search_input.layout_error else resolve_plan
-    request = make_search_request(
-        resolve(search_input.plan),
-        objective,
-        nodes=nodes,
-        keep=keep,
-        margin=margin,
-        within=within,
-        budget=budget,
-        any_library=any_library,
-    )
-    deadline = start_time + (budget or inf)
-    with SweepExecutor(on) as executor:
-        predictions = PointEvaluator(request.plan, executor, is_fresh=fresh)
+    request = make_search_request(resolve(search_input.plan), options)
+    deadline = start_time + (request.budget or inf)
+    with SweepExecutor(options.on) as executor:
+        predictions = PointEvaluator(request.plan, executor, is_fresh=options.fresh)
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
         cache = SearchCache(request, user_point, predictions, _get_max_work(request))
         if cached := cache.load():
@@ -238,7 +211,7 @@ def search_layouts(  # noqa: PLR0913 - the arguments of `search`
         result = _run_search(request, user_point, predictions, deadline)
     # Without a budget, the limits on work stop a search at the same place every time.
     has_ended = result.is_complete and time.monotonic() < deadline
-    if not result.is_interrupted and (has_ended or not budget):
+    if not result.is_interrupted and (has_ended or not request.budget):
         cache.save(result)
     return result
 
@@ -289,13 +262,6 @@ def _run_search(
         nearest=compute_run_metrics(closest).text() if closest else "",
         closest=closest,
     )
-
-
-def to_search_input(
-    plan: Plan | SearchInput | str | os.PathLike[str], keep: Sequence[str]
-) -> SearchInput:
-    """Convert any input that `search` accepts to a `SearchInput`."""
-    return SearchInput.from_source(plan, None, keep)
 
 
 def _predict_user_layout(

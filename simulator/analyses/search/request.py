@@ -19,12 +19,26 @@ from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "energy"]
 OBJECTIVES: tuple[Objective, ...] = get_args(Objective)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SearchOptions:
+    """The arguments of `search` before validation, with `keep` as full dotted keys."""
+
+    objective: Objective
+    nodes: Sequence[int] | None
+    keep: Sequence[str]
+    margin: Ratio
+    within: Mapping[str, float | str]
+    budget: Seconds | None
+    any_library: bool
+    on: str | None
+    fresh: bool
 
 
 @keep_old_names
@@ -76,21 +90,11 @@ class SearchRequest:
         return min(self.memory_limit, self.capacity / PEAK_ERROR[1])
 
 
-def make_search_request(  # noqa: PLR0913 - the arguments of `search`
-    plan: ResolvedPlan,
-    objective: Objective,
-    *,
-    nodes: Sequence[int] | None = None,
-    keep: Sequence[str] = (),
-    margin: Ratio = 0.0,
-    within: Mapping[str, float | str] | None = None,
-    budget: Seconds | None = None,
-    any_library: bool = False,
-) -> SearchRequest:
+def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchRequest:
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
-    keep = [expand_key(key) for key in keep]
-    objective = "money" if objective == "cost" else objective
-    limits, issues = parse_run_limits(within or {})
+    nodes, keep, margin, budget = options.nodes, options.keep, options.margin, options.budget
+    objective = "money" if options.objective == "cost" else options.objective
+    limits, issues = parse_run_limits(options.within)
     issues += [
         *_iter_plan_issues(plan),
         *_iter_node_issues(nodes, keep),
@@ -117,7 +121,7 @@ def make_search_request(  # noqa: PLR0913 - the arguments of `search`
         pinned=frozenset(name for name, key in LAYOUT_KEYS.items() if key in keep),
         margin=margin,
         limits=limits,
-        library=None if any_library else plan.training.library,
+        library=None if options.any_library else plan.training.library,
         budget=budget,
     )
 
