@@ -20,7 +20,7 @@ from rehearsal.simulator.output.page.html_report import choose_variant_method
 from rehearsal.simulator.output.page.sensitivity import list_single_changes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
-from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest, evaluate_request
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointRequest, predict_point
 
 MODELS_AND_PARALLELISM: tuple[tuple[str, dict[str, Any]], ...] = (
     ("llama3-70b", {"tensor": 8, "pipeline": 4, "zero": 1}),
@@ -84,7 +84,7 @@ def main() -> None:
             for name, method in zip(cpu_time, (estimate, "event"), strict=True):
                 start = process_time()
                 request = PointRequest(plan, variant.changes, variant.overrides(plan), method, None)
-                metrics = evaluate_request(request).measures
+                metrics = predict_point(request).measures
                 cpu_time[name] += process_time() - start
                 times += [metrics.step_time_s] if metrics else []
             if times:

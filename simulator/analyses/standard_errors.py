@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from rehearsal.simulator.planning.plan import Plan
@@ -28,27 +28,24 @@ def add_standard_errors(
         for index, point in enumerate(points)
         if point.plan and point.plan.is_run and point.measures
     }
-    updated = list(points)
-    for index, error in _iter_errors(plans, executor, engine, is_fresh=is_fresh) if plans else ():
-        metrics = points[index].measures
-        assert metrics
-        updated[index] = replace(points[index], measures=replace(metrics, standard_error_s=error))
-    return updated
-
-
-def _iter_errors(
-    plans: dict[int, Plan], executor: SweepExecutor, engine: Engine, *, is_fresh: bool
-) -> Iterator[tuple[int, Seconds]]:
+    if not plans:
+        return list(points)
     hashes = {index: plan.content_hash for index, plan in plans.items()}
     cache = SweepCache(f"standard errors {engine} {hashes[min(hashes)]}", is_fresh=is_fresh)
-    pending = [index for index in plans if cache.get(hashes[index]) is None]
-    yield from ((index, cache.get(hashes[index])) for index in plans.keys() - pending)
+    errors = {index: cache.get(plan_hash) for index, plan_hash in hashes.items()}
+    pending = [index for index, error in errors.items() if error is None]
     tasks = [(plans[index], engine) for index in pending]
     with Progress("standard errors", len(tasks)) as progress:
         for num_done, (position, error) in enumerate(executor.map_unordered(_estimate, tasks), 1):
+            errors[pending[position]] = error
             cache.put(hashes[pending[position]], error)
             progress.update(num_done)
-            yield pending[position], error
+    return [
+        replace(point, measures=replace(point.measures, standard_error_s=errors[index]))
+        if point.measures and index in errors
+        else point
+        for index, point in enumerate(points)
+    ]
 
 
 def _estimate(task: tuple[Plan, Engine]) -> Seconds:

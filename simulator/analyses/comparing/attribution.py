@@ -227,8 +227,7 @@ class _SubsetEvaluator:
         self._first, self._second, self._engine = first_plan, second_plan, engine
         self._changes = changes
         self._cache: dict[frozenset[str], MetricVector] = {}
-        self._step_cache: dict[frozenset[str], MetricVector] = {}  # keyed without `run.*`
-        self._point_metrics: dict[frozenset[str], PointMetrics] = {}  # likewise
+        self._steps: dict[frozenset[str], tuple[MetricVector, PointMetrics]] = {}  # without `run.*`
 
     def evaluate(self, keys: frozenset[str]) -> MetricVector:
         """Return the metrics with `keys` set to their values in the second plan.
@@ -248,7 +247,7 @@ class _SubsetEvaluator:
         return self._build_point(self._first, ()), self._build_point(self._second, self._changes)
 
     def _build_point(self, plan: ResolvedPlan, keys: Iterable[str]) -> SweepPoint:
-        metrics = self._point_metrics[_step_keys(keys)]
+        _, metrics = self._steps[_step_keys(keys)]
         if plan.is_run:
             from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
 
@@ -281,11 +280,10 @@ class _SubsetEvaluator:
 
     def _compute_metrics(self, plan: ResolvedPlan, keys: frozenset[str]) -> MetricVector:
         step_keys = _step_keys(keys)
-        if step_keys not in self._step_cache:
+        if step_keys not in self._steps:
             result = predict(plan, engine=self._engine)
-            self._step_cache[step_keys] = _to_step_metrics(result)
-            self._point_metrics[step_keys] = extract_metrics(result)
-        step_metrics = self._step_cache[step_keys]
+            self._steps[step_keys] = _to_step_metrics(result), extract_metrics(result)
+        step_metrics, _ = self._steps[step_keys]
         if not self._first.run or not self._second.run:
             return step_metrics
         cost = estimate_run_cost(plan, step_metrics[0])

@@ -21,7 +21,11 @@ from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_iss
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
+from rehearsal.simulator.prediction.sweeping.points import (
+    CLUSTER_SIZE_KEYS,
+    SweepPoint,
+    format_settings,
+)
 from rehearsal.simulator.process.progress import Progress
 
 SweepValues = Mapping[Any, Sequence[Any]]
@@ -29,8 +33,11 @@ SweepValues = Mapping[Any, Sequence[Any]]
 
 _ZERO_KEY = "parallelism.zero"
 _DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
-_CLUSTER_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
-_MODEL_PARALLEL_KEYS = ("parallelism.tensor", "parallelism.pipeline")
+_DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
+    "parallelism.tensor",
+    "parallelism.pipeline",
+    "rollout.gpus",
+}
 
 
 def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
@@ -154,11 +161,8 @@ def _common_plan_overrides(
     """Return the plan overrides shared by all sweep points, and notes that explain them."""
     notes = []
     changes: dict[str, Any] = {}
-    varies_dp_size = not {*_CLUSTER_SIZE_KEYS, *_MODEL_PARALLEL_KEYS, "rollout.gpus"}.isdisjoint(
-        keys
-    )
-    varies_world_size = not set(_CLUSTER_SIZE_KEYS).isdisjoint(keys)
-    if _DP_SIZE_KEY not in keys and varies_dp_size:
+    varies_world_size = not CLUSTER_SIZE_KEYS.isdisjoint(keys)
+    if _DP_SIZE_KEY not in keys and not _DP_DECIDING_KEYS.isdisjoint(keys):
         if "data" in plan.parallelism.model_fields_set:
             changes[_DP_SIZE_KEY] = None
             notes.append(

@@ -21,7 +21,6 @@ from importlib import import_module
 from math import ceil
 from re import fullmatch
 from threading import Thread
-from types import TracebackType
 from typing import Any, Self, TypeVar
 from warnings import catch_warnings
 
@@ -64,28 +63,17 @@ class SweepExecutor:
         """Return the executor. Workers start only when they are needed."""
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc_value: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_exception: object) -> None:
         """Disconnect from the backend."""
         self._exit_stack.close()
 
     def map_unordered(
-        self,
-        function: Callable[[_TaskT], _ResultT],
-        tasks: Sequence[_TaskT],
-        *,
-        more_may_follow: bool = False,
+        self, function: Callable[[_TaskT], _ResultT], tasks: Sequence[_TaskT]
     ) -> Iterator[tuple[int, _ResultT]]:
         """Yield `(index, function(task))` for each task as it completes.
 
         Args:
             function: A module-level function, so that other processes can import it.
-            more_may_follow: Whether an unknown number of tasks may follow. They are then assumed to
-                take as long as all tasks so far.
         """
         index = 0
         while index < len(tasks) and (hasattr(_worker_state, "task") or not self._is_parallel):
@@ -96,18 +84,12 @@ class SweepExecutor:
             yield index, result
             index += 1
             remaining_time = self._serial_time / self._num_serial_tasks * (len(tasks) - index)
-            remaining_time += self._serial_time * more_may_follow
             self._is_parallel = (
                 self._serial_time > _MIN_SERIAL_TIME and remaining_time > _MIN_PARALLEL_WORK
             )
         if index == len(tasks):
             return
-        try:
-            backend = self._get_backend()
-        except MissingOptional:
-            if self._has_address:
-                raise
-            backend = None
+        backend = self._get_backend()
         if backend is None:
             for task_index in range(index, len(tasks)):
                 yield task_index, function(tasks[task_index])
@@ -119,9 +101,13 @@ class SweepExecutor:
         yield from results
 
     def _get_backend(self) -> SweepBackend | None:
-        """Return the worker pool, connecting on first use; None if there is one local core."""
-        if self._backend is None:
-            self._backend = self._exit_stack.enter_context(self._connect())
+        """Return the worker pool, connecting on first use; None without joblib or a second core."""
+        try:
+            self._backend = self._backend or self._exit_stack.enter_context(self._connect())
+        except MissingOptional:
+            if self._has_address:
+                raise
+            return None
         return self._backend if self._backend.num_cores > 1 or self._has_address else None
 
     def _run_parallel(
@@ -146,7 +132,9 @@ class SweepExecutor:
                 for results in chunk_results:
                     yield from results
             finally:
-                _cancel_pending(chunk_results)
+                if isinstance(chunk_results, Generator):  # closing cancels the unfinished tasks
+                    with catch_warnings(action="ignore"):  # joblib warns about unused results
+                        chunk_results.close()
 
     def _chunk_size(self, num_tasks: int, num_cores: int) -> int:
         """Return a chunk size that is small enough to keep all cores busy."""
@@ -156,13 +144,6 @@ class SweepExecutor:
         time_per_task = self._serial_time / self._num_serial_tasks
         target_size = int(_TARGET_CHUNK_TIME / max(time_per_task, 1e-6))
         return max(1, min(balanced_size, target_size, _MAX_CHUNK_SIZE))
-
-
-def _cancel_pending(chunk_results: Any) -> None:
-    """Cancel the unfinished tasks of a joblib call."""
-    if isinstance(chunk_results, Generator):
-        with catch_warnings(action="ignore"):  # joblib warns about unused results
-            chunk_results.close()
 
 
 def _run_chunk(

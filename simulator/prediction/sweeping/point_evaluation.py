@@ -63,9 +63,7 @@ class PointEvaluator:
         # By the id of a point's plan, which the entry keeps alive.
         self._changes: dict[int, tuple[Plan | None, Mapping[str, Any]]] = {}
 
-    def evaluate(
-        self, requests: Sequence[PointRequest], *, more_may_follow: bool = False
-    ) -> Iterator[tuple[int, SweepPoint]]:
+    def evaluate(self, requests: Sequence[PointRequest]) -> Iterator[tuple[int, SweepPoint]]:
         """Yield `(request index, sweep point)` as predictions complete, cached ones first."""
         cache_keys = [_cache_key(request) for request in requests]
         uncached = []
@@ -77,10 +75,7 @@ class PointEvaluator:
                 yield index, self._remember(_from_cache_entry(request, cached_result), request)
         uncached = _group_by_workload(requests, uncached)
         pending = [requests[index] for index in uncached]
-        results = self._executor.map_unordered(
-            evaluate_request, pending, more_may_follow=more_may_follow
-        )
-        for position, point in results:
+        for position, point in self._executor.map_unordered(predict_point, pending):
             index = uncached[position]
             # Do not cache a plan rejected by this process's limits, which may be raised.
             if point.status != "invalid" or point.plan is None:
@@ -125,11 +120,6 @@ def _cache_key(request: PointRequest) -> str:
     override_data, _ = apply_overrides({}, overrides_from_mapping(request.changes))
     file_digests = with_file_digests(override_data) if has_files(override_data) else None
     return json.dumps([request.method, request.changes, file_digests], default=repr)
-
-
-def evaluate_request(request: PointRequest) -> SweepPoint:
-    """Predict the sweep point that a request describes."""
-    return predict_point(*request[:-1], devices=request.devices)
 
 
 def _to_cache_entry(point: SweepPoint) -> dict[str, Any]:
@@ -187,24 +177,17 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
 
 
 @gc_disabled()
-def predict_point(
-    plan: Plan,
-    settings: Mapping[str, Any],
-    changes: Mapping[str, Any],
-    method: PredictionMethod,
-    *,
-    devices: int | None,
-) -> SweepPoint:
-    """Predict `plan` with `changes` applied. See `PointRequest` for the arguments."""
+def predict_point(request: PointRequest) -> SweepPoint:
+    """Predict the sweep point that a request describes."""
     point_plan = None
     metrics = None
     reason = ""
     try:
-        point_plan = plan.replace(changes) if changes else plan
+        point_plan = request.plan.replace(request.changes) if request.changes else request.plan
         check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
         resolved = resolve_plan(point_plan)
         point_plan = resolved.source
-        metrics = predict_metrics(resolved, method)
+        metrics = predict_metrics(resolved, request.method)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", " | ".join(_format_issue(issue) for issue in error.faults)
@@ -215,8 +198,8 @@ def predict_point(
     except RehearsalError as error:
         status, reason = "infeasible", " ".join(str(error).split())
     return SweepPoint(
-        settings=settings,
-        devices=devices,
+        settings=request.settings,
+        devices=request.devices,
         plan=point_plan,
         status=status,
         reason=reason,
