@@ -18,7 +18,7 @@ Source: derived above; the threshold is a convention of this project.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from itertools import pairwise
 from math import log
@@ -79,16 +79,25 @@ def size_increases(points: Iterable[SweepPoint]) -> list[SizeIncrease]:
     return [compare_device_counts(*pair) for pair in pairwise(fastest_per_size(points))]
 
 
-def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
+def find_scaling_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
     """Return the first increase in device count with under 1.5x speedup per doubling.
 
     None if there is no such increase, or if the points have different models.
     """
-    all_points = tuple(points)
-    if not are_comparable(all_points):
+    if not are_comparable(points):
         return None
-    increases = size_increases(all_points)
+    increases = size_increases(points)
     return next((increase for increase in increases if not increase.is_efficient), None)
+
+
+def find_bottleneck(before: PointMetrics, after: PointMetrics) -> str:
+    """Return the time component whose device-seconds per sample grew most."""
+    return max(
+        TIME_COMPONENTS,
+        key=lambda component: (
+            after.device_seconds_per_sample(component) - before.device_seconds_per_sample(component)
+        ),
+    )
 
 
 def compare_device_counts(
@@ -97,12 +106,9 @@ def compare_device_counts(
     """Return the speedup and bottleneck from `before` to `after`, which has more devices."""
     (smaller_point, smaller), (larger_point, larger) = before, after
     speedup = larger.samples_per_s / smaller.samples_per_s
-    cost_growth = {
-        component: larger.device_seconds_per_sample(component)
-        - smaller.device_seconds_per_sample(component)
-        for component in TIME_COMPONENTS
-    }
-    bottleneck = max(TIME_COMPONENTS, key=cost_growth.__getitem__)
+    bottleneck = find_bottleneck(smaller, larger)
+    cost_before = smaller.device_seconds_per_sample(bottleneck)
+    cost_after = larger.device_seconds_per_sample(bottleneck)
     total_growth = larger.devices / larger.samples_per_s - smaller.devices / smaller.samples_per_s
     return SizeIncrease(
         before=smaller_point,
@@ -110,7 +116,7 @@ def compare_device_counts(
         gain=speedup,
         gain_per_doubling=speedup ** (log(2) / log(larger.devices / smaller.devices)),
         bottleneck=bottleneck,
-        cost_before=smaller.device_seconds_per_sample(bottleneck),
-        cost_after=larger.device_seconds_per_sample(bottleneck),
-        loss_fraction=cost_growth[bottleneck] / total_growth if total_growth > 0 else 0.0,
+        cost_before=cost_before,
+        cost_after=cost_after,
+        loss_fraction=(cost_after - cost_before) / total_growth if total_growth > 0 else 0.0,
     )

@@ -9,7 +9,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_o
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.training_budget import (
     canonical_metric,
-    compute_run_metrics,
+    get_run_total,
 )
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.libraries.application import check_library_support
@@ -173,4 +173,4 @@ def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float
         case "devices":
             return num_devices, time
         case "days" | "cost" | "money" | "energy" as name:
-            return compute_run_metrics(point)._asdict()[canonical_metric(name)], num_devices
+            return get_run_total(point, canonical_metric(name)), num_devices

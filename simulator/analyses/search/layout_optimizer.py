@@ -23,11 +23,11 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_with_error_margin,
     step_time,
 )
-from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NUM_ALTERNATIVES = 3
 """Layouts of different families that a search tries to offer."""
@@ -95,6 +95,15 @@ class SearchState:
     pruned: Counter[str] = field(default_factory=Counter)
     is_complete: bool = True
 
+    def record(self, layout: Layout, point: SweepPoint) -> bool:
+        """Keep a layout's prediction and return True, or count the layout as unable to run."""
+        if point.measures is None:
+            self.points.pop(layout, None)
+            self.pruned[f"cannot run: {point.reason}"] += 1
+            return False
+        self.points[layout] = point
+        return True
+
 
 class LayoutOptimizer:
     """Finds the fastest layouts for one node count and adds them to a `SearchState`."""
@@ -144,7 +153,7 @@ class LayoutOptimizer:
 
     def estimate_best_time(self) -> Seconds:
         """Return the lowest estimated step time before any prediction; inf if nothing fits."""
-        pool_entry = self._pop_candidate(inf, lambda _: True)
+        pool_entry = self._pop_candidate(inf)
         if pool_entry is None:
             return min((entry.estimate.time for entry in self._near_oom), default=inf)
         self._pool.append(pool_entry)
@@ -162,7 +171,7 @@ class LayoutOptimizer:
                 continue
             # Long predictions come last: the others may have ruled them out by then.
             pool_entry = pool_entry or self._pop_candidate(
-                self._best_time * _LONG_IMPROVEMENT_RATIO, lambda _: True
+                self._best_time * _LONG_IMPROVEMENT_RATIO
             )
             if pool_entry is None:
                 return
@@ -170,7 +179,7 @@ class LayoutOptimizer:
                 self._state.is_complete = False
                 self._state.pruned["too long to predict"] += 1
                 continue
-            self._predict(pool_entry, self._request.safe_memory_limit)
+            self._predict(pool_entry)
 
     def _can_afford(self, pool_entry: _PendingCandidate) -> bool:
         """Whether predicting a candidate is expected to end within the time and work limits."""
@@ -184,9 +193,9 @@ class LayoutOptimizer:
         self._limit = limit
         self._candidates.stop_local_search()
         while not self._step_times and not self._must_stop():
-            if not (pool_entry := self._pop_candidate(inf, lambda _: True)):
+            if not (pool_entry := self._pop_candidate(inf)):
                 break
-            self._predict(pool_entry, self._request.safe_memory_limit)
+            self._predict(pool_entry)
         return next((self._state.points[layout] for layout in self._step_times), None)
 
     @property
@@ -232,7 +241,7 @@ class LayoutOptimizer:
         )
 
     def _pop_candidate(
-        self, max_time: Seconds, predicate: Callable[[_PendingCandidate], bool]
+        self, max_time: Seconds, predicate: Callable[[_PendingCandidate], bool] = lambda _: True
     ) -> _PendingCandidate | None:
         """Pop the best candidate that satisfies `predicate` and may beat `max_time`."""
         eligible = (
@@ -300,7 +309,7 @@ class LayoutOptimizer:
             if pool_entry is None or self._optimistic_time(pool_entry) > previous_best_time:
                 return
             self._pool.remove(pool_entry)
-            if self._predict(pool_entry, self._request.safe_memory_limit):
+            if self._predict(pool_entry):
                 self._neighbour_budget -= max(pool_entry.work, _NEIGHBOUR_BUDGET / _MAX_NEIGHBOURS)
 
     def _optimistic_time(self, pool_entry: _PendingCandidate) -> Seconds:
@@ -317,8 +326,10 @@ class LayoutOptimizer:
         hidden_time = _MAX_HIDDEN_DP_FRACTION * pool_entry.estimate.dp_overhead
         return self._corrected_time(pool_entry) - hidden_time - estimate_error
 
-    def _predict(self, pool_entry: _PendingCandidate, max_memory: Bytes) -> SweepPoint | None:
-        """Predict a candidate if it is valid and needs at most `max_memory`."""
+    def _predict(
+        self, pool_entry: _PendingCandidate, *, allows_near_oom: bool = False
+    ) -> SweepPoint | None:
+        """Predict a candidate if it is valid and fits; by default, it must not be close to OOM."""
         layout = pool_entry.layout
         self._on_predict(layout)
         memory_key = (
@@ -334,7 +345,8 @@ class LayoutOptimizer:
         check = self._evaluator.check(layout)
         if check.memory < inf:
             memory_ratios.append(check.memory / pool_entry.estimate.memory)
-        if max_memory < check.memory <= self._request.memory_limit:
+        is_near_oom = self._request.safe_memory_limit < check.memory <= self._request.memory_limit
+        if is_near_oom and not allows_near_oom:
             self._near_oom.append(pool_entry)
             return None
         if check.problem:
@@ -345,10 +357,8 @@ class LayoutOptimizer:
                 pool_entry.work, _EXPLORATION_BUDGET / _MAX_EXPLORATIONS
             )
         point = self._evaluator.predict(layout)
-        if not point.measures:
-            self._state.pruned[f"cannot run: {point.reason}"] += 1
+        if not self._state.record(layout, point):
             return None
-        self._state.points[layout] = point
         if fits_with_error_margin(point, self._request):
             self._step_times[layout] = step_time(point)
         self._record_correction(layout, step_time(point) / pool_entry.estimate.time)
@@ -377,20 +387,18 @@ class LayoutOptimizer:
         for _ in range(_MAX_TRIES):
             if not self._step_times or self._must_stop():
                 return
-            time_by_family: dict[tuple[int, ...], Seconds] = {}
-            for layout in sorted(self._step_times, key=self._step_times.__getitem__):
-                time_by_family.setdefault(layout.family, self._step_times[layout])
+            offered = first_of_each_family(
+                sorted(self._step_times, key=self._step_times.__getitem__)
+            )
+            max_time = _MAX_ALTERNATIVE_SLOWDOWN * self._best_time
             # Once enough families are known, a new one must beat the last that is offered.
-            cutoff = [*time_by_family.values()][NUM_ALTERNATIVES - 1 :][:1]
-            max_time = _IMPROVEMENT_RATIO * min(
-                [*cutoff, _MAX_ALTERNATIVE_SLOWDOWN * self._best_time]
-            )
-            pool_entry = self._pop_candidate(
-                max_time, partial(_is_alternative, set(time_by_family))
-            )
+            if len(offered) >= NUM_ALTERNATIVES:
+                max_time = min(max_time, self._step_times[offered[NUM_ALTERNATIVES - 1]])
+            is_alternative = partial(_is_alternative, {layout.family for layout in offered})
+            pool_entry = self._pop_candidate(_IMPROVEMENT_RATIO * max_time, is_alternative)
             if pool_entry is None:
                 return
-            self._predict(pool_entry, self._request.safe_memory_limit)
+            self._predict(pool_entry)
 
     def _find_near_oom_layouts(self) -> None:
         """Predict layouts that may be faster than the best, but are close to OOM."""
@@ -403,7 +411,7 @@ class LayoutOptimizer:
                 and pool_entry.work < _LONG_PREDICTION_WORK / 4
             ):
                 self._near_oom.remove(pool_entry)
-                num_found += bool(self._predict(pool_entry, self._request.memory_limit))
+                num_found += bool(self._predict(pool_entry, allows_near_oom=True))
 
 
 def _is_alternative(known_families: set[tuple[int, ...]], pool_entry: _PendingCandidate) -> bool:

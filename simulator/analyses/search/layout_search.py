@@ -53,7 +53,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.analyses.search.training_budget import (
-    compute_run_metrics,
+    describe_run_totals,
     find_closest_run,
     is_within_limits,
 )
@@ -259,7 +259,7 @@ def _run_search(
         first_change=suggestion,
         is_interrupted=is_interrupted,
         is_complete=is_complete,
-        nearest=compute_run_metrics(closest).text() if closest else "",
+        nearest=describe_run_totals(closest) if closest else "",
         closest=closest,
     )
 
@@ -349,10 +349,7 @@ def _simulate_best(
         if best is None or not is_estimate(best):
             return
         layout = next(key for key, point in state.points.items() if point is best)
-        state.points[layout] = point = evaluator.simulate(layout)
-        if not point.measures:
-            del state.points[layout]
-            state.pruned[f"cannot run: {point.reason}"] += 1
+        state.record(layout, evaluator.simulate(layout))
 
 
 def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -122,13 +123,21 @@ GENERATOR_KEYS = (LAYOUT_KEYS["generator_gpus"], LAYOUT_KEYS["generator_tensor"]
 TRAINER_KEYS = tuple(key for key in LAYOUT_KEYS.values() if key not in GENERATOR_KEYS)
 
 # Keys that are an error without the feature that they configure.
-_EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
+EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
 _FULL_RECOMPUTE_OPTIONS = ("recompute_early", "recompute_divided", "recompute_all")
 
 
 def list_layout_keys(plan: Plan) -> tuple[str, ...]:
     """Return the keys that a search of `plan` chooses."""
     return (*TRAINER_KEYS, *GENERATOR_KEYS) if plan.rollout else TRAINER_KEYS
+
+
+def first_of_each_family(layouts: Iterable[Layout]) -> list[Layout]:
+    """Return the first layout of each `Layout.family`, in the given order."""
+    by_family: dict[tuple[int, ...], Layout] = {}
+    for layout in layouts:
+        by_family.setdefault(layout.family, layout)
+    return list(by_family.values())
 
 
 def get_layout(plan: Plan) -> Layout:
@@ -191,7 +200,7 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     if layout.sequence:
         inapplicable_options.add("recompute_divided")
     if layout.expert == 1:
-        inapplicable_options.update(_EXPERT_PARALLEL_OPTIONS)
+        inapplicable_options.update(EXPERT_PARALLEL_OPTIONS)
     if layout.recompute != "full":
         inapplicable_options.update(_FULL_RECOMPUTE_OPTIONS)
     if layout.recompute != "selective":

@@ -9,6 +9,7 @@ from operator import le
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
     Layout,
+    first_of_each_family,
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -37,10 +38,9 @@ class SearchData:
 
         Prediction errors can swap the order, so it pays to time all three.
         """
-        best_by_family: dict[tuple[int, ...], SweepPoint] = {}
-        for point in self.ranked:
-            best_by_family.setdefault(Layout.from_point(point).family, point)
-        return tuple(best_by_family.values())[:NUM_ALTERNATIVES]
+        layouts = [*map(Layout.from_point, self.ranked)]
+        alternatives = first_of_each_family(layouts)[:NUM_ALTERNATIVES]
+        return tuple(self.ranked[layouts.index(layout)] for layout in alternatives)
 
     @property
     def front(self) -> tuple[SweepPoint, ...]:

@@ -8,7 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, TRAINER_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import (
+    EXPERT_PARALLEL_OPTIONS,
+    LAYOUT_KEYS,
+    TRAINER_KEYS,
+)
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import split_arguments
@@ -28,7 +32,7 @@ from rehearsal.simulator.planning.text.overrides import (
 from rehearsal.simulator.planning.text.parser import load_toml, parse_sections
 
 # Keys that are an error once the parallel size that they configure is removed.
-_DEPENDENT_KEYS = ("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes")
+_DEPENDENT_KEYS = ("async_tensor", *EXPERT_PARALLEL_OPTIONS)
 
 
 class SearchInput(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import isclose
 
 from rehearsal.simulator.analyses.run_summary import format_run_notes
-from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS
+from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS, find_bottleneck
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_memory,
@@ -22,7 +22,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
-from rehearsal.simulator.analyses.search.training_budget import compute_run_metrics
+from rehearsal.simulator.analyses.search.training_budget import describe_run_totals
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
@@ -124,7 +124,7 @@ def _format_best_layout(search: SearchData) -> list[str]:
     )
     lines = [summary]
     if best.run and best.run.goodput:
-        totals = compute_run_metrics(search.ranked[0]).text()
+        totals = describe_run_totals(search.ranked[0])
         lines.append(f"The whole run {totals}. Goodput: {best.run.goodput:.1%}.")
     return [*lines, *format_run_notes(search.ranked[:1])]
 
@@ -149,7 +149,7 @@ def _format_user_layout(search: SearchData) -> list[str]:
     if not fits_with_error_margin(user_point, request):
         text += f", and is {'close to OOM' if user_point.is_feasible else 'out of memory'}"
     elif relative_throughput < 1 - _TIE_TOLERANCE:
-        component = _largest_slowdown_component(best, user_point.measures)
+        component = find_bottleneck(best, user_point.measures)
         text += f"; it loses most to {COMPONENT_NAMES[component]}"
     lines, change = [f"{text}."], search.first_change
     if change and change.measures and not _is_tie(change.measures, user_point.measures):
@@ -204,21 +204,7 @@ def bottleneck_label(search: SearchData, point: SweepPoint) -> str:
     best = search.ranked[0].measures
     if point is search.ranked[0] or best is None:
         return ""
-    return (
-        "equal"
-        if _is_tie(metrics, best)
-        else _SHORT_NAMES[_largest_slowdown_component(best, metrics)]
-    )
-
-
-def _largest_slowdown_component(best: PointMetrics, other: PointMetrics) -> str:
-    """Return the time component whose GPU time per sample grew most."""
-    return max(
-        TIME_COMPONENTS,
-        key=lambda component: (
-            other.device_seconds_per_sample(component) - best.device_seconds_per_sample(component)
-        ),
-    )
+    return "equal" if _is_tie(metrics, best) else _SHORT_NAMES[find_bottleneck(best, metrics)]
 
 
 def _is_tie(first: PointMetrics, second: PointMetrics) -> bool:

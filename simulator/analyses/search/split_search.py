@@ -29,7 +29,7 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
     SearchLimit,
     SearchState,
 )
-from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.trainer_search import TrainerEvaluator, TrainerSpace
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
@@ -159,11 +159,7 @@ class SplitOptimizer:
 
     def _predict(self, layout: Layout) -> SweepPoint | None:
         point = self._evaluator.predict(layout)
-        if not point.measures:
-            self._state.pruned[f"cannot run: {point.reason}"] += 1
-            return None
-        self._state.points[layout] = point
-        return point
+        return point if self._state.record(layout, point) else None
 
     def _iter_splits(self) -> Iterator[_Split]:
         """Yield the splits that the kept keys allow, the largest trainer first."""
@@ -383,12 +379,10 @@ class SplitOptimizer:
                 for size in split.tp_sizes[max(index - 1, 0) : index + 2]
                 if self._simulate(split, times, size) < _SAMPLING_ERROR * best_time
             ]
-        by_family: dict[tuple[int, ...], Layout] = {}
-        for layout in sorted(points, key=lambda layout: step_time(points[layout])):
-            by_family.setdefault(layout.family, layout)
+        fastest_first = sorted(points, key=lambda layout: step_time(points[layout]))
         return finalists + [
             layout._replace(generator_gpus=split.gpus, generator_tensor=tp_size)
-            for layout in [*by_family.values()][:NUM_ALTERNATIVES]
+            for layout in first_of_each_family(fastest_first)[:NUM_ALTERNATIVES]
         ]
 
 

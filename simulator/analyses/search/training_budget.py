@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from math import inf
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
     mean_device_power,
     mean_device_price,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.topologies.units import (
     UnitError,
     format_dollars,
@@ -21,72 +21,51 @@ from rehearsal.topologies.units import (
     parse_quantity,
 )
 
-
-class RunMetrics(NamedTuple):
-    """Duration, cost and energy of a training run; infinite if endless, 0 where unknown.
-
-    The field names are those of the objectives and limits that users write.
-
-    Fields:
-        days: Duration, in seconds despite the name.
-        money: Cost of all GPUs [US dollars].
-        energy: Energy of all nodes, including cooling [J].
-    """
-
-    days: float
-    money: float
-    energy: float
-
-    def text(self) -> str:
-        """Describe the run's duration, cost and energy in words, omitting unknown values.
-
-        >>> RunMetrics(days=8e6, money=0.0, energy=1e12).text()
-        'takes 92.6 d, 278 MWh'
-        """
-        if self.days == float("inf"):
-            return "never ends"
-        money = [format_dollars(self.money)] if self.money else []
-        energy = [format_quantity(self.energy, "J")] if self.energy else []
-        return f"takes {', '.join([format_duration(self.days), *money, *energy])}"
-
-
-RUN_METRIC_NAMES = RunMetrics._fields
+RUN_METRIC_NAMES = ("days", "money", "energy")
+"""The totals of a run, as users name them in objectives and limits."""
 _USUAL_NAMES = {"money": "cost"}
 _EXAMPLES = {"days": "30 or '12 h'", "money": "250000", "energy": "500 MWh"}
 
 
-def compute_run_metrics(point: SweepPoint) -> RunMetrics:
-    """Return the duration, cost and energy of the whole training run of a predicted layout."""
-    assert point.measures
-    run = point.measures.run
+def get_run_total(point: SweepPoint, name: str) -> float:
+    """Return the `days` [s], `money` [$] or `energy` [J] of a run; inf if endless, 0 if unknown."""
+    run = get_run(point)
     if run is None or run.duration_s is None:
-        return RunMetrics(*[float("inf")] * len(RUN_METRIC_NAMES))
-    return RunMetrics(run.duration_s, run.cost_usd or 0.0, run.energy_j or 0.0)
+        return inf
+    return {"days": run.duration_s, "money": run.cost_usd, "energy": run.energy_j}[name] or 0.0
+
+
+def describe_run_totals(point: SweepPoint) -> str:
+    """Describe a run's known totals, such as `takes 92.6 d, 278 MWh`."""
+    duration, money, energy = (get_run_total(point, name) for name in RUN_METRIC_NAMES)
+    if duration == inf:
+        return "never ends"
+    text = f"takes {format_duration(duration)}"
+    text += f", {format_dollars(money)}" if money else ""
+    return text + (f", {format_quantity(energy, 'J')}" if energy else "")
 
 
 def canonical_metric(name: str) -> str:
-    """Return the field of `RunMetrics` that `cost` stands for; other names are unchanged."""
+    """Return `money` for its alias `cost`; other names are unchanged."""
     return "money" if name == "cost" else name
 
 
 def list_exceeded_limits(point: SweepPoint, limits: Mapping[str, float]) -> list[str]:
     """Return the limits that a layout's training run exceeds: `days`, `cost` or `energy`."""
-    totals = compute_run_metrics(point)._asdict()
-    exceeded = (name for name, limit in limits.items() if totals[name] > limit)
+    exceeded = (name for name, limit in limits.items() if get_run_total(point, name) > limit)
     return [_USUAL_NAMES.get(name, name) for name in exceeded]
 
 
 def is_within_limits(point: SweepPoint, limits: Mapping[str, float]) -> bool:
     """Whether a layout's training run stays within the limits on days, money and energy."""
-    return not limits or not list_exceeded_limits(point, limits)
+    return not list_exceeded_limits(point, limits)
 
 
 def find_closest_run(points: Sequence[SweepPoint], limits: Mapping[str, float]) -> SweepPoint:
     """Return the layout whose run exceeds the limits by the smallest factor."""
 
     def max_ratio_to_limit(point: SweepPoint) -> float:
-        amounts: dict[str, float] = compute_run_metrics(point)._asdict()
-        return max(amounts[name] / limit for name, limit in limits.items())
+        return max(get_run_total(point, name) / limit for name, limit in limits.items())
 
     return min(points, key=max_ratio_to_limit)
 
