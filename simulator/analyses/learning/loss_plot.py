@@ -10,7 +10,11 @@ from matplotlib.ticker import LogFormatter
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
-from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
+from rehearsal.simulator.analyses.plot_elements import (
+    REFERENCE_LINE_STYLE,
+    draw_grid,
+)
+from rehearsal.simulator.output.plot.style import LINE_COLOURS, set_figure_title
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.topologies.units import format_quantity
 
@@ -71,11 +75,11 @@ def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> No
             )  # fmt: skip
             num_diverged += 1
     label = f"target loss {target:g} (dots: first reached)"
-    axes.axhline(target, color=MUTED_COLOUR, linestyle=(0, (4, 3)), linewidth=1, label=label)
+    axes.axhline(target, label=label, **REFERENCE_LINE_STYLE)
     axes.set_xscale("log")
     axes.set_yscale("log")
     for axis, format_value in ((axes.xaxis, format_seconds), (axes.yaxis, "{:g}".format)):
         axis.set_major_formatter(_LogTickFormatter(format_value))
         axis.set_minor_formatter(_LogTickFormatter(format_value))
     axes.set_xlabel("simulated time")
-    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+    draw_grid(axes)

@@ -14,13 +14,17 @@ from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
+from rehearsal.simulator.analyses.plot_elements import (
+    REFERENCE_LINE_STYLE,
+    draw_grid,
+    set_device_ticks,
+)
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.prediction.sweeping.points import get_run, short_names
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run, short_names
 from rehearsal.topologies.units import convert_to_unit, format_dollars
 
 _SIZE_KEYS = frozenset(
@@ -89,20 +93,27 @@ def _value_combinations(scalings: list[Scaling], keys: list[str]) -> list[_Selec
     return [tuple(zip(keys, combination, strict=True)) for combination in product(*values)]
 
 
+def _select_points(scaling: Scaling, selection: _Selection) -> list[SweepPoint]:
+    """Return the feasible points that have the selected values."""
+    return [
+        point
+        for point in scaling.points
+        if point.is_feasible and all(point.settings[key] == value for key, value in selection)
+    ]
+
+
 def _draw_panel(
     axes: Axes, scaling: Scaling, panel_settings: _Selection, lines: list[_Selection]
 ) -> None:
     """Draw one panel's scaling efficiency lines; later lines are thinner and on top."""
-    axes.axhline(100, color=MUTED_COLOUR, linestyle=(0, (4, 3)), linewidth=1)
+    axes.axhline(100, **REFERENCE_LINE_STYLE)
     device_counts: set[int] = set()
     for index, line in enumerate(lines):
         curve = sorted(
             (point.measures.devices, convert_to_unit(efficiency, "%"))
-            for point in scaling.points
-            if point.measures and point.is_feasible
-            and all(point.settings[key] == value for key, value in (*panel_settings, *line))
-            and (efficiency := scaling.relative(point)[1]) is not None
-        )  # fmt: skip
+            for point in _select_points(scaling, panel_settings + line)
+            if point.measures and (efficiency := scaling.relative(point)[1]) is not None
+        )
         device_counts |= {num_devices for num_devices, _ in curve}
         axes.plot(
             [num_devices for num_devices, _ in curve],
@@ -113,14 +124,9 @@ def _draw_panel(
             linewidth=max(0.8, 4.0 - 0.7 * index),
             label=_format_values(line),
         )
-    axes.set_xscale("log", base=2)
+    set_device_ticks(axes, sorted(device_counts))
     axes.set_ylim(0, _MAX_EFFICIENCY_PERCENT)
-    axes.set_xticks(sorted(device_counts), [f"{n:,}" for n in sorted(device_counts)])
-    axes.xaxis.set_minor_locator(NullLocator())
-    axes.xaxis.set_minor_formatter(NullFormatter())
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0f}%"))
-    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
-    axes.set_axisbelow(True)
+    axes.yaxis.set_major_formatter("{x:.0f}%")
 
 
 def _draw_run_panel(
@@ -130,10 +136,8 @@ def _draw_run_panel(
     for (index, line), (column_index, column) in product(enumerate(lines), enumerate(columns)):
         curve = sorted(
             (point.devices or 0, value)
-            for point in scaling.points
-            if point.is_feasible
-            and all(point.settings[key] == setting for key, setting in (*column, *line))
-            and (value := getattr(get_run(point), name, None)) is not None
+            for point in _select_points(scaling, column + line)
+            if (value := getattr(get_run(point), name, None)) is not None
         )
         axes.plot(
             [num_devices for num_devices, _ in curve],
@@ -150,8 +154,8 @@ def _draw_run_panel(
         return
     axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
     if name == "cost_usd":
-        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_dollars(value)))
-    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+        axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
+    draw_grid(axes)
 
 
 def _format_line_styles(columns: list[_Selection]) -> str:

@@ -18,9 +18,15 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
-from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
+from matplotlib.ticker import NullLocator
 
 from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.plot_elements import (
+    REFERENCE_LINE_STYLE,
+    add_step_legend,
+    draw_step_bar,
+    set_device_ticks,
+)
 from rehearsal.simulator.analyses.run_summary import describe_run
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
@@ -33,13 +39,11 @@ from rehearsal.simulator.analyses.scaling.scaling_summary import (
 )
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
-    COMPONENT_STYLES,
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     SweepPoint,
@@ -55,7 +59,6 @@ _MAX_LINEAR_RATIO = 4  # ratio of step times that a linear axis still shows well
 _MAX_BARS = 24
 _MIN_TICK_SPACING = 0.1  # as a fraction of the axis
 _CAPTION_WIDTH = 150  # characters
-_IDEAL_STYLE: dict[str, Any] = {"color": MUTED_COLOUR, "linestyle": (0, (4, 3)), "linewidth": 1}
 _SLOWER_STYLE: dict[str, Any] = {"linestyle": "none", "markersize": 4, "alpha": 0.45}
 _OOM_STYLE = _SLOWER_STYLE | {"markerfacecolor": "white", "markersize": 5, "alpha": 0.8}
 _LIMIT_STYLE: dict[str, Any] = {
@@ -124,14 +127,16 @@ def _draw_curves(scaling: ScalingData) -> Figure:
     ideal_time_ratios = (
         np.ones(len(device_counts)) if scaling.is_weak else device_counts[0] / device_counts
     )
-    time_axes.plot(device_counts, step_time(fastest[0][0]) * ideal_time_ratios, **_IDEAL_STYLE)
-    efficiency_axes.axhline(100, **_IDEAL_STYLE)
+    time_axes.plot(
+        device_counts, step_time(fastest[0][0]) * ideal_time_ratios, **REFERENCE_LINE_STYLE
+    )
+    efficiency_axes.axhline(100, **REFERENCE_LINE_STYLE)
     times = [step_time(point) for point, _ in predicted]
     is_flat = scaling.is_weak and max(times) < _MAX_LINEAR_RATIO * min(times)
     _format_time_axis(time_axes, unit, is_linear=is_flat)
     device_noun = common_device_noun(scaling.points)
     efficiency_axes.set_ylim(0, max(110.0, *(1.08 * efficiency(point) for point, _ in predicted)))
-    efficiency_axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0f}%"))
+    efficiency_axes.yaxis.set_major_formatter("{x:.0f}%")
     efficiency_axes.set_title("efficiency, relative to each curve's first size")
     for axes in (time_axes, efficiency_axes, *run_axes):
         _format_device_axis(
@@ -183,7 +188,7 @@ def _draw_run_lines(
             )  # fmt: skip
     days_axes.set_title("duration of the run [days], labelled with goodput")
     cost_axes.set_title("cost of the run")
-    cost_axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_dollars(value)))
+    cost_axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
 
 
 def _off_curve_points(points: Sequence[SweepPoint]) -> list[SweepPoint]:
@@ -205,7 +210,7 @@ def _iter_legend_handles(
     curves: Collection[Sequence[SweepPoint]], *, has_intervals: bool
 ) -> Iterator[Line2D | Patch]:
     """Yield legend entries for the ideal line, prediction interval and special markers."""
-    yield Line2D([], [], label="ideal", **_IDEAL_STYLE)
+    yield Line2D([], [], label="ideal", **REFERENCE_LINE_STYLE)
     if has_intervals:
         yield Patch(color=MUTED_COLOUR, alpha=0.3, label="90 % prediction interval")
     off_curve_feasibility = {
@@ -227,25 +232,20 @@ def _format_time_axis(axes: Axes, unit: str, *, is_linear: bool) -> None:
         axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
     else:
         axes.set_yscale("log", base=2)
-        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.5g}"))
+        axes.yaxis.set_major_formatter("{x:,.5g}")
         axes.yaxis.set_minor_locator(NullLocator())
     axes.set_title(f"step time [{unit}]")
 
 
 def _format_device_axis(axes: Axes, devices: list[int], device_noun: str) -> None:
-    axes.set_xscale("log", base=2)
     min_tick_ratio = (devices[-1] / devices[0]) ** _MIN_TICK_SPACING
     ticks = devices[:1]
     for num_devices in devices[1:]:
         if num_devices >= min_tick_ratio * ticks[-1]:
             ticks.append(num_devices)
-    axes.set_xticks(ticks, [f"{n:,}" for n in ticks])
-    axes.xaxis.set_minor_locator(NullLocator())
-    axes.xaxis.set_minor_formatter(NullFormatter())
+    set_device_ticks(axes, ticks)
     axes.set_xlim(devices[0] / 1.12, devices[-1] * 1.12)
     axes.set_xlabel(f"{device_noun}s")
-    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
-    axes.set_axisbelow(True)
 
 
 # -- bar chart -------------------------------------------------------------------------
@@ -277,32 +277,21 @@ def _draw_bars(scaling: ScalingData) -> Figure:
     label_room = 1.8 if any(metrics.run for _, metrics in plotted) else 1.22
     axes.set_xlim(0, label_room * convert_to_unit(max_step_time, unit))
     axes.set_xlabel(f"step time [{unit}]{truncation_note}")
-    handles = [
-        Patch(color=colour, label=name)
-        for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(metrics.share(component) >= MIN_VISIBLE_FRACTION for _, metrics in plotted)
-    ]
-    figure.legend(handles=handles, loc="outside lower left", ncols=4, handlelength=0.9)
+    add_step_legend(figure, [metrics for _, metrics in plotted], num_columns=4)
     return figure
 
 
 def _draw_bar(
     axes: Axes, bar_index: int, point: SweepPoint, metrics: PointMetrics, unit: str
 ) -> None:
-    left = 0.0
-    for component, (_, colour) in COMPONENT_STYLES.items():
-        width = convert_to_unit(getattr(metrics.breakdown, component), unit)
-        if metrics.share(component) < MIN_VISIBLE_FRACTION:
-            continue
-        axes.barh(
-            bar_index, width, left=left, height=0.72, color=colour, edgecolor="white",
-            linewidth=0.6, alpha=1.0 if point.is_feasible else 0.3,
-        )  # fmt: skip
-        left += width
+    alpha = 1.0 if point.is_feasible else 0.3
+    end = draw_step_bar(
+        axes, bar_index, metrics, unit, height=0.72, edgecolor="white", linewidth=0.6, alpha=alpha
+    )
     status_text = "" if point.is_feasible else f"  {point.status.replace('_', ' ')}"
     if metrics.run and point.is_feasible:
         status_text = f"; {describe_run(point)}"
     axes.text(
-        left, bar_index, f"  {format_quantity(metrics.step_time_s, 's')}{status_text}",
+        end, bar_index, f"  {format_quantity(metrics.step_time_s, 's')}{status_text}",
         va="center", color=TEXT_COLOUR if point.is_feasible else ALERT_COLOUR, fontsize=8.5,
     )  # fmt: skip

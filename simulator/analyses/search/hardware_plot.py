@@ -8,8 +8,10 @@ from typing import Any
 from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import FuncFormatter
 
+from rehearsal.simulator.analyses.plot_elements import (
+    draw_grid,
+)
 from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareResult,
     HardwareSearchData,
@@ -79,12 +81,12 @@ def _draw_runs(axes: Axes, search: HardwareSearchData) -> None:
     if budget := search.limits.get("money"):
         axes.axhline(budget, color=ALERT_COLOUR, linestyle=":", linewidth=1, label="budget")
     axes.set_xscale("log", base=2)
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.4g}"))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_dollars(value)))
+    axes.xaxis.set_major_formatter("{x:,.4g}")
+    axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
     axes.set_xlabel("duration [days]; labels are node counts")
     axes.set_ylabel("cost")
     axes.margins(0.08)
-    axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+    draw_grid(axes)
     axes.legend(loc="upper left", bbox_to_anchor=(1.02, 1.0), labelspacing=0.9)
 
 

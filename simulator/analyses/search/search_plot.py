@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.patches import Patch
 
+from rehearsal.simulator.analyses.plot_elements import (
+    add_step_legend,
+    draw_step_bar,
+)
 from rehearsal.simulator.analyses.run_summary import describe_run
 from rehearsal.simulator.analyses.search.layout_formatting import (
     describe_generators,
@@ -20,13 +23,11 @@ from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.analyses.search.search_summary import format_incomplete_warning
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
-    COMPONENT_STYLES,
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, convert_to_unit, format_quantity
 
@@ -47,7 +48,8 @@ def draw_search(search: SearchData) -> Figure:
         return figure
     time_axes, memory_axes = figure.subplots(1, 2, sharey=True, width_ratios=(4, 1))
     _draw_step_time_bars(time_axes, search, predicted_points)
-    _draw_memory_bars(memory_axes, [metrics for _, metrics in predicted_points])
+    rows = [metrics for _, metrics in predicted_points]
+    _draw_memory_bars(memory_axes, rows)
     time_axes.set_yticks(
         range(len(predicted_points)),
         [_format_layout_label(search, point) for point, _ in predicted_points],
@@ -57,12 +59,7 @@ def draw_search(search: SearchData) -> Figure:
     for axes in (time_axes, memory_axes):
         axes.tick_params(axis="y", length=0)
         axes.spines["left"].set_visible(False)
-    handles = [
-        Patch(color=colour, label=name)
-        for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(metrics.share(component) >= MIN_VISIBLE_FRACTION for _, metrics in predicted_points)
-    ]
-    figure.legend(handles=handles, loc="outside lower left", ncols=5, handlelength=0.9)
+    add_step_legend(figure, rows, num_columns=5)
     return figure
 
 
@@ -98,16 +95,11 @@ def _draw_step_time_bars(
     axis_limit = min(max_step_time, _MAX_BAR_RATIO * slowest)
     unit = extract_unit(format_quantity(axis_limit, "s"))
     for bar_index, (point, metrics) in enumerate(rows):
-        left = 0.0
         clip_factor = min(axis_limit / metrics.step_time_s, 1.0)
-        for component, (_, colour) in COMPONENT_STYLES.items():
-            if metrics.share(component) >= MIN_VISIBLE_FRACTION:
-                width = clip_factor * convert_to_unit(getattr(metrics.breakdown, component), unit)
-                axes.barh(bar_index, width, left=left, height=0.66, color=colour)
-                left += width
+        end = draw_step_bar(axes, bar_index, metrics, unit, clip_factor, height=0.66)
         text = format_quantity(metrics.step_time_s, "s") + "\n (not to scale)" * (clip_factor < 1)
         text += f"\n {describe_run(point)}" if metrics.run else ""
-        axes.text(left, bar_index, f" {text}", va="center", color=TEXT_COLOUR, fontsize=8.5)
+        axes.text(end, bar_index, f" {text}", va="center", color=TEXT_COLOUR, fontsize=8.5)
     label_room = 1.7 if rows[0][1].run else 1.2
     axes.set_xlim(0, label_room * convert_to_unit(axis_limit, unit))
     axes.set_xlabel(f"step time [{unit}]")
