@@ -5,6 +5,10 @@ send the same gradients and run the same optimizer, so the time of their passes 
 variant is ruled out if its passes take longer than another's by more than the other could lose in
 messages. The rest are simulated, on identical nodes and an ideal non-blocking network. That is fast
 and gives all topologies the same defaults.
+
+The layout search has estimates of its own, from the same `CostModel`. They are optimistic, need
+NumPy and are summed per layer, so that they can order millions of layouts without lowering any.
+The bounds here hold on both sides and come from lowered stages, because they decide a default.
 """
 
 from __future__ import annotations
