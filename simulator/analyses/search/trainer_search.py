@@ -1,7 +1,8 @@
 """Search the layouts of an RL job's trainer for one split of the GPUs, without generating.
 
-The ordinary optimizer does the work. Its estimates are those of one update, and its predictions
-are the trainer's time in an RL step: scoring, updates and weight synchronization.
+`LayoutOptimizer` does the search, with the two classes below. It estimates the time of one update,
+and predicts the trainer's time in an RL step: log-probabilities, updates and weight
+synchronization.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Count, Ratio
 
-_TYPICAL_SIZES = {"tensor": 8, "context": 4}  # whose ranks divide the length of the estimates
+# Estimates use one sequence length, rounded up so that these TP and CP sizes divide it.
+_TYPICAL_SIZES = {"tensor": 8, "context": 4}
 _CHUNK_COUNTS = (1, 2, 4, 8)
 _MAX_ROUTED_GPUS = 128  # larger trainers are ranked without the contention of a topology graph
 
@@ -54,14 +56,15 @@ class TrainerSpace(SearchSpace):
         resolved = request.resolved
         self._rollout = get_rollout(resolved).with_derived(gpus=generator_gpus)
         self._model_section = resolved.model
-        if not request.plan.is_written("model.sequence_length"):  # it adapts to each layout
+        if not request.plan.is_written("model.sequence_length"):  # then it depends on the layout
             sizes = resolved.parallelism.with_derived(**_TYPICAL_SIZES)
             length = round_up_tokens(self._rollout.max_sample_length, sizes)
             self._model_section = resolved.model.with_derived(sequence_length=length)
             resolved = replace(resolved, built_model=build_model(self._model_section))
         self._attended_length = mean_attended_length(sample_lengths)
         self._is_packed = get_padding(resolved) == "packed"
-        self._fill: Ratio = fmean(sample_lengths) / resolved.built_model.tokens_per_sample
+        # The fraction of a packed sequence that a sample of mean length takes.
+        self._fill_fraction: Ratio = fmean(sample_lengths) / resolved.built_model.tokens_per_sample
         self.sample_lengths = sample_lengths
         super().__init__(replace(request, resolved=resolved), nodes)
 
@@ -77,14 +80,15 @@ class TrainerSpace(SearchSpace):
             batch = batch.with_derived(
                 padding="packed", mean_length=self._attended_length, length_deviation=0
             )
-        # The reference model is offloaded where it does not fit.
+        # The reference model is offloaded where it does not fit, so it excludes no layout.
         training = sections["training"].with_derived(reference_model=False)
         changed = {"model": self._model_section, "batch": batch, "training": training}
         return sections | changed | {"rollout": None}
 
     @override
     def schedules(self, layout: Layout) -> Iterator[Layout]:
-        # Each split has its own search, and the sizes in between gain little of an RL step.
+        # Few virtual stage counts are tried, since each split has its own search. The counts in
+        # between save little of an RL step.
         is_pinned = "chunks" in self._request.pinned
         variants = super().schedules(layout)
         return (variant for variant in variants if is_pinned or variant.chunks in _CHUNK_COUNTS)
@@ -94,16 +98,19 @@ class TrainerSpace(SearchSpace):
         count = self.count_microbatches(layout)
         if not self._is_packed:
             return count
+        num_packed = count * self._fill_fraction
         # A small update may not fill one micro-batch, but a pipeline's formulas need a whole one.
-        return max(count * self._fill, 1) if layout.pipeline > 1 else count * self._fill
+        return max(num_packed, 1) if layout.pipeline > 1 else num_packed
 
 
 class TrainerEvaluator(LayoutEvaluator):
-    """Predicts the trainer's share of an RL step, scaled to the estimates of one update.
+    """Predicts the trainer's time in an RL step.
+
+    The optimizer compares predictions with its estimates, which cover only one update. All step
+    times are therefore divided by the first layout's ratio of prediction to estimate.
 
     Fields:
-        times: The phases of each predicted layout, not scaled.
-        scale: The first predicted layout's time, relative to its estimate.
+        times: The actual phase times of each predicted layout.
     """
 
     def __init__(
@@ -120,7 +127,7 @@ class TrainerEvaluator(LayoutEvaluator):
         self._generator_gpus, self._generators = generator_gpus, generators
         self._min_work = MIN_PREDICTION_WORK
         self.times: dict[Layout, TrainerTimes] = {}
-        self.scale: Ratio | None = None
+        self._time_ratio: Ratio | None = None
 
     def _with_generators(self, layout: Layout) -> Layout:
         return layout._replace(
@@ -146,12 +153,12 @@ class TrainerEvaluator(LayoutEvaluator):
         except RehearsalError as error:
             return replace(point, reason=" ".join(str(error).split()))
         self.times[layout], time = trainer.times, sum(trainer.times)
-        if self.scale is None:
+        if self._time_ratio is None:
             estimate = self._estimator(layout)
-            self.scale = time / (estimate.time if estimate else trainer.update.step_time_s)
+            self._time_ratio = time / (estimate.time if estimate else trainer.update.step_time_s)
         metrics = replace(
             extract_metrics(trainer.update),
-            step_time_s=time / self.scale,
+            step_time_s=time / self._time_ratio,
             memory_peak_bytes=trainer.memory.trainer_peak.breakdown.total,
         )
         return replace(point, plan=plan, status="completed", measures=metrics)
