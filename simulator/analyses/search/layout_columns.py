@@ -143,6 +143,7 @@ def build_layout_row(search: SearchData, point: SweepPoint) -> dict[str, Any]:
     columns = [
         *_list_rank_columns(search),
         *_LEADING_COLUMNS,
+        # The closest layout of a search that misses its limits is not among its points.
         *list_outcome_columns(peers=(*search.points, point)),
         *_APPENDED_COLUMNS,
         *list_verdict_columns(has_run=plan.run is not None),
