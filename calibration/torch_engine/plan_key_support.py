@@ -218,7 +218,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     **_assign_handling(
         "training",
-        """library precision fraction gradient_precision parameter_precision
+        """library tool precision fraction gradient_precision parameter_precision
         master_weights autocast history foreach set_to_none post_validation""",
         ExecutedKey(),
     ),

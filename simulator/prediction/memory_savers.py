@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.low_precision import supports_precision
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_experts
@@ -42,7 +42,7 @@ class MemorySavers:
     def __init__(self, plan: Plan, resolved: ResolvedPlan, library: str | None) -> None:
         """Look up the library's options; without a library, every plan key is one."""
         self._plan, self._resolved = plan, resolved
-        self._library = LIBRARIES[library] if library else None
+        self._library = resolve_library(library, plan.training.tool) if library else None
         self._is_own_library = library == plan.training.library
         self._options = self._library.get_memory_options(plan) if self._library else None
 

@@ -23,7 +23,8 @@ from rehearsal.simulator.memory.host_memory import estimate_host_memory
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -145,9 +146,7 @@ class _RemedySearch:
         changes = changes or [*self._iter_first_fits(sizes, sharded)]
         changes = changes or [*self._iter_first_fits(sizes[1:], [*sizes[:1], *adjustments])]
         yield [*changes, *self._iter_first_fits([savers.list_offloads()], adjustments)]
-        alternatives = (
-            LIBRARIES[library].get_memory_options(self._plan).alternatives if library else ()
-        )
+        alternatives = _get_memory_options(self._plan, library).alternatives if library else ()
         yield (
             []
             if changes
@@ -292,10 +291,14 @@ def _merge(rung: Change, adjustments: Iterable[Change]) -> Change:
     return merged
 
 
+def _get_memory_options(plan: Plan, library: str) -> MemoryOptions:
+    return resolve_library(library, plan.training.tool).get_memory_options(plan)
+
+
 def _format_options(change: Change, plan: Plan) -> tuple[str, ...]:
-    """Return a change in the option names of the changed plan's library."""
+    """Return a change in the option names of the changed plan's tool or library."""
     if plan.training.library is None:
         return ()
-    options = LIBRARIES[plan.training.library].get_memory_options(plan)
+    options = _get_memory_options(plan, plan.training.library)
     texts = (options.format_option(key, value, plan) for key, value in change.items())
     return tuple(dict.fromkeys(filter(None, texts)))

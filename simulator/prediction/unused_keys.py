@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
@@ -54,6 +55,11 @@ class _Requirement(NamedTuple):
 
 
 _REQUIREMENTS = (
+    _Requirement(
+        lambda plan: find_backend(plan.training.library, plan.training.tool) is not None,
+        "training.library is not a library that this tool runs on",
+        {"training": "tool"},
+    ),
     _Requirement(
         lambda plan: plan.parallelism.tensor > 1,
         "there is no tensor parallelism",
@@ -165,7 +171,7 @@ _ALWAYS_USED = {
     " vocabulary experts top_k widths image adapter_rank",
     "batch": "global micro",
     "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
-    "training": "library",
+    "training": "library tool",
     "synchronization": "scheme",
     "cluster": "device nodes devices_per_node profile topology_file",
     "cluster.network": "link",

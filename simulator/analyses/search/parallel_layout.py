@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
@@ -235,5 +235,7 @@ def _rollout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
 
 def _has_default_shard(plan: Plan) -> bool:
     """Whether the plan's library chooses a shard group other than all replicas."""
-    library = plan.training.library
-    return bool(library and LAYOUT_KEYS["shard"] in LIBRARIES[library].get_defaults(dict(plan)))
+    if plan.training.library is None:
+        return False
+    library = resolve_library(plan.training.library, plan.training.tool)
+    return LAYOUT_KEYS["shard"] in library.get_defaults(dict(plan))

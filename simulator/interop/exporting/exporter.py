@@ -27,9 +27,12 @@ from rehearsal.simulator.interop.exporting.objective import (
     refuse_rollout,
 )
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
-from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.application import (
+    check_library_support,
+    library_defaults,
+)
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -225,7 +228,7 @@ def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:
 
 def _select_format(to: str | None, library: str | None) -> str:
     requested = to or library
-    if requested in _FORMATS:
+    if requested and requested in _FORMATS:
         return requested
     if requested in LIBRARIES and (formats := LIBRARIES[requested].export_formats):
         return formats[0]
@@ -241,6 +244,7 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
     """Return the plan with the target's library, and its chosen layout set explicitly."""
     parallelism, library = plan.parallelism, plan.training.library
     changes: dict[str, Any] = {
+        **_without_tool(plan.source),
         "batch.micro": plan.batch.micro,
         "parallelism.zero": parallelism.zero,
         "parallelism.recompute": parallelism.recompute,
@@ -260,6 +264,17 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
         )
         changes |= {key: get_plan_value(plan, key) for key in _FORMATS[target].carried_keys}
     return plan.source.replace(changes)
+
+
+def _without_tool(plan: Plan) -> dict[str, Any]:
+    """Return the changes that replace a plan's tool by its defaults: exports run the library."""
+    changes: dict[str, Any] = {"training.tool": None}
+    if backend := find_backend(plan.training.library, plan.training.tool):
+        tables = plan.model_dump(by_alias=True)
+        for key in backend.defaults.keys() & library_defaults(dict(plan)).keys():
+            section, name = key.split(".")
+            changes[key] = tables[section][name]
+    return changes
 
 
 def _layers_per_stage(plan: ResolvedPlan) -> tuple[int, ...]:

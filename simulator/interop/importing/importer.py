@@ -27,7 +27,7 @@ from rehearsal.simulator.interop.importing.device_names import (
 )
 from rehearsal.simulator.interop.importing.doubtful_keys import guess_doubtful_keys
 from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
-from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import is_rlhf_library_command
+from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
 from rehearsal.simulator.interop.importing.impossible_counts import check_counts
 from rehearsal.simulator.interop.importing.job_files import (
@@ -240,7 +240,7 @@ def _is_finetuning(launch: LaunchCommand) -> bool:
     return (
         options.mentions(*TRAINER_MARKER_OPTIONS)
         or looks_like_training([*options.unread_names(), *launch.overrides])
-        or is_rlhf_library_command(launch.words)
+        or find_rlhf_tool(launch.words) is not None
         or (options.mentions("do-train") and options.mentions("model-type"))  # pretraining
         or ("swift" in launch.launchers and options.mentions("model", "model-type"))
     )

@@ -14,7 +14,6 @@ from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name, is_repository_id
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.finetuning.model import can_fetch_config
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER, FinetuningTool
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENCE, PlanBuilder
@@ -23,6 +22,8 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS
 
 _OBJECTIVE, _REFERENCE = "training.objective", "training.reference_model"
 _METHOD_OPTIONS = ("stage", "rl", "rlhf_type")
@@ -97,7 +98,7 @@ def _iter_implied_methods(
         elif word == "rlhf":  # ms-swift's default
             yield TrainingMethod("dpo", word)
     for name, options in (
-        ("grpo", ("num_generations",)),
+        ("grpo", (TRL_OPTIONS["rollout.samples_per_prompt"],)),
         ("distillation", (*_TEACHER_OPTIONS, "kd_trainer", "kd_loss._component_")),
         ("kto", ("desirable_weight", "undesirable_weight")),
         ("simpo", ("simpo_gamma", "cpo_alpha")),
@@ -124,7 +125,7 @@ def _iter_custom_option_methods(settings: TrackedSettings) -> Iterator[TrainingM
 
 def read_objective(
     settings: TrackedSettings,
-    tool: FinetuningTool,
+    defaults: FinetuningDefaults,
     launch: LaunchCommand | None,
     files: JobFiles,
     builder: PlanBuilder,
@@ -148,7 +149,7 @@ def read_objective(
         _read_preference_method(method, settings, builder)
         _read_reference(settings, files, builder)
         if method.name not in _REWARD_MODELS:
-            _read_preference_loss(settings, tool, builder)
+            _read_preference_loss(settings, defaults, builder)
     elif _OBJECTIVE not in builder.values:
         builder.issues.append(_describe_unsupported(method))
         return
@@ -200,18 +201,18 @@ def _read_reference(settings: TrackedSettings, files: JobFiles, builder: PlanBui
 
 
 def _read_preference_loss(
-    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
     """Set whether the preference loss is fused, and apply TRL's default maximum length."""
     if settings.get_bool("use_liger_loss", "dpo_use_liger_kernel"):
         builder.set("model.fused_loss", True)
-    elif tool is not TRAINER:
+    elif defaults.is_config_driven:
         if builder.values.get("model.kernels") == "liger":
             builder.set("model.fused_loss", False, "Liger's cross-entropy does not apply to pairs")
     elif builder.values.get("model.kernels") in {None, "huggingface", "huggingface-autocast"}:
         remark = "TRL holds the logits of both models until 1.14, and is fused since 1.15"
         builder.guess("model.fused_loss", False, remark)
-    if tool is TRAINER and builder.is_guess("model.sequence_length"):
+    if not defaults.is_config_driven and builder.is_guess("model.sequence_length"):
         remark = "the job sets no maximum length, and this is TRL's default"
         builder.replace_with_guess("model.sequence_length", 1024, remark)
 

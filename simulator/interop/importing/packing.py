@@ -12,16 +12,19 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
+from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
 
 _OPTIONS_BY_PADDING = {
-    # Axolotl; TRL, LLaMA-Factory, ms-swift and torchtune; LLaMA-Factory.
-    "packed": ("sample_packing", TRAINER_OPTIONS["batch.padding=packed"], "neat_packing"),
-    # TRL and ms-swift; Axolotl; OpenRLHF; verl. They concatenate the samples of one micro-batch.
+    "packed": tuple(
+        options["batch.padding=packed"]
+        for options in (AXOLOTL.option_names, TRAINER_OPTIONS, LLAMA_FACTORY.option_names)
+    ),
+    # These concatenate the samples of one micro-batch.
     "none": (
         TRAINER_OPTIONS["batch.padding=none"],
-        "batch_flattening",
-        "packing_samples",
-        "use_remove_padding",
+        AXOLOTL.option_names["batch.padding=none"],
+        *("packing_samples", "use_remove_padding"),  # OpenRLHF and verl
     ),
     "max-length": ("pad_to_sequence_len", "pad_to_max_length"),
 }

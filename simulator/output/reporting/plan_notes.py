@@ -14,7 +14,10 @@ from rehearsal.simulator.output.reporting.default_notes import (
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
-from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.application import (
+    describe_default_source,
+    library_defaults,
+)
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
@@ -181,7 +184,7 @@ def automatic_default_notes(*plans: Plan) -> list[str]:
 
 
 def library_notes(plan: Plan) -> list[str]:
-    """List the values that `training.library` assigns to unset keys."""
+    """List the values that `training.library` and `training.tool` assign to unset keys."""
     assignments = []
     for key, value in library_defaults(dict(plan)).items():
         section, _, name = key.partition(".")
@@ -191,7 +194,7 @@ def library_notes(plan: Plan) -> list[str]:
             assignments.append(f"{name} = {toml_value(display_value)}")
     if not assignments:
         return []
-    return [f'library = "{plan.training.library}" sets {", ".join(assignments)}']
+    return [f"{describe_default_source(plan.training)} sets {', '.join(assignments)}"]
 
 
 def profile_notes(plan: ResolvedPlan) -> list[str]:

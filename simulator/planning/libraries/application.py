@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     PlanSections,
 )
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.registry import find_backend, resolve_library
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
@@ -31,7 +31,7 @@ _TRANSFORMER_KEY_PREFIXES = ("model.", "parallelism.recompute", "parallelism.seq
 
 
 def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values that the plan's library gives to unset keys, by dotted key.
+    """Return the values that the plan's library and tool give to unset keys, by dotted key.
 
     The library's overrides are included. `sections` may have the defaults applied already.
     """
@@ -41,7 +41,7 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     values = {
         name: dict(section) for name, section in sections.items() if isinstance(section, Section)
     }
-    library = LIBRARIES[training.library]
+    library = resolve_library(training.library, training.tool)
     defaults = library.get_defaults(sections)
     applied_defaults = dict(_iter_applicable_defaults(defaults, sections, values))
     for key, override in library.overrides.items():
@@ -65,6 +65,13 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     return updated
 
 
+def describe_default_source(training: TrainingSection) -> str:
+    """Return the keys that select a plan's defaults, for messages."""
+    backend = find_backend(training.library, training.tool)
+    tool_text = f' with tool = "{training.tool}"' if backend and backend.defaults else ""
+    return f'library = "{training.library}"{tool_text}'
+
+
 def annotate_library_defaults(
     issues: Iterable[PlanIssue], sections: Mapping[str, Any]
 ) -> Iterator[PlanIssue]:
@@ -75,11 +82,11 @@ def annotate_library_defaults(
         if not keys:
             yield issue
             continue
-        library = sections["training"].library
+        source = describe_default_source(sections["training"])
         assignments = " and ".join(f"{key} = {toml_value(applied_defaults[key])}" for key in keys)
         yield replace(
             issue,
-            problem=f'{issue.problem} (library = "{library}" sets {assignments})',
+            problem=f"{issue.problem} ({source} sets {assignments})",
             related_keys=(*issue.related_keys, "training.library"),
         )
 
@@ -127,12 +134,12 @@ def _key_has_effect(key: str, values: SectionValues) -> bool:
 
 
 def check_library_support(plan: PlanSections) -> list[PlanIssue]:
-    """Return the settings of a plan that its `training.library` cannot launch.
+    """Return the settings of a plan that its library and tool cannot launch.
 
     The list is empty if the library can launch the layout, or if the plan names no
     library. Nothing is simulated, so a search can call this for every candidate.
     """
-    library = plan.training.library
-    if library is None:
+    if plan.training.library is None:
         return []
-    return list(LIBRARIES[library].support.check(plan, library))
+    library = resolve_library(plan.training.library, plan.training.tool)
+    return list(library.support.check(plan, library.name))

@@ -21,6 +21,7 @@ class TrainingKeys(Protocol):
     """The keys of `[training]` that records read. That section itself is built from the records."""
 
     library: str | None
+    tool: str | None
     precision: Precision
     scale_group: AmaxReductionGroup
 

@@ -1,4 +1,4 @@
-"""Find the records of all training libraries, and resolve a plan's traits from them."""
+"""Find the records of all training libraries and tools, and resolve a plan's traits from them."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
 
-from rehearsal.simulator.planning.libraries import families
+from rehearsal.simulator.planning.libraries import families, tools
 from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 from rehearsal.simulator.planning.libraries.traits import (
     Traits,
     with_gradient_copies,
@@ -19,7 +20,25 @@ LIBRARIES: dict[str, Library] = {
     for module in iter_modules(families.__path__)
     for library in import_module(f"{families.__name__}.{module.name}").LIBRARIES
 }
+TOOLS: dict[str, Tool] = {
+    tool.name: tool
+    for module in iter_modules(tools.__path__)
+    for tool in import_module(f"{tools.__name__}.{module.name}").TOOLS
+}
 _TRAITS_WITHOUT_LIBRARY = Traits(defaults_to_fp32_gradients=True, moe_router=None)
+
+
+def find_backend(library: str | None, tool: str | None) -> Backend | None:
+    """Return how a tool runs a library; None if it does not, or if either is unset."""
+    return TOOLS[tool].backends.get(library) if tool and library else None
+
+
+def resolve_library(library: str, tool: str | None) -> Library:
+    """Return a library's record, with the changes of the tool that runs it."""
+    backend = find_backend(library, tool)
+    return (
+        TOOLS[tool].extend(LIBRARIES[library], backend) if tool and backend else LIBRARIES[library]
+    )
 
 
 @cache

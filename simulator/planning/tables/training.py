@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES, resolve_traits
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_traits
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
@@ -30,8 +30,10 @@ from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, for
 Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
 if TYPE_CHECKING:  # type checkers cannot compute a Literal
     LibraryName = str
+    ToolName = str
 else:
     LibraryName = Literal[*sorted(LIBRARIES)]
+    ToolName = Literal[*sorted(TOOLS)]
 
 
 def is_model_path(name: str) -> bool:
@@ -80,6 +82,12 @@ class TrainingSection(Section):
         description="Training library. Unset keys in all tables then take [that"
         " library's defaults](libraries.md) instead of the defaults listed here.",
         examples=["torchtitan"],
+    )
+    tool: ToolName | None = Field(
+        default=None,
+        description="[Tool](libraries.md#tools) that launches the job on top of `library`;"
+        " `simulate import` sets it. It has no effect with a library that it does not run on.",
+        examples=["axolotl"],
     )
     objective: Objective = Field(
         default="supervised",

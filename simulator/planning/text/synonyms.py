@@ -1,13 +1,16 @@
-"""Option names of Megatron, DeepSpeed, torchtitan and transformers, for suggestions.
+"""Names that users may try for plan keys and values, for suggestions.
 
-Names are compared in lower case, with `_` for `-`. They are written from memory of those projects'
-options. Unlike key aliases, a plan does not accept them.
+The records of libraries and tools supply their own option names. The tables here add the names of
+programs without a record, and common variants. Names are compared in lower case, with `_` for `-`.
+Unlike key aliases, a plan does not accept them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from functools import cache
 
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.tables.key_aliases import ALIASES
 
 KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
@@ -19,87 +22,55 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.feed_forward": ("ffn_dim", "d_ff", "ffn", "n_inner", "ffn_hidden"),
     "model.sequence_length": (
         *("seqlen", "max_seq_len", "block_size", "max_position_embeddings", "n_positions"),
-        *("context_length", "max_length", "encoder_seq_length", "tokens_per_sample"),
+        *("context_length", "tokens_per_sample"),
     ),
     "model.vocabulary": ("vocab", "padded_vocab_size", "n_vocab"),
-    "model.attention": ("attn_implementation", "use_flash_attn", "flash_attention"),
+    "model.attention": ("attn_implementation", "flash_attention"),
     "model.experts": ("n_experts", "moe_num_experts"),
     "model.top_k": ("topk", "moe_top_k"),
     "model.capacity_factor": ("expert_capacity",),
     "model.image": ("resolution", "img_size"),
     "batch.global": ("global_batch", "batch_size"),
     "batch.micro": (
-        *("micro_batch", "microbatch", "microbatch_size", "train_micro_batch_size_per_gpu"),
-        *("local_batch_size", "device_batch_size", "per_gpu_batch_size"),
+        *("micro_batch", "microbatch", "microbatch_size", "local_batch_size"),
+        *("device_batch_size", "per_gpu_batch_size"),
     ),
     "parallelism.tensor": (
         *("tp_size", "tp_degree", "tensor_parallel", "tensor_parallelism"),
-        *("tensor_parallel_degree", "tensor_model_parallel", "model_parallel_size"),
-        *("mp", "mp_size"),
+        *("tensor_model_parallel", "mp", "mp_size"),
     ),
     "parallelism.pipeline": (
-        *("pp_size", "pp_degree", "pipeline_parallel", "pipeline_parallelism"),
-        *("pipeline_parallel_degree", "num_stages", "pipeline_model_parallel"),
+        *("pp_size", "pp_degree", "pipeline_parallel", "pipeline_parallelism", "num_stages"),
+        "pipeline_model_parallel",
     ),
     "parallelism.context": (
-        *("cp_size", "cp_degree", "context_parallel", "context_parallelism"),
-        *("context_parallel_degree", "sequence_parallel_size", "ring_attention"),
+        *("cp_size", "cp_degree", "context_parallel", "context_parallelism", "ring_attention"),
     ),
     "parallelism.data": (
-        *("dp_size", "dp_degree", "data_parallel", "data_parallelism"),
-        *("data_parallel_replicate_degree", "replicas", "ddp", "dp_replicate"),
+        *("dp_size", "dp_degree", "data_parallel", "data_parallelism", "replicas", "ddp"),
+        "dp_replicate",
     ),
-    "parallelism.expert": (
-        "ep_size",
-        "ep_degree",
-        "expert_parallel",
-        "expert_parallelism",
-        "expert_parallel_degree",
-    ),
-    "parallelism.expert_tensor": (*("expert_tensor_parallel_degree", "moe_tensor_parallel_size"),),
+    "parallelism.expert": ("ep_size", "ep_degree", "expert_parallel", "expert_parallelism"),
+    "parallelism.expert_tensor": ("moe_tensor_parallel_size",),
     "parallelism.zero": ("zero_optimization", "stage", "sharding_strategy", "sharding"),
-    "parallelism.shard": (
-        "data_parallel_shard_degree",
-        "dp_shard",
-        "shard_size",
-        "hsdp",
-        "zero_hpz_partition_size",
-    ),
+    "parallelism.shard": ("dp_shard", "shard_size", "hsdp", "zero_hpz_partition_size"),
     "parallelism.sequence": ("sequence_parallelism", "sp"),
-    "parallelism.async_tensor": ("enable_async_tensor_parallel", "async_tp"),
+    "parallelism.async_tensor": ("async_tp",),
     "parallelism.overlap_passes": ("moe_fb_overlap",),
-    "parallelism.context_method": ("cp_comm_type", "context_parallel_rotate_method"),
-    "parallelism.order": ("use_tp_pp_dp_mapping", "rank_order", "mesh_order"),
-    "parallelism.schedule": ("pipeline_parallel_schedule",),
+    "parallelism.order": ("rank_order", "mesh_order"),
     "parallelism.virtual_stages": (
-        *("vp", "interleave", "num_virtual_stages", "virtual_pipeline"),
-        *("num_model_chunks", "virtual_pipeline_parallel_size", "chunks"),
+        *("vp", "interleave", "num_virtual_stages", "virtual_pipeline", "num_model_chunks"),
+        *("virtual_pipeline_parallel_size", "chunks"),
     ),
-    "parallelism.recompute": (
-        *("checkpointing", "recompute_granularity", "checkpoint_activations"),
-        *("activation_checkpoint", "recomputation", "remat"),
-    ),
-    "parallelism.recompute_divided": ("distribute_checkpointed_activations",),
-    "training.precision": (
-        "torch_dtype",
-        "mixed_precision",
-        "mixed_precision_param",
-        "amp",
-        "params_dtype",
-    ),
+    "parallelism.recompute": ("checkpointing", "activation_checkpoint", "recomputation", "remat"),
+    "training.precision": ("torch_dtype", "mixed_precision", "amp", "params_dtype"),
     "training.gradient_precision": (
-        *("grad_dtype", "grad_reduce_in_fp32", "accumulate_allreduce_grads_in_fp32"),
-        *("mixed_precision_reduce", "main_grads_dtype"),
+        *("grad_dtype", "grad_reduce_in_fp32", "mixed_precision_reduce", "main_grads_dtype"),
     ),
     "training.optimizer": ("optim", "optimizer_name", "optimizer_type"),
-    "training.cuda_graph": ("enable_cuda_graph", "cuda_graphs", "use_cuda_graph"),
+    "training.cuda_graph": ("cuda_graphs", "use_cuda_graph"),
     "synchronization.overlap": ("overlap_gradients", "delay_allreduce"),
-    "synchronization.bucket": (
-        "bucket_cap_mb",
-        "ddp_bucket_size",
-        "reduce_bucket_size",
-        "allreduce_bucket_size",
-    ),
+    "synchronization.bucket": ("bucket_cap_mb", "allreduce_bucket_size"),
     "synchronization.algorithm": ("nccl_algo", "allreduce_algorithm"),
     "cluster.device": ("gpu_type", "device_type", "accelerator"),
     "parallelism.site_axis": ("axis", "crossing_axis"),
@@ -123,9 +94,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "training": ("train",),
     "synchronization": ("sync", "communication", "comm"),
     "parallelism": ("parallel", "mesh", "distributed", "strategy"),
-    "model.adapter_rank": ("lora", "lora_r", "lora_dim"),
-    "model.adapter_matrices": ("lora_target_modules", "lora_target"),
-    "model.quantization": ("load_in_4bit", "load_in_8bit", "qlora", "quantization_bit"),
+    "model.adapter_rank": ("lora", "lora_dim"),
+    "model.quantization": ("qlora",),
     "cluster.switch_sums": ("nccl_nvls_enable", "sharp"),
     "training.offload": ("cpu_offload",),
     "training.ema": ("use_ema", "model_ema", "ema_decay"),
@@ -261,9 +231,22 @@ def normalize_option(name: str) -> str:
     return name.strip().lstrip("-").lower().replace("-", "_")
 
 
-_KEY_BY_SYNONYM: Mapping[str, str] = {
-    name: key for key, names in (*KEY_SYNONYMS.items(), *ALIASES.items()) for name in names
-}
+def _iter_recorded_options() -> Iterator[tuple[str, str]]:
+    """Yield the option names in the records of tools and libraries, each with its plan key."""
+    tables = [tool.option_names for tool in TOOLS.values()]
+    tables += [table for library in LIBRARIES.values() for table in library.option_names]
+    for table in tables:
+        for key in table.names:
+            for option in table.accepted(key) if "." in key else ():
+                name = normalize_option(option.rpartition(".")[2])
+                if "_" in name:  # a single word, such as `mode`, needs its section to be clear
+                    yield name, key.partition("=")[0]
+
+
+@cache
+def _index_synonyms() -> Mapping[str, str]:
+    tables = (*KEY_SYNONYMS.items(), *ALIASES.items())
+    return dict(_iter_recorded_options()) | {name: key for key, names in tables for name in names}
 
 
 def key_for_synonym(name: str) -> str | None:
@@ -272,7 +255,7 @@ def key_for_synonym(name: str) -> str | None:
     >>> key_for_synonym("TP"), key_for_synonym("colour")
     ('parallelism.tensor', None)
     """
-    return _KEY_BY_SYNONYM.get(normalize_option(name))
+    return _index_synonyms().get(normalize_option(name))
 
 
 def advice_for_option(table: str, name: str) -> str | None:

@@ -22,7 +22,6 @@ from rehearsal.simulator.interop.importing.finetuning.model import (
     read_model,
 )
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import (
-    is_rlhf_library_command,
     translate_rlhf_library,
 )
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
@@ -40,15 +39,8 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     note_spellings,
     translate_spellings,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
-    AXOLOTL,
-    SWIFT,
-    TORCHTUNE,
-    TRAINER,
-    FinetuningTool,
-    detect_tool,
-    translate_torchtune_config,
-)
+from rehearsal.simulator.interop.importing.finetuning.tool_detection import detect_tool
+from rehearsal.simulator.interop.importing.finetuning.torchtune import translate_torchtune_config
 from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
 from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
 from rehearsal.simulator.interop.importing.launch_command import (
@@ -71,6 +63,8 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.trl import TRL
 
 _DTYPES = {
     **dict.fromkeys(("bf16", "bfloat16"), "bf16"),
@@ -93,7 +87,6 @@ _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s
 _NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
 _DEVICE_MAPS = {"auto", "balanced", "balanced_low_0", "sequential"}
-_SWIFT_GLOBAL_BATCH_SIZE = 16  # ms-swift's default accumulation steps aim at this size
 _GROUPED_GEMMS = {"eager": "loop", "grouped_mm": "torch", "scattermoe": "triton"}
 
 
@@ -143,34 +136,37 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     # Read the launcher's options first, because merging consumes all unread ones.
     stated_size = _infer_launch_size(files, launch, builder)
     values = TrackedSettings(_merge_settings(files, launch)).values
-    tool = detect_tool(values, launch.launchers if launch else ())
+    tool = detect_tool(values, launch)
+    defaults = tool.finetuning if tool else FinetuningDefaults()
     renamed: dict[str, str] = {}
-    if tool is TRAINER and not (launch and is_rlhf_library_command(launch.words)):
+    if not defaults.has_fixed_option_names:
         if not files.printed.settings:
             values = TrackedSettings(flatten_sections(values)).values
         renamed = translate_spellings(values)
     settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
-    is_grpo = tool is TRAINER and is_trl_grpo(settings, launch, builder)
+    is_grpo = not defaults.is_config_driven and is_trl_grpo(settings, launch, builder)
     if is_grpo:
+        tool = TRL
         read_grpo_objective(settings, builder)
-    read_model(settings, tool, files, builder)
+    read_model(settings, defaults, files, builder)
     _read_grouped_gemm(settings, builder)
-    read_objective(settings, tool, launch, files, builder)
-    _read_precision(settings, tool, files, builder)
+    read_objective(settings, defaults, launch, files, builder)
+    _read_precision(settings, defaults, files, builder)
     _read_optimizer(settings, builder)
-    _read_checkpointing(settings, tool, builder)
+    _read_checkpointing(settings, defaults, builder)
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
-    is_hybrid = read_data_parallel_backend(settings, tool, files, builder)
+    is_hybrid = read_data_parallel_backend(settings, defaults, files, builder)
     read_variants(settings, launch, builder)
+    builder.set("training.tool", tool.name if tool else None)
     if launch:
-        stated_size = _read_device_map(settings, launch, stated_size, builder)
+        stated_size = _read_device_map(settings, defaults, launch, stated_size, builder)
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
-    _infer_cluster(settings, stated_size, tool, builder)
+    _infer_cluster(settings, stated_size, defaults, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
         builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
-    _read_batch(settings, tool, files, builder)
+    _read_batch(settings, defaults, files, builder)
     if launch:
         _guess_global_batch(launch, builder)
     _check_printed_job(files, builder)
@@ -208,17 +204,23 @@ def _infer_launch_size(
 
 
 def _read_device_map(
-    settings: TrackedSettings, launch: LaunchCommand, stated_size: ClusterSize, builder: PlanBuilder
+    settings: TrackedSettings,
+    defaults: FinetuningDefaults,
+    launch: LaunchCommand,
+    stated_size: ClusterSize,
+    builder: PlanBuilder,
 ) -> ClusterSize:
     """Model layers that one process spreads over several GPUs as a pipeline.
 
     ms-swift does this whenever it sees more GPUs than it starts processes.
     """
-    is_swift = launch.launchers == {"swift"}
+    spreads_layers = launch.launchers == {defaults.device_map_launcher}
     num_gpus = count_visible_gpus(launch) or launch.slurm.gpus_per_node
-    if is_swift and "NPROC_PER_NODE" in launch.context.variables:
+    if spreads_layers and "NPROC_PER_NODE" in launch.context.variables:
         num_processes = parse_int(launch.environment.get("NPROC_PER_NODE")) or num_gpus
-    elif is_swift or (not launch.launchers and settings.get_text("device_map") in _DEVICE_MAPS):
+    elif spreads_layers or (
+        not launch.launchers and settings.get_text("device_map") in _DEVICE_MAPS
+    ):
         num_processes = 1
     else:
         return stated_size
@@ -279,7 +281,7 @@ def _read_grouped_gemm(settings: TrackedSettings, builder: PlanBuilder) -> None:
 
 
 def _read_precision(
-    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
 ) -> None:
     is_auto = str(settings.values.get("bf16")).lower() in {"auto", "full"}
     has_bf16 = bool(settings.get_raw("bf16")) if is_auto else settings.get_bool("bf16")
@@ -298,15 +300,15 @@ def _read_precision(
         precision = "bf16"
     elif has_fp16 or settings.get_bool("float16"):
         precision = "fp16"
-    elif tool is AXOLOTL and has_bf16 is None:
+    elif defaults.enables_bf16 and has_bf16 is None:
         precision = "bf16"
     # Weights loaded in fp32 may still run under autocast, so they do not set the precision.
     precision = precision or deepspeed_dtype or (dtype if dtype != "fp32" else None)
-    if precision is None and (tool is TORCHTUNE or has_bf16 is False):
+    if precision is None and (defaults.defaults_to_fp32 or has_bf16 is False):
         precision = launcher_dtype or "fp32"
     fp32_mode = "tf32" if has_tf32 else "fp32"
     builder.set("training.precision", fp32_mode if precision == "fp32" else precision)
-    default_precision = "bf16" if tool is SWIFT else fp32_mode
+    default_precision = defaults.likely_precision or fp32_mode
     builder.guess("training.precision", default_precision, "the job sets neither bf16 nor fp16")
 
 
@@ -328,11 +330,13 @@ def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
 
 
 def _read_checkpointing(
-    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
     mode = settings.get_text(*CHECKPOINTING_OPTIONS)
     offload = settings.get_text(TRAINER_OPTIONS["training.offload_activations"])
-    is_checkpointing_enabled = (parse_bool(mode) is not False) if mode else tool.has_checkpointing
+    is_checkpointing_enabled = (
+        (parse_bool(mode) is not False) if mode else defaults.has_checkpointing
+    )
     if settings.get_bool("disable_gradient_checkpointing"):
         is_checkpointing_enabled = False
     if settings.get_bool(ACCELERATE_OPTIONS["parallelism.recompute"]):
@@ -346,7 +350,10 @@ def _read_checkpointing(
 
 
 def _infer_cluster(
-    settings: TrackedSettings, stated_size: ClusterSize, tool: FinetuningTool, builder: PlanBuilder
+    settings: TrackedSettings,
+    stated_size: ClusterSize,
+    defaults: FinetuningDefaults,
+    builder: PlanBuilder,
 ) -> None:
     """Set the node and GPU counts from the launcher, or guess them from the parallel sizes."""
     gpus_per_replica = builder.gpus_per_replica
@@ -373,14 +380,13 @@ def _infer_cluster(
         gpus_per_replica, builder.get_int("parallelism.expert"), 8 if is_sharded else 1
     )
     remark = "the job sets no GPU count"
-    if tool is TORCHTUNE:
-        # torchtune's configs begin with a comment that holds their launch command.
+    if defaults.has_command_in_comments:
         if match := re.search(r"--nproc.per.node[ =](\d{1,3})\b", builder.source_text):
             default_gpus_per_node = int(match[1])
             remark = "from the command in the config's comments"
         elif "single_device" in builder.source_text:
             default_gpus_per_node, remark = 1, "the config is for a single device"
-    if "cluster.devices_per_node" in builder.user_keys and tool is not TRAINER:
+    if "cluster.devices_per_node" in builder.user_keys and defaults.is_config_driven:
         builder.set_default("cluster.nodes", 1, "")
     builder.guess("cluster.nodes", 1, "the job sets no node count")
     builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
@@ -391,24 +397,26 @@ def _infer_cluster(
 
 
 def _read_batch(
-    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
 ) -> None:
     config = find_deepspeed_config(settings, files)
     content = config.content if config else {}
     _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch_sizes(content)
     stated_micro_batch = settings.get_int(*MICRO_BATCH_OPTIONS)
     builder.set("batch.micro", stated_micro_batch or deepspeed_micro_batch or None)
-    remark = f"the job sets no micro-batch size, and this is {tool.name}'s default"
-    builder.guess("batch.micro", tool.micro_batch_size, remark)
+    remark = f"the job sets no micro-batch size, and this is {defaults.owner}'s default"
+    builder.guess("batch.micro", defaults.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
     accumulation_steps = settings.get_int(ACCUMULATION_OPTION) or deepspeed_accumulation
     global_batch_size, dp_size = settings.get_int(*GLOBAL_BATCH_OPTIONS), builder.dp_size
     if global_batch_size and not accumulation_steps:
         accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
-    if tool is AXOLOTL and not accumulation_steps:
-        accumulation_steps = (settings.get_int("batch_size") or 0) // max(1, micro_batch_size)
-    if tool is SWIFT and not accumulation_steps:
-        accumulation_steps = ceil(_SWIFT_GLOBAL_BATCH_SIZE / max(1, micro_batch_size * dp_size))
+    if defaults.local_batch_option and not accumulation_steps:
+        accumulation_steps = (settings.get_int(defaults.local_batch_option) or 0) // max(
+            1, micro_batch_size
+        )
+    if defaults.global_batch_size and not accumulation_steps:
+        accumulation_steps = ceil(defaults.global_batch_size / max(1, micro_batch_size * dp_size))
     accumulation_steps = accumulation_steps or 1
     if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
         reason = "the other batch settings give another size"

@@ -8,9 +8,6 @@ from pathlib import Path
 from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import add_legacy_owner, catalogue_name, guess_catalogue_name
 from rehearsal.models.huggingface.hub import fetch_config
-from rehearsal.simulator.interop.importing.finetuning.adapter_precision import (
-    read_adapter_precision,
-)
 from rehearsal.simulator.interop.importing.finetuning.printed_model import (
     guess_lora_from_count,
     read_printed_model,
@@ -21,11 +18,6 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_TARGET_OPTIONS,
     MODEL_NAME_OPTIONS,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
-    TORCHTUNE,
-    TRAINER,
-    FinetuningTool,
-)
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.packing import read_packing
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
@@ -35,8 +27,17 @@ from rehearsal.simulator.interop.importing.value_parsing import match_first, par
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
+from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
+from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
+from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS
 
-_METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
+_METHOD_OPTIONS = tuple(
+    name
+    for tool in (AXOLOTL, LLAMA_FACTORY, SWIFT)
+    for name in tool.option_names.accepted("method")
+)
 _GPT2_MODULE_NAMES = {
     **dict.fromkeys(("query_key_value", "qkv_proj"), "c_attn"),
     **dict.fromkeys(("dense_h_to_4h", "fc_in", "fc1"), "c_fc"),
@@ -63,14 +64,14 @@ _ATTENTION_KERNELS = {
 
 
 def read_model(
-    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
     if "rollout.max_response_length" not in builder.values:  # an RL plan derives its length
         _read_sequence_length(settings, builder)
     guess_lora_from_count(settings, files.printed, builder)
-    _read_lora(settings, tool, builder)
+    _read_lora(settings, defaults, builder)
     _guess_quantization(settings, builder)
     _read_kernels(settings, builder)
 
@@ -132,9 +133,11 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
     source_length = settings.get_int("max_source_length", "source_max_len")
     target_length = settings.get_int("max_target_length", "target_max_len")
     if not length:
-        target_length = target_length or settings.get_int("max_completion_length")
+        target_length = target_length or settings.get_int(
+            TRL_OPTIONS["rollout.max_response_length"]
+        )
         if target_length:
-            source_length = source_length or settings.get_int("max_prompt_length")
+            source_length = source_length or settings.get_int(TRL_OPTIONS["prompt_limit"])
     if re.search(r"t5|bart|pegasus", model_name):
         length = source_length or length
         builder.set("model.decoder_length", target_length)
@@ -146,7 +149,9 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
     read_packing(settings, builder)
 
 
-def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
+def _read_lora(
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
+) -> None:
     method = settings.get_text(*_METHOD_OPTIONS, "peft_type", "peft_method")
     lora_flag = settings.get_bool(
         TRAINER_OPTIONS["lora"], "use_lora", "lora_enable", "use_peft_lora", "lora"
@@ -154,13 +159,15 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
     rank = settings.get_int(*LORA_RANK_OPTIONS)
     targets = settings.get_list(*LORA_TARGET_OPTIONS, "lora_targets", "lora_modules", "trainable")
     targets_all_linear = settings.get_bool("lora_target_linear")
-    quantization = _read_quantization(settings, tool, builder, is_qlora=method == "qlora")
+    quantization = _read_quantization(settings, defaults, builder, is_qlora=method == "qlora")
     if method not in {"", "lora", "qlora", "full"}:
         builder.warn(settings.describe(*_METHOD_OPTIONS), "modelled as full fine-tuning")
     has_lora = method in {"lora", "qlora"} if method and lora_flag is not False else lora_flag
     if has_lora is None:
-        has_lora = tool.has_lora or (tool is TRAINER and bool(rank or quantization))
-        if has_lora and not tool.has_lora:
+        has_lora = defaults.has_lora or (
+            not defaults.is_config_driven and bool(rank or quantization)
+        )
+        if has_lora and not defaults.has_lora:
             builder.warn("LoRA is not switched on", "assumed from the other options")
     # The user may have switched LoRA on with `--set`.
     if not has_lora and "model.adapter_rank" not in builder.values:
@@ -169,13 +176,20 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
         if quantization:
             builder.warn(f"{quantization} weights", "only modelled with LoRA, so ignored")
         return
-    builder.set_default("model.adapter_rank", rank or tool.lora_rank, "")
+    builder.set_default("model.adapter_rank", rank or defaults.lora_rank, "")
     builder.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
-    _set_lora_targets(targets, tool, builder, targets_all_linear=bool(targets_all_linear))
-    builder.set("model.adapter_precision", read_adapter_precision(settings, tool))
+    _set_lora_targets(targets, defaults, builder, targets_all_linear=bool(targets_all_linear))
+    keeps_fp32 = settings.get_bool("autocast_adapter_dtype", "peft_autocast_adapter_dtype")
+    builder.set(
+        "model.adapter_precision", "base" if keeps_fp32 is False else defaults.adapter_precision
+    )
     builder.set("model.quantization", quantization)
     mentions_quantization = any(re.search("bit|quant", name) for name in settings.values)
-    if tool is TRAINER and not mentions_quantization and "qlora" in builder.source.lower():
+    if (
+        not defaults.is_config_driven
+        and not mentions_quantization
+        and "qlora" in builder.source.lower()
+    ):
         remark = "the file is named after QLoRA, which its program may switch on"
         builder.guess("model.quantization", "nf4", remark)
     double_quant_flag = settings.get_bool(
@@ -184,12 +198,16 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
     )
     if quantization in {"nf4", "fp4"}:
         if double_quant_flag is None:
-            double_quant_flag = tool.has_double_quantization
+            double_quant_flag = defaults.has_double_quantization
         builder.set("model.double_quantization", double_quant_flag)
 
 
 def _set_lora_targets(
-    targets: list[str], tool: FinetuningTool, builder: PlanBuilder, *, targets_all_linear: bool
+    targets: list[str],
+    defaults: FinetuningDefaults,
+    builder: PlanBuilder,
+    *,
+    targets_all_linear: bool,
 ) -> None:
     if targets_all_linear or {"all", "all-linear", "all_linear"} & set(targets):
         extra_modules = [name for name in targets if name in {"lm_head", "embed_tokens"}]
@@ -203,15 +221,20 @@ def _set_lora_targets(
         remark = f"patterns are not read ({abbreviate(targets)})"
         builder.guess("model.adapter_matrices", "all", remark)
     else:
-        builder.set_default("model.adapter_matrices", tool.lora_targets, "")
+        builder.set_default("model.adapter_matrices", defaults.lora_targets, "")
         builder.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
 
 
 def _read_quantization(
-    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder, *, is_qlora: bool
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder, *, is_qlora: bool
 ) -> str | None:
     """Return the storage format of quantized base weights, or None."""
-    names = ("quantization_bit", "quant_bits", "bits", "load_in_kbits")
+    names = (
+        LLAMA_FACTORY.option_names["model.quantization"],
+        "quant_bits",
+        "bits",
+        "load_in_kbits",
+    )
     bits = settings.get_int(*names)
     load_in_4bit = settings.get_bool(
         TRAINER_OPTIONS["model.quantization=nf4"], "use_4bit_quantization", "use_4bit", "use_qlora"
@@ -228,7 +251,7 @@ def _read_quantization(
     ):
         return "int8"
     if load_in_4bit or bits == 4 or (is_qlora and load_in_4bit is None):
-        if method in {"", "bnb", "bitsandbytes"} or tool is TORCHTUNE:
+        if method in {"", "bnb", "bitsandbytes"} or not defaults.has_quantization_methods:
             return "fp4" if quant_type == "fp4" else "nf4"
         return "int4"
     if bits not in {None, 16, 32}:
@@ -273,7 +296,7 @@ def _read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
     kernel = settings.get_text(
         *(
             TRAINER_OPTIONS["training.attention_kernel"],
-            "attn_impl",
+            SWIFT.option_names["training.attention_kernel"],
             "flash_attn",
             "flash_attention",
         ),

@@ -12,12 +12,6 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     DEEPSPEED_FILE_OPTIONS,
     ZERO_STAGE_OPTIONS,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
-    AXOLOTL,
-    SWIFT,
-    TORCHTUNE,
-    FinetuningTool,
-)
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
@@ -28,6 +22,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 
 _FSDP_STRATEGIES = {
     "1": "full_shard",
@@ -65,13 +60,15 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
 
 
 def read_data_parallel_backend(
-    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
 ) -> bool:
     """Import the DDP, FSDP or DeepSpeed setup; return whether it is hybrid sharded (HSDP)."""
     distributed_type = settings.get_text(ACCELERATE_OPTIONS["backend"])
     if distributed_type not in {"", "no", "false", "multi_gpu", "fsdp", "deepspeed"}:
         builder.warn(settings.describe(ACCELERATE_OPTIONS["backend"]), "modelled as DDP on GPUs")
-    if _read_deepspeed(settings, tool, files, builder, is_selected=distributed_type == "deepspeed"):
+    if _read_deepspeed(
+        settings, defaults, files, builder, is_selected=distributed_type == "deepspeed"
+    ):
         return False
     fsdp_options = settings.get_list("fsdp")
     strategy_names = settings.get_list(ACCELERATE_OPTIONS["parallelism.zero"])
@@ -80,17 +77,20 @@ def read_data_parallel_backend(
         bool(fsdp_options and fsdp_options != ["false"])
         or distributed_type == "fsdp"
         or settings.get_bool("use_fsdp")
-        or tool is TORCHTUNE
-        or (tool is AXOLOTL and any(name.startswith("fsdp_") for name in settings.values))
+        or defaults.always_uses_fsdp
+        or (
+            defaults.fsdp_options_enable_fsdp
+            and any(name.startswith("fsdp_") for name in settings.values)
+        )
         or files.get("fsdp") is not None
     )
     # `fsdp_reshard_after_forward` may hold a strategy's name instead of a boolean.
     names = (_FSDP_STRATEGIES.get(word, word) for word in (*strategy_names, *fsdp_options, reshard))
     strategy = next((name for name in names if name in _FSDP_STRATEGIES.values()), "full_shard")
     if not is_fsdp or strategy == "no_shard":
-        _read_ddp(settings, tool, builder)
+        _read_ddp(settings, defaults, builder)
         return False
-    builder.set("training.library", "fsdp" if tool is TORCHTUNE else "hf-fsdp")
+    builder.set("training.library", defaults.fsdp_library)
     is_zero_2 = strategy in {"shard_grad_op", "hybrid_shard_zero2"}
     builder.set("parallelism.zero", 2 if is_zero_2 else 3)
     # An accelerate config without a version gets FSDP1.
@@ -101,7 +101,7 @@ def read_data_parallel_backend(
         builder.set("parallelism.fsdp_version", 1)
     if reshard == "false" and not is_zero_2:
         builder.set("parallelism.reshard", False)
-    if tool is TORCHTUNE and builder.values.get("training.precision") == "bf16":
+    if not defaults.has_master_weights and builder.values.get("training.precision") == "bf16":
         builder.set("training.master_weights", False)
         builder.set("training.parameter_precision", "bf16")
     if (
@@ -113,10 +113,12 @@ def read_data_parallel_backend(
     return strategy.startswith("hybrid")
 
 
-def _read_ddp(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
+def _read_ddp(
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
+) -> None:
     """Choose the `hf-ddp` or `hf-ddp-5` library by whether weights load in fp32 or 16 bits."""
     dtype = settings.get_text("torch_dtype", "dtype")
-    is_16_bit = tool.loads_16_bit
+    is_16_bit = defaults.loads_16_bit
     if dtype:
         is_16_bit = dtype not in {"float32", "fp32"}
     if "model.adapter_rank" in builder.values or settings.get_bool("pure_bf16"):
@@ -144,7 +146,7 @@ def find_deepspeed_config(settings: TrackedSettings, files: JobFiles) -> InputFi
 
 def _read_deepspeed(
     settings: TrackedSettings,
-    tool: FinetuningTool,
+    defaults: FinetuningDefaults,
     files: JobFiles,
     builder: PlanBuilder,
     *,
@@ -160,7 +162,7 @@ def _read_deepspeed(
     if not (config or name or is_used):
         return False
     builder.set("training.library", "deepspeed")
-    preset = _SWIFT_PRESET.fullmatch(str(name)) if tool is SWIFT else None
+    preset = _SWIFT_PRESET.fullmatch(str(name)) if defaults.has_deepspeed_presets else None
     if config is None and preset:
         zero_config: dict[str, Any] = {"stage": int(preset[1])}
         if preset[2]:

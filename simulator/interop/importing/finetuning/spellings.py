@@ -16,32 +16,37 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
+from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
 
 MODEL_NAME_OPTIONS = (
-    *(TRAINER_OPTIONS["model.name"], "base_model", "model_id_or_path", "model_path", "model_id"),
-    *("pretrained_model_name_or_path", "model", "model_name", "config_name"),
+    TRAINER_OPTIONS["model.name"],
+    AXOLOTL.option_names["model.name"],
+    *("model_id_or_path", "model_path", "model_id", "pretrained_model_name_or_path"),
+    *("model", "model_name", "config_name"),
 )
 LENGTH_OPTIONS = (
-    *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
-    *(
-        "model_max_length",
-        TRAINER_OPTIONS["model.sequence_length"],
-        "seq_length",
-        "seq_len",
-        "max_len",
-        "pack_length",
-    ),
+    AXOLOTL.option_names["model.sequence_length"],
+    LLAMA_FACTORY.option_names["model.sequence_length"],
+    *("max_seq_length", "max_seq_len", "block_size", "model_max_length"),
+    TRAINER_OPTIONS["model.sequence_length"],
+    *("seq_length", "seq_len", "max_len", "pack_length"),
 )
 MICRO_BATCH_OPTIONS = (
-    *(TRAINER_OPTIONS["batch.micro"], "micro_batch_size", "per_gpu_train_batch_size"),
-    "micro_train_batch_size",
+    TRAINER_OPTIONS["batch.micro"],
+    AXOLOTL.option_names["batch.micro"],
+    *("per_gpu_train_batch_size", "micro_train_batch_size"),
 )
 GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
 ACCUMULATION_OPTION = TRAINER_OPTIONS["accumulation_steps"]
 STEP_OPTIONS = (TRAINER_OPTIONS["run.steps"], "max_train_steps")
 CHECKPOINTING_OPTIONS = (TRAINER_OPTIONS["parallelism.recompute"], "activation_checkpointing")
 LORA_RANK_OPTIONS = (TRAINER_OPTIONS["model.adapter_rank"], "lora_rank", "lora_dim")
-LORA_TARGET_OPTIONS = (TRAINER_OPTIONS["model.adapter_matrices"], "target_modules", "lora_target")
+LORA_TARGET_OPTIONS = (
+    TRAINER_OPTIONS["model.adapter_matrices"],
+    "target_modules",
+    LLAMA_FACTORY.option_names["model.adapter_matrices"],
+)
 ZERO_STAGE_OPTIONS = ("zero_stage", "deepspeed_stage")
 DEEPSPEED_FILE_OPTIONS = ("deepspeed", "deepspeed_config_file", "deepspeed_config", "ds_config")
 
@@ -121,7 +126,11 @@ _SPELLINGS = (
         "model.adapter_matrices",
         r"lora_(trainable|target_module|module_names?)|peft_lora_target_modules",
     ),
-    _Spelling(("quantization_bit", "bits"), "model.quantization", r"load_(in_)?bits?"),
+    _Spelling(
+        (LLAMA_FACTORY.option_names["model.quantization"], "bits"),
+        "model.quantization",
+        r"load_(in_)?bits?",
+    ),
     _Spelling(
         (TRAINER_OPTIONS["model.quantization=nf4"],),
         "model.quantization",

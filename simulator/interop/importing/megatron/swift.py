@@ -1,19 +1,16 @@
-"""Import ms-swift's `megatron sft`: a Hugging Face checkpoint with Megatron-LM's options.
-
-Source: modelscope/ms-swift @3602360a, `swift/megatron/arguments/megatron_args.py`.
-"""
+"""Import ms-swift's `megatron sft`: a Hugging Face checkpoint with Megatron-LM's options."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.finetuning.model import (
     read_model,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import SWIFT
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
@@ -23,16 +20,8 @@ from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
+from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 
-_DEFAULTS = {
-    "micro_batch_size": 1,
-    "global_batch_size": 16,
-    "recompute_granularity": "selective",
-    "use_distributed_optimizer": True,
-    "expert_tensor_parallel_size": 1,
-    "moe_grouped_gemm": True,
-    "padding_free": True,
-}
 _SWIFT_OPTION = re.compile(
     r"model.*|.*dataset.*|(max_)?length|pa(cking|dding_free)|lora_.*|target_.*|(train|tuner)_type"
     r"|freeze_.*|modules_to_save|.*epochs|system|template|use_hf|loss_scale|load_from_cache_file"
@@ -52,7 +41,11 @@ def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBui
     """Fill in a plan from a `megatron sft` or `megatron pt` command."""
     stated_size = infer_launch_size(launch, builder)
     config = files.get("fine-tuning")
-    values = {**_DEFAULTS, **(config.content if config else {}), **launch.options.consume_unread()}
+    values: dict[str, Any] = {
+        **SWIFT.option_defaults,
+        **(config.content if config else {}),
+        **launch.options.consume_unread(),
+    }
     # A converted checkpoint is named after its model.
     values.setdefault("model", values.pop("mcore_model", None) or values.get("load"))
     is_fp16 = str(values.pop("torch_dtype", "")) == "float16" or _is_on(values.get("fp16"))
@@ -60,10 +53,11 @@ def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBui
     settings = TrackedSettings({k: v for k, v in values.items() if _SWIFT_OPTION.fullmatch(k)})
     options = CommandOptions(list(_iter_megatron_words(values)))
     read_parallel_sizes(options, builder)
-    read_model(settings, SWIFT._replace(has_lora=False), files, builder)
-    read_objective(settings, SWIFT, launch, files, builder)
+    read_model(settings, replace(SWIFT.finetuning, has_lora=False), files, builder)
+    read_objective(settings, SWIFT.finetuning, launch, files, builder)
     builder.may_resize = False
     read_megatron_job(options, stated_size, files, builder)
+    builder.set("training.tool", SWIFT.name)
     settings.report_unused(builder, report_unused_setting)
     launch.options.warn_about_unknown(builder)
 

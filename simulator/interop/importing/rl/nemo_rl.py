@@ -26,11 +26,15 @@ from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_FP8_RECIPES
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
+from rehearsal.simulator.planning.libraries.tools.nemo_rl import (
+    DTENSOR,
+    GENERATION,
+    MEGATRON,
+    NEMO_RL,
+    NEMO_RL_OPTIONS,
+)
 from rehearsal.simulator.planning.text.file_reader import file_error
 
-_DTENSOR, _MEGATRON, _GENERATION = (
-    f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
-)
 _PROGRAM = re.compile(r"examples/run_(grpo|ppo)(_math)?\.py$")
 _MAX_CONFIGS = 32  # per job, so that cyclic inheritance terminates
 _REPLACE_KEY = "_override_"
@@ -61,18 +65,20 @@ def read_nemo_rl(
     builder.set("training.objective", objective)
     _read_samples(settings, objective, builder)
     _read_reference(settings, builder)
-    is_megatron = bool(settings.get_bool(f"{_MEGATRON}enabled"))
-    settings.get_bool(f"{_DTENSOR}enabled")  # mark as read: DTensor is the only other backend
+    is_megatron = bool(settings.get_bool(f"{MEGATRON}enabled"))
+    settings.get_bool(f"{DTENSOR}enabled")  # mark as read: DTensor is the only other backend
     _read_model(
-        settings, f"{_MEGATRON}peft." if is_megatron else f"{_DTENSOR}lora_cfg.", files, builder
+        settings, f"{MEGATRON}peft." if is_megatron else f"{DTENSOR}lora_cfg.", files, builder
     )
     builder.set(
-        "training.precision", plan_keys.PRECISIONS.get(settings.get_text("policy.precision"))
+        "training.precision",
+        plan_keys.PRECISIONS.get(settings.get_text(NEMO_RL_OPTIONS["training.precision"])),
     )
     if is_megatron:
         _read_megatron(settings, builder)
     else:
         _read_dtensor(settings, builder)
+    builder.set("training.tool", NEMO_RL.name)
     _read_micro_batches(settings, builder)
     _read_generators(settings, builder)
     _read_placement(settings, objective, builder)
@@ -112,16 +118,17 @@ def _read_samples(settings: OmegaConfSettings, table: str, builder: PlanBuilder)
     for key, name in (
         ("rollout.prompts", f"{table}.num_prompts_per_step"),
         ("rollout.samples_per_prompt", f"{table}.num_generations_per_prompt"),
-        ("batch.global", "policy.train_global_batch_size"),
+        ("batch.global", NEMO_RL_OPTIONS["batch.global"]),
     ):
-        builder.set(key, settings.get_count(name, None, builder))
-    max_length = settings.get_count("policy.max_total_sequence_length", None, builder)
-    max_prompt_length = settings.get_int("data.max_input_seq_length") or max_length
+        builder.set(key, settings.get_count(name, builder))
+    max_length = settings.get_count(NEMO_RL_OPTIONS["sample_limit"], builder)
+    max_prompt_length = settings.get_int(NEMO_RL_OPTIONS["prompt_limit"]) or max_length
     prompt_length = plan_keys.guess_prompt_length(
         max_prompt_length if max_prompt_length < max_length or max_length < 512 else None, builder
     )
     limit = min(
-        settings.get_int(f"{_GENERATION}max_new_tokens") or max_length, max_length - prompt_length
+        settings.get_int(NEMO_RL_OPTIONS["rollout.max_response_length"]) or max_length,
+        max_length - prompt_length,
     )
     builder.set("rollout.max_response_length", limit, f"a sample has at most {max_length} tokens")
     plan_keys.guess_response_length(builder)
@@ -147,7 +154,7 @@ def _read_reference(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 def _read_model(
     settings: OmegaConfSettings, lora_prefix: str, files: JobFiles, builder: PlanBuilder
 ) -> None:
-    options = {"model_name_or_path": settings.get_raw("policy.model_name")}
+    options = {"model_name_or_path": settings.get_raw(NEMO_RL_OPTIONS["model.name"])}
     if settings.get_bool(f"{lora_prefix}enabled"):
         options["lora_rank"] = settings.get_int(f"{lora_prefix}dim")
         options["target_modules"] = settings.get_raw(f"{lora_prefix}target_modules") or "all-linear"
@@ -157,46 +164,46 @@ def _read_model(
 def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     plan_keys.set_fsdp_trainer(2, builder, has_fp32_weights=True)
     for key in ("tensor", "context", "expert"):
-        builder.set_parallel_size(key, settings.get_int(f"{_DTENSOR}{key}_parallel_size"))
-    has_sequence_parallelism = settings.get_bool(f"{_DTENSOR}sequence_parallel")
+        builder.set_parallel_size(key, settings.get_int(f"{DTENSOR}{key}_parallel_size"))
+    has_sequence_parallelism = settings.get_bool(NEMO_RL_OPTIONS["parallelism.sequence"])
     if builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.sequence", has_sequence_parallelism)
-    is_checkpointed = settings.get_bool(f"{_DTENSOR}activation_checkpointing")
+    is_checkpointed = settings.get_bool(NEMO_RL_OPTIONS["parallelism.recompute"])
     builder.set("parallelism.recompute", "full" if is_checkpointed else "none")
-    if settings.get_bool(f"{_DTENSOR}cpu_offload"):
+    if settings.get_bool(NEMO_RL_OPTIONS["training.offload_parameters"]):
         builder.set("training.offload", True)
         builder.set("training.offload_parameters", True)
 
 
 def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("training.library", "nemo")
-    plan_keys.read_megatron_layout(settings, _MEGATRON, builder)
-    plan_keys.read_end_stages(settings, _MEGATRON, builder)
-    is_replicated = settings.get_bool(f"{_MEGATRON}optimizer.use_distributed_optimizer") is False
+    plan_keys.read_megatron_layout(settings, MEGATRON, builder)
+    plan_keys.read_end_stages(settings, MEGATRON, builder)
+    is_replicated = settings.get_bool(f"{MEGATRON}optimizer.use_distributed_optimizer") is False
     builder.set("parallelism.zero", 0 if is_replicated else 1)
-    granularity = settings.get_text(f"{_MEGATRON}recompute_granularity") or "full"
-    is_checkpointed = settings.get_bool(f"{_MEGATRON}activation_checkpointing")
+    granularity = settings.get_text(f"{MEGATRON}recompute_granularity") or "full"
+    is_checkpointed = settings.get_bool(f"{MEGATRON}activation_checkpointing")
     builder.set("parallelism.recompute", granularity if is_checkpointed else "none")
-    is_fp32 = settings.get_bool(f"{_MEGATRON}distributed_data_parallel_config.grad_reduce_in_fp32")
+    is_fp32 = settings.get_bool(f"{MEGATRON}distributed_data_parallel_config.grad_reduce_in_fp32")
     builder.set("training.gradient_precision", "fp32" if is_fp32 else "bf16")
-    if settings.get_bool(f"{_MEGATRON}fp8_cfg.enabled"):
-        recipe = settings.get_text(f"{_MEGATRON}fp8_cfg.fp8_recipe")
+    if settings.get_bool(f"{MEGATRON}fp8_cfg.enabled"):
+        recipe = settings.get_text(f"{MEGATRON}fp8_cfg.fp8_recipe")
         builder.set("training.precision", to_plan_value(MEGATRON_FP8_RECIPES, recipe) or "fp8")
     for name, key, value in (
         ("optimizer.optimizer_cpu_offload", "training.offload", True),
         ("moe_enable_deepep", "training.moe_dispatcher", "deepep"),
         ("use_fused_linear_logprobs", "model.fused_loss", True),
     ):
-        if settings.get_bool(_MEGATRON + name):
+        if settings.get_bool(MEGATRON + name):
             builder.set(key, value)
 
 
 def _read_micro_batches(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    size = settings.get_count("policy.train_micro_batch_size", None, builder)
+    size = settings.get_count(NEMO_RL_OPTIONS["batch.micro"], builder)
     tables = ("policy.sequence_packing", "policy.dynamic_batching")
     # Dynamic batches hold samples of similar length, so they have little padding too.
     if enabled := [table for table in tables if settings.get_bool(f"{table}.enabled")]:
-        budget = settings.get_count(f"{enabled[0]}.train_mb_tokens", None, builder)
+        budget = settings.get_count(f"{enabled[0]}.train_mb_tokens", builder)
         plan_keys.set_token_budget(budget, builder)
     else:
         builder.set("batch.micro", size)
@@ -204,15 +211,19 @@ def _read_micro_batches(settings: OmegaConfSettings, builder: PlanBuilder) -> No
 
 
 def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    prefix = f"{_GENERATION}vllm_cfg."
-    if settings.get_text(f"{_GENERATION}backend") not in {"", "vllm"}:
+    prefix = f"{GENERATION}vllm_cfg."
+    if settings.get_text(f"{GENERATION}backend") not in {"", "vllm"}:
         reason = "modelled as vLLM, with the plan's default TP and memory"
-        builder.warn(settings.describe(f"{_GENERATION}backend"), reason, "rollout.tensor")
+        builder.warn(settings.describe(f"{GENERATION}backend"), reason, "rollout.tensor")
         return
-    builder.set("rollout.tensor", settings.get_int(f"{prefix}tensor_parallel_size"))
-    builder.set("rollout.memory_fraction", settings.get_float(f"{prefix}gpu_memory_utilization"))
-    builder.set("rollout.cuda_graph", not settings.get_bool(f"{prefix}enforce_eager"))
-    builder.set("rollout.max_sequences", settings.get_int(f"{_GENERATION}vllm_kwargs.max_num_seqs"))
+    builder.set("rollout.tensor", settings.get_int(NEMO_RL_OPTIONS["rollout.tensor"]))
+    builder.set(
+        "rollout.memory_fraction", settings.get_float(NEMO_RL_OPTIONS["rollout.memory_fraction"])
+    )
+    builder.set(
+        "rollout.cuda_graph", not settings.get_bool(NEMO_RL_OPTIONS["rollout.cuda_graph=false"])
+    )
+    builder.set("rollout.max_sequences", settings.get_int(NEMO_RL_OPTIONS["rollout.max_sequences"]))
     names = (f"{prefix}expert_parallel_size", f"{prefix}pipeline_parallel_size")
     plan_keys.warn_if_above_one(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
     for name in (f"{prefix}precision", f"{prefix}kv_cache_dtype"):
@@ -222,19 +233,20 @@ def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 
 def _read_placement(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
     counts = (
-        settings.get_count(f"cluster.{n}", None, builder) for n in ("num_nodes", "gpus_per_node")
+        settings.get_count(NEMO_RL_OPTIONS[key], builder)
+        for key in ("cluster.nodes", "cluster.devices_per_node")
     )
     size = ClusterSize(*counts)
     plan_keys.set_cluster(size, builder)
-    if settings.get_bool(f"{_GENERATION}colocated.enabled") is not False:
+    if settings.get_bool(f"{GENERATION}colocated.enabled") is not False:
         return
-    prefix = f"{_GENERATION}colocated.resources."
+    prefix = f"{GENERATION}colocated.resources."
     num_nodes = settings.get_int(f"{prefix}num_nodes") or 1
     gpus_per_node = settings.get_int(f"{prefix}gpus_per_node") or size.gpus_per_node
     builder.set("rollout.gpus", num_nodes * gpus_per_node)
     prefix = f"{table}.async_{table}."
     if settings.get_bool(f"{prefix}enabled"):
-        bound = settings.get_count(f"{prefix}max_trajectory_age_steps", 1, builder)
+        bound = settings.get_count(f"{prefix}max_trajectory_age_steps", builder, 1)
         builder.set("rollout.max_staleness", bound)
         is_in_flight = bool(settings.get_bool(f"{prefix}in_flight_weight_updates"))
         builder.set("rollout.in_flight_updates", is_in_flight)

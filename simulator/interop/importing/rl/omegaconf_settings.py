@@ -81,7 +81,7 @@ class OmegaConfSettings(TrackedSettings):
         resolved = {name: _resolve(name, values) for name in values}
         super().__init__(resolved, config.keys() - overrides.keys())
 
-    def get_count(self, name: str, default: int | None, builder: PlanBuilder) -> int:
+    def get_count(self, name: str, builder: PlanBuilder, default: int | None = None) -> int:
         """Return a setting as a positive integer.
 
         Records a plan error if the value is below 1, or if it is missing and has no default.

@@ -14,13 +14,13 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     guess_device,
 )
 from rehearsal.simulator.interop.importing.finetuning.model import read_model
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import TRAINER
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks, set_end_stages
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_float
 from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -94,7 +94,7 @@ def read_policy(options: Mapping[str, Any], files: JobFiles, builder: PlanBuilde
     """Fill in `[model]` from options with Hugging Face Trainer's names."""
     builder.may_resize = False
     settings = TrackedSettings({**options, "use_lora": bool(options.get("lora_rank"))})
-    read_model(settings, TRAINER, files, builder)
+    read_model(settings, FinetuningDefaults(), files, builder)
 
 
 def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bool) -> None:

@@ -7,6 +7,7 @@ for changed defaults.
 from __future__ import annotations
 
 from math import gcd, prod
+from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -22,6 +23,8 @@ from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENC
 from rehearsal.simulator.interop.importing.rl import plan_keys
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_float
+from rehearsal.simulator.planning.libraries.families.huggingface import TRAINER_OPTIONS
+from rehearsal.simulator.planning.libraries.tools.trl import TRL, TRL_OPTIONS
 
 _SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
 _SERVER_OPTIONS = ("vllm_server_host", "vllm_server_base_url", "vllm_server_port", "vllm_device")
@@ -39,6 +42,10 @@ _IGNORED_OPTIONS = {
     ),
 }
 _MIN_SAMPLES_WITH_FULL_LENGTH = 16  # per rank; the longest of so many is usually near the limit
+
+
+def _get_default(key: str) -> Any:
+    return TRL.option_defaults[TRL_OPTIONS[key]]
 
 
 def is_trl_grpo(
@@ -59,9 +66,10 @@ def read_grpo_objective(settings: TrackedSettings, builder: PlanBuilder) -> None
         builder.guess("training.reference_model", False, remark)
     elif beta == 0:
         builder.set("training.reference_model", False, "the job has no KL term")
-    builder.set("rollout.max_response_length", settings.get_int("max_completion_length"))
-    builder.guess("rollout.max_response_length", 512, "TRL's default; older versions have 256")
-    plan_keys.guess_prompt_length(settings.get_int("max_prompt_length"), builder)
+    key = "rollout.max_response_length"
+    builder.set(key, settings.get_int(TRL_OPTIONS[key]))
+    builder.guess(key, _get_default(key), "TRL's default; older versions have 256")
+    plan_keys.guess_prompt_length(settings.get_int(TRL_OPTIONS["prompt_limit"]), builder)
     plan_keys.guess_response_length(builder)
     settings.get_raw(*LENGTH_OPTIONS)  # mark as read: the two limits above replace it
     builder.guess("training.precision", "bf16", "the default of recent TRL versions")
@@ -72,7 +80,8 @@ def read_grpo_rollout(
     settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> None:
     """Fill in `[rollout]`, given the trainer's GPUs and batch."""
-    has_vllm, group_size = settings.get_bool("use_vllm"), settings.get_int("num_generations") or 8
+    has_vllm, group_key = settings.get_bool("use_vllm"), "rollout.samples_per_prompt"
+    group_size = settings.get_int(TRL_OPTIONS[group_key]) or _get_default(group_key)
     _fit_guessed_gpus(group_size, builder)
     if has_vllm:
         _read_vllm(settings, launch, builder)
@@ -93,13 +102,13 @@ def read_grpo_rollout(
     if num_samples % group_size:
         problem = f"{group_size} does not divide the {num_samples} samples of a generation batch"
         hint = "check the GPU count; set it with --set cluster.devices_per_node=…"
-        builder.issues.append(PlanIssue("num_generations", problem, hint))
+        builder.issues.append(PlanIssue(TRL_OPTIONS[group_key], problem, hint))
     builder.set("rollout.prompts", max(num_samples // group_size, 1))
-    builder.set("rollout.samples_per_prompt", group_size)
+    builder.set(group_key, group_size)
     reaches_max_length = num_samples >= _MIN_SAMPLES_WITH_FULL_LENGTH * num_ranks
     note = "each rank pads its responses to their longest"
     builder.set("batch.padding", "max-length" if reaches_max_length else "longest", note)
-    if num_steps := settings.get_int("max_steps"):
+    if num_steps := settings.get_int(TRAINER_OPTIONS["run.steps"]):
         builder.set("run.steps", max(num_steps * update_size // max(num_samples, update_size), 1))
     plan_keys.warn_if_above_one(settings, ("num_iterations",), plan_keys.REASON_EPOCHS, builder)
     is_corrected = settings.get_bool("vllm_importance_sampling_correction") is not False
@@ -135,8 +144,8 @@ def _read_vllm(
 ) -> None:
     server = launch.vllm_server if launch else None
     mode = settings.get_text("vllm_mode")
-    fraction = parse_float(settings.get_raw("vllm_gpu_memory_utilization"))
-    tp_size = settings.get_int("vllm_tensor_parallel_size") or 1
+    fraction = parse_float(settings.get_raw(TRL_OPTIONS["rollout.memory_fraction"]))
+    tp_size = settings.get_int(TRL_OPTIONS["rollout.tensor"]) or _get_default("rollout.tensor")
     has_server = server is not None or any(name in settings.values for name in _SERVER_OPTIONS)
     if mode == "colocate" or not (mode or has_server):
         if not mode:
@@ -144,7 +153,7 @@ def _read_vllm(
                 "rollout.gpus", 0, "TRL colocates vLLM since 1.0; before, it used a server"
             )
         builder.set("rollout.tensor", tp_size)
-        builder.set("rollout.memory_fraction", fraction or 0.3)
+        builder.set("rollout.memory_fraction", fraction or _get_default("rollout.memory_fraction"))
         return
     options = server or CommandOptions([])
     tp_size = options.get_int("tensor-parallel-size") or 1

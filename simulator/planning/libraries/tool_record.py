@@ -1,0 +1,131 @@
+"""Everything that Rehearsal knows about one tool, such as Axolotl, that runs on a library."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from rehearsal.models.lora import AdapterPrecision
+from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
+from rehearsal.simulator.planning.libraries.record import Library
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backend:
+    """How a tool differs from one of the libraries that it runs on.
+
+    Fields:
+        defaults: The values of unset plan keys, which override the library's.
+        support: The layouts that it can launch, if they are not the library's.
+        memory_options: Its spellings in OOM advice, which override the library's. None means that
+            it lacks an option of the library.
+    """
+
+    defaults: LibraryDefaults = field(default_factory=dict)
+    support: LibrarySupport | None = None
+    memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
+
+
+TRAINER_BACKENDS: Mapping[str, Backend] = dict.fromkeys(
+    ("hf-ddp", "hf-ddp-5", "hf-fsdp", "deepspeed", "unsloth"), Backend()
+)
+"""The libraries that run a tool that is built on Hugging Face's Trainer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FinetuningDefaults:
+    """What a fine-tuning job does where its config is silent. Import writes it into the plan.
+
+    The default values describe a script that uses Hugging Face's Trainer.
+    """
+
+    owner: str = "Trainer"
+    """Whose defaults these are, for messages."""
+    is_config_driven: bool = False
+    """Whether the config decides everything, so that no code of the user can change the job."""
+    has_fixed_option_names: bool = False
+    """Whether its options are known, so that the names of others need no guessing."""
+    trainer_names: Mapping[str, str] = field(default_factory=dict)
+    """The name under which the importer reads each option that the tool calls otherwise."""
+    option_values: Mapping[str, object] = field(default_factory=dict)
+    """The values of unset options, by the names that the importer reads."""
+
+    micro_batch_size: int = 8
+    global_batch_size: int | None = None
+    """The batch size that its default number of accumulation steps reaches."""
+    local_batch_option: str | None = None
+    """The option for the samples per GPU and step, from which it derives accumulation steps."""
+    has_checkpointing: bool | None = None
+    """Whether activation checkpointing is on; None if the script decides."""
+
+    enables_bf16: bool = False
+    """Whether it trains in bf16 unless its own `bf16` or `fp16` option says otherwise."""
+    defaults_to_fp32: bool = False
+    """Whether a job that names no precision is known to train in fp32."""
+    likely_precision: str | None = None
+    """The guess for a job that names no precision, if it is not fp32."""
+    loads_16_bit: bool | None = None
+    """Whether full fine-tuning with DDP loads 16-bit weights; None if the script decides."""
+    has_master_weights: bool = True
+    """Whether bf16 training under FSDP keeps fp32 master weights."""
+
+    has_lora: bool = False
+    lora_rank: int | None = None
+    lora_targets: str | None = None
+    adapter_precision: AdapterPrecision | None = None
+    has_double_quantization: bool = False
+    """Whether the scales of 4-bit weights are quantized too."""
+    has_quantization_methods: bool = True
+    """Whether an option can select another 4-bit format than that of bitsandbytes."""
+
+    fsdp_library: str = "hf-fsdp"
+    always_uses_fsdp: bool = False
+    fsdp_options_enable_fsdp: bool = False
+    """Whether any `fsdp_*` option switches FSDP on."""
+    has_deepspeed_presets: bool = False
+    """Whether a name such as `zero3_offload` stands for a DeepSpeed config that it includes."""
+    device_map_launcher: str | None = None
+    """The launcher that spreads the layers over all visible GPUs that have no process."""
+    has_command_in_comments: bool = False
+    """Whether its configs begin with a comment that holds their launch command."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tool:
+    """A program that configures and launches training libraries, or one version of it.
+
+    Fields:
+        name: The value of `training.tool`. No behaviour depends on it.
+        version: The release or commit that the record was checked against; empty if unknown.
+        backends: The libraries that it runs on. With any other, the tool has no effect on a plan.
+        option_names: The options that it has besides the Trainer's.
+        option_defaults: The values of those options that a job leaves unset, by their names.
+    """
+
+    name: str
+    version: str = ""
+    backends: Mapping[str, Backend]
+    option_names: OptionNames = field(default_factory=lambda: OptionNames("", {}))
+    option_defaults: Mapping[str, object] = field(default_factory=dict)
+    finetuning: FinetuningDefaults = field(default_factory=FinetuningDefaults)
+
+    def extend(self, library: Library, backend: Backend) -> Library:
+        """Return the record of a library as this tool runs it."""
+
+        def select_memory_options(plan: PlanSections) -> MemoryOptions:
+            options = library.get_memory_options(plan)
+            merged = {**options.spellings, **backend.memory_options}
+            return options._replace(spellings={k: v for k, v in merged.items() if v is not None})
+
+        label = f"{self.name} {self.version}".rstrip()
+        return replace(
+            library,
+            # Errors about the layout name whoever limits it.
+            name=f"{label} on {library.name}" if backend.support else library.name,
+            defaults=lambda sections: {**library.get_defaults(sections), **backend.defaults},
+            support=backend.support or library.support,
+            memory_options=select_memory_options,
+        )
