@@ -63,8 +63,9 @@ def linearize_observations(
             step = LinearizedStep(run.table_name, run.source, run.measured_time(), tangents)
             _refine_tangents(step, run.plan, slow_host_values)
             steps.append(step)
+    errors: list[Ratio] = []
     for _ in range(_MAX_REFINEMENT_PASSES):
-        values_by_source, errors = Surrogate(steps).fit_folds(), list[Ratio]()
+        values_by_source, errors = Surrogate(steps).fit_folds(), []
         with Progress("checking", len(steps)) as progress:
             for step, run in zip(steps, observations, strict=True):
                 progress.update(len(errors), run.table_name)

@@ -174,13 +174,13 @@ def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
     low, high = _log_bounds(config)
     log_values = np.log([fitted.initial for fitted in config.fitted])
     log_values = log_values.clip(low + _BOUND_MARGIN, high - _BOUND_MARGIN)
-    num_evaluations = 0
-    for _ in range(_MAX_ROUNDS):
+    num_rounds = 0
+    while True:
         linear_model = _linearize(config, rows, log_values)
-        num_evaluations += 1 + len(log_values)
         optimum = _solve_linearized(config, rows, rows.all_rows, linear_model)
-        log_values = optimum.x
-        if np.abs(log_values - linear_model.log_values).max() < _CONVERGENCE_TOLERANCE:
+        log_values, num_rounds = optimum.x, num_rounds + 1
+        change = np.abs(log_values - linear_model.log_values).max()
+        if change < _CONVERGENCE_TOLERANCE or num_rounds == _MAX_ROUNDS:
             break
     held_out_errors = np.empty(len(rows.ids))
     for fold in make_folds(rows, config.num_folds):
@@ -203,7 +203,7 @@ def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
         held_out_errors=held_out_errors,
         rows=rows,
         cost=float(optimum.cost),
-        num_evaluations=num_evaluations,
+        num_evaluations=num_rounds * (1 + len(names)),
     )
 
 

@@ -136,22 +136,21 @@ def _iter_inference_problems(folder: Path) -> Iterator[BenchmarkProblem]:
         predict = partial(
             _attention_times, device_name, _attention_work(device_rows), kv_cache_bytes
         )
-        is_held_out = held_out_mask(device_rows, "tokens", "heads", "width", "window")
         kernel_name = attention_kernels(get_device(device_name))[0]
         names = [*_FORWARD_NAMES]
         for head_dim in sorted({int(row["width"]) for row in device_rows}):
             names += _FACTORS_BY_CASE.get(("forward", head_dim), ())
         yield BenchmarkProblem(
-            device_name,
-            kernel_name,
-            "attention for inference",
-            AICONFIGURATOR_SOURCE,
-            {name: _RANGES[name] for name in names},
-            BURST_RANGES | HARNESS_RANGES,
-            predict,
-            median_times(device_rows),
-            is_held_out,
-            _NO_SOFTMAX_TERM,
+            device=device_name,
+            label="attention for inference",
+            predict_times=predict,
+            measured_times=median_times(device_rows),
+            is_held_out=held_out_mask(device_rows, "tokens", "heads", "width", "window"),
+            section=kernel_name,
+            source=AICONFIGURATOR_SOURCE,
+            ranges={name: _RANGES[name] for name in names},
+            setup=BURST_RANGES | HARNESS_RANGES,
+            fixed=_NO_SOFTMAX_TERM,
         )
 
 
@@ -184,20 +183,19 @@ def _build_training_problem(
     kernels_by_row = [timing.kernel_works for timing in timings]
     return BenchmarkProblem(
         device=device.name,
-        section=kernel,
         label=f"attention {kernel}",
+        predict_times=partial(
+            predict_kernel_times, device.name, kernels_by_row, precision=precision
+        ),
+        measured_times=np.array([timing.time for timing in timings]),
+        is_held_out=_hold_out_rows(timings),
+        section=kernel,
         source="; ".join(sorted({timing.source for timing in timings})),
         ranges={
             name: bounds._replace(initial=constants.get(name) or bounds.initial)
             for name, bounds in _RANGES.items()
             if name in names
         },
-        setup={},
-        predict_times=partial(
-            predict_kernel_times, device.name, kernels_by_row, precision=precision
-        ),
-        measured_times=np.array([timing.time for timing in timings]),
-        is_held_out=_hold_out_rows(timings),
         fixed={name: value for name, value in constants.items() if name not in names}
         | _NO_SOFTMAX_TERM,
         profile_options={"attention": kernel, "precision": precision},

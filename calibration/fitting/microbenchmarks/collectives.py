@@ -164,10 +164,13 @@ def _build_scoring_problem(
     device_name: str, label: str, rows: Sequence[CsvRow]
 ) -> BenchmarkProblem:
     rows = [row for row in rows if int(row["bytes"]) >= _MIN_SCORED_BYTES]
-    predict = partial(_predict_times, device_name, rows)
     times = column(rows, "time_us") * MICROSECOND
     return BenchmarkProblem(
-        device_name, "", label, "", {}, {}, predict, times, held_out_mask(rows, *_SHAPE_COLUMNS)
+        device=device_name,
+        label=label,
+        predict_times=partial(_predict_times, device_name, rows),
+        measured_times=times,
+        is_held_out=held_out_mask(rows, *_SHAPE_COLUMNS),
     )
 
 

@@ -187,15 +187,15 @@ def _build_problem(timings: Sequence[_Timing], rates: FittedRates) -> BenchmarkP
         ranges = _CYCLES  # PyTorch's own kernels, which are far from the bandwidth
     has_spare_rows = len(timings) >= _MIN_ROWS_TO_HOLD_OUT
     return BenchmarkProblem(
-        device_name,
-        STREAMING_SECTION if is_streaming else PATTERN_PREFIX + pattern,
-        f"element-wise {pattern}",
-        "; ".join(sorted(set(sources))),
-        ranges=ranges if is_streaming else {},
-        setup={} if is_streaming else ranges,
+        device=device_name,
+        label=f"element-wise {pattern}",
         predict_times=partial(_predict_times, timings, rates),
         measured_times=np.array([timing.time for timing in timings]),
         is_held_out=has_spare_rows & (np.arange(len(timings)) % 3 == 1),
+        section=STREAMING_SECTION if is_streaming else PATTERN_PREFIX + pattern,
+        source="; ".join(sorted(set(sources))),
+        ranges=ranges if is_streaming else {},
+        setup={} if is_streaming else ranges,
         row_sources=sources,
     )
 
@@ -237,13 +237,11 @@ def _iter_block_problems(folder: Path) -> Iterator[BenchmarkProblem]:
             times = column(device_rows, f"{kernel_name}_us") * MICROSECOND
             label = f"element-wise {kernel_name}"
             yield BenchmarkProblem(
-                device_name,
-                "elementwise",
-                label,
-                VIDUR_SOURCE,
-                {},
-                {},
-                predict,
-                times,
-                is_held_out,
+                device=device_name,
+                label=label,
+                predict_times=predict,
+                measured_times=times,
+                is_held_out=is_held_out,
+                section="elementwise",
+                source=VIDUR_SOURCE,
             )

@@ -82,35 +82,29 @@ def iter_gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     for (dtype, device_name), all_rows in rows_by_dtype_and_device.items():
         device_rows = _per_tensor_rows(all_rows) if dtype == "fp8" else all_rows
         m, n, k = (column(device_rows, key) for key in ("rows", "columns", "inner"))
-        times_and_split = median_times(device_rows), held_out_mask(device_rows, "columns", "inner")
-        if dtype == "bf16":
-            predict = partial(_bf16_gemm_times, device_name, _gemm_work(m, n, k))
-            yield BenchmarkProblem(
-                device_name,
-                "gemm",
-                "GEMM bf16",
-                AICONFIGURATOR_SOURCE,
-                GEMM_RANGES,
-                BURST_RANGES,
-                predict,
-                *times_and_split,
-            )
-            continue
         section = dtype.replace("_", "-")
-        kernel = _gemm_work(m, n, k, OPERAND_BYTES[section])
-        predict = partial(_low_precision_gemm_times, device_name, peak_dtype_for(section), kernel)
-        label, setup = f"GEMM {section}", BURST_RANGES | HARNESS_RANGES
-        yield BenchmarkProblem(
-            device_name,
-            section,
-            label,
-            AICONFIGURATOR_SOURCE,
-            LOW_PRECISION_RANGES,
-            setup,
-            predict,
-            *times_and_split,
-            profile_options={"precision": section},
+        kernel = _gemm_work(m, n, k, OPERAND_BYTES.get(section))
+        problem = BenchmarkProblem(
+            device=device_name,
+            label=f"GEMM {section}",
+            predict_times=partial(_bf16_gemm_times, device_name, kernel),
+            measured_times=median_times(device_rows),
+            is_held_out=held_out_mask(device_rows, "columns", "inner"),
+            section="gemm",
+            source=AICONFIGURATOR_SOURCE,
+            ranges=GEMM_RANGES,
+            setup=BURST_RANGES,
         )
+        if section != "bf16":
+            peak_dtype = peak_dtype_for(section)
+            problem = problem._replace(
+                predict_times=partial(_low_precision_gemm_times, device_name, peak_dtype, kernel),
+                section=section,
+                ranges=LOW_PRECISION_RANGES,
+                setup=BURST_RANGES | HARNESS_RANGES,
+                profile_options={"precision": section},
+            )
+        yield problem
     block_rows = read_csv_rows(folder / "kernels/block-forward.csv")
     for (device_name,), device_rows in group_rows(block_rows, "device").items():
         if ("bf16", device_name) not in rows_by_dtype_and_device:
@@ -136,18 +130,15 @@ def _mlp_gemm_problem(device_name: str, rows: Sequence[CsvRow]) -> BenchmarkProb
         np.concatenate([hidden_size, ffn_size]),
     )
     times = np.concatenate([column(rows, "up_us"), column(rows, "down_us")])
-    is_held_out = np.tile(held_out_mask(rows, "feed_forward", "tensor"), 2)
-    predict = partial(_bf16_gemm_times, device_name, kernel)
     return BenchmarkProblem(
-        device_name,
-        "gemm",
-        "GEMM bf16",
-        VIDUR_SOURCE,
-        GEMM_RANGES,
-        {},
-        predict,
-        times * MICROSECOND,
-        is_held_out,
+        device=device_name,
+        label="GEMM bf16",
+        predict_times=partial(_bf16_gemm_times, device_name, kernel),
+        measured_times=times * MICROSECOND,
+        is_held_out=np.tile(held_out_mask(rows, "feed_forward", "tensor"), 2),
+        section="gemm",
+        source=VIDUR_SOURCE,
+        ranges=GEMM_RANGES,
     )
 
 

@@ -148,11 +148,8 @@ def _scoring_problem(precision: str, rows: Sequence[CsvRow]) -> BenchmarkProblem
     sources = sorted({row["source"] for row in rows})
     return BenchmarkProblem(
         device=rows[0]["device"],
-        section="",
         label=f"GEMM {precision}, not fitted",
         source=", ".join(sources),
-        ranges={},
-        setup={},
         predict_times=partial(_gemm_times, precision, rows),
         measured_times=_gemm_work(rows, precision).flop / (column(rows, precision) * _TFLOPS),
         is_held_out=np.ones(len(rows), bool),

@@ -150,18 +150,16 @@ def iter_expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
         bytes_accessed = (
             BF16_BYTES * num_local_experts * tokens_per_expert * (3 * hidden_size + 3 * ffn_size)
         )
-        predict = partial(_expert_times, device_name, kernels, bytes_accessed)
-        is_held_out = held_out_mask(device_rows, "hidden", "expert_width", "expert_ranks")
         yield BenchmarkProblem(
-            device_name,
-            "grouped",
-            "grouped GEMM",
-            AICONFIGURATOR_SOURCE,
-            GROUPED_GEMM_RANGES,
-            BURST_RANGES | HARNESS_RANGES,
-            predict,
-            median_times(device_rows),
-            is_held_out,
+            device=device_name,
+            label="grouped GEMM",
+            predict_times=partial(_expert_times, device_name, kernels, bytes_accessed),
+            measured_times=median_times(device_rows),
+            is_held_out=held_out_mask(device_rows, "hidden", "expert_width", "expert_ranks"),
+            section="grouped",
+            source=AICONFIGURATOR_SOURCE,
+            ranges=GROUPED_GEMM_RANGES,
+            setup=BURST_RANGES | HARNESS_RANGES,
         )
 
 
@@ -297,18 +295,17 @@ def _build_problem(timings: Sequence[_Timing]) -> BenchmarkProblem:
         ranges["grouped_overlap"] = GROUPED_GEMM_RANGES["grouped_overlap"]
     sources = [timing.source for timing in timings]
     return BenchmarkProblem(
-        device_name,
-        grouped_section(implementation),
-        f"grouped GEMM, {implementation}",
-        "; ".join(dict.fromkeys(sources)),
-        ranges,
-        {},
-        partial(_predict_timings, timings, _stack_kernels(timings)),
-        np.array([timing.time for timing in timings]),
-        _held_out_shapes(timings),
-        fixed,
-        {"grouped_gemm": implementation},
-        sources,
+        device=device_name,
+        label=f"grouped GEMM, {implementation}",
+        predict_times=partial(_predict_timings, timings, _stack_kernels(timings)),
+        measured_times=np.array([timing.time for timing in timings]),
+        is_held_out=_held_out_shapes(timings),
+        section=grouped_section(implementation),
+        source="; ".join(dict.fromkeys(sources)),
+        ranges=ranges,
+        fixed=fixed,
+        profile_options={"grouped_gemm": implementation},
+        row_sources=sources,
     )
 
 

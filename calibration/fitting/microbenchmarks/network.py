@@ -82,7 +82,11 @@ def scored_ratios(device_name: str, label: str, ratios: Sequence[float]) -> Benc
     """Wrap predicted over measured times as a benchmark that is scored, but not fitted."""
     ones = np.ones(len(ratios))
     return BenchmarkProblem(
-        device_name, "", label, "", {}, {}, lambda *_: np.array(ratios), ones, ones.astype(bool)
+        device=device_name,
+        label=label,
+        predict_times=lambda *_: np.array(ratios),
+        measured_times=ones,
+        is_held_out=ones.astype(bool),
     )
 
 

@@ -40,25 +40,25 @@ class BenchmarkProblem(NamedTuple):
     """The timings of one kind of kernel on one device, and what to fit to them.
 
     Fields:
-        section: The section of the device's rates file that the fit fills.
         label: The name in the report.
+        predict_times: Maps a profile and the `setup` values to times [s].
+        section: The section of the device's rates file that the fit fills; empty to only score.
         ranges: The `Profile` fields to fit.
         setup: Nuisance parameters of the benchmark, fitted but not saved.
-        predict_times: Maps a profile and the `setup` values to times [s].
         fixed: `Profile` fields that are saved without being fitted.
         profile_options: Arguments of `microbenchmark_profile_fields`, such as the precision.
         row_sources: The source of each row, if there are several.
     """
 
     device: str
-    section: str
     label: str
-    source: str
-    ranges: Mapping[str, ParamRange]
-    setup: Mapping[str, ParamRange]
     predict_times: Callable[[Profile, ParamValues], Any]
     measured_times: FloatArray
     is_held_out: NDArray[np.bool_]
+    section: str = ""
+    source: str = ""
+    ranges: Mapping[str, ParamRange] = MappingProxyType({})
+    setup: Mapping[str, ParamRange] = MappingProxyType({})
     fixed: ParamValues = MappingProxyType({})
     profile_options: Mapping[str, str] = MappingProxyType({})
     row_sources: Sequence[str] = ()

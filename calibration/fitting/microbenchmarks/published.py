@@ -70,12 +70,9 @@ def iter_published_problems(
             kernels_by_row, times = zip(*map(_parse_benchmark_row, rows), strict=True)
             yield BenchmarkProblem(
                 device=device_name,
-                section="",
                 label=f"{csv_name} {kind}",
-                source=f"calibration/published/{csv_name}",
-                ranges={},
-                setup={},
                 predict_times=partial(predict_kernel_times, device_name, kernels_by_row),
                 measured_times=np.array(times),
                 is_held_out=np.ones(len(rows), bool),
+                source=f"calibration/published/{csv_name}",
             )
