@@ -58,6 +58,11 @@ from rehearsal.topologies.hardware import Cluster
 __all__ = ["Plan"]
 
 
+def _check_with_defaults(sections: dict[str, Any]) -> list[PlanIssue]:
+    """Check the sections against each other, with the defaults that a valid plan would get."""
+    return check_sections(with_rollout_length(with_library_defaults(sections)))
+
+
 class Plan(PlanFile):
     """An immutable, validated training job on a cluster, in SI base units.
 
@@ -84,7 +89,7 @@ class Plan(PlanFile):
         ("collective", "similarity_search"),
         "remove it from this training plan, or remove [model] and [batch]",
         "a training plan is required here",
-        lambda sections: check_sections(with_rollout_length(with_library_defaults(sections))),
+        _check_with_defaults,
     )
     model: ModelSection
     batch: BatchSection
