@@ -1,0 +1,36 @@
+"""Every number in the JSON reports of many small plans matches its golden value.
+
+These tests show that a number moved, not that it is right. The laws and references do that.
+"""
+
+import pytest
+
+from tests.golden.small_plans import PLANS, load_reports, predict_report
+
+FAILURE_HINT = (
+    "a number moved. If that is meant, say why in the commit, and run `python -m tests.golden`"
+)
+
+
+def parse_words(line):
+    """Yield the words of a line, with numbers as floats."""
+    for word in line.replace(",", "").split():
+        try:
+            yield float(word)
+        except ValueError:
+            yield word
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_report_of_a_small_plan_matches_its_golden_values(name):
+    lines, golden_lines = predict_report(PLANS[name]), load_reports()[name]
+    for line, golden_line in zip(lines, golden_lines, strict=False):
+        if line != golden_line:
+            # Only the last digits may differ between machines.
+            expected = pytest.approx(list(parse_words(golden_line)), rel=1e-7, abs=2e-12)
+            assert list(parse_words(line)) == expected, f"{FAILURE_HINT}\n{golden_line}\n{line}"
+    assert len(lines) == len(golden_lines), FAILURE_HINT
+
+
+def test_every_golden_report_belongs_to_a_plan():
+    assert load_reports().keys() == PLANS.keys()
