@@ -3,8 +3,9 @@
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
-PYTEST := $(BIN)/pytest -n 2 --dist loadgroup
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
+# A file stays on one worker, so that its tests share their fixtures and cached predictions.
+PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py
@@ -16,6 +17,11 @@ ifeq ($(shell uname -s),Linux)
 TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
+
+# Without bytecode, each worker and each process that a test starts would compile its imports again.
+unexport PYTHONDONTWRITEBYTECODE
+# The workers already use all cores, and idle BLAS threads spin.
+test test-slow: export OMP_NUM_THREADS := 1
 
 .PHONY: demo study notebooks test test-slow test-export browser check lint types clean
 
@@ -35,12 +41,14 @@ study: $(VENV)/core.stamp
 notebooks: $(VENV)/dev.stamp
 	$(BIN)/python notebooks/regenerate.py notebooks/*.ipynb
 
+# Tests of up to about 0.1 s each, without torch.
 test: $(VENV)/dev.stamp
-	$(PYTEST) -m 'not slow' tests $(PYTEST_ARGS)
+	$(PYTEST) -n 2 -m 'not slow' tests $(PYTEST_ARGS)
 
-# Real torch.distributed runs, emulated networks, installs, the notebooks and JupyterLab.
+# Searches, fits, published tables, real torch.distributed runs, emulated networks, installs, the
+# notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
 test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -m slow --nbmake --nbmake-timeout=180 tests notebooks $(PYTEST_ARGS)
+	$(PYTEST) -n 3 -m slow --nbmake --nbmake-timeout=300 tests notebooks $(PYTEST_ARGS)
 
 # Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
 browser: $(VENV)/dev.stamp
@@ -60,9 +68,9 @@ test-export: $(VENV)/libraries.stamp
 	PYTHONPATH=$(VENV)/torchtitan-0.4:$(VENV)/libraries \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
-# mypy uses one core, so it runs alongside the tests.
+# mypy uses one core and the browser's download none, so they run alongside the tests.
 check: lint
-	$(MAKE) -j 2 types test
+	$(MAKE) -j 3 types browser test
 	$(MAKE) test-slow
 
 lint: $(VENV)/dev.stamp
@@ -86,7 +94,7 @@ ifdef TORCH
 	$(PIP) --no-deps '$(TORCH)' 2>/dev/null || $(PIP) --no-deps --index-url $(TORCH_INDEX) '$(TORCH)'
 endif
 	$(PIP) -e '.[dev]'
-# Under PYTHONDONTWRITEBYTECODE, every process that a test starts would compile the source again.
+# For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
 	$(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 	touch $@ $(VENV)/core.stamp
 

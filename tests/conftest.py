@@ -4,6 +4,7 @@ import gc
 import os
 import sys
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -29,29 +30,71 @@ MULTI_PROCESS_PATHS = (
     "simulator/test_sweeping.py",
 )
 
-
-# Everything in these folders and files belongs to `make test-slow`.
+# Everything in these folders and files belongs to `make test-slow`, and `make test` does not even
+# import them. They run first and in this order, so that no worker is left alone with a long file.
 SLOW_PATHS = (
+    "torch/test_shrunk_plans.py",
+    "../notebooks",
+    "calibration/test_published_accuracy.py",
     "torch",
+    "test_install.py",
+    "test_jupyterlab.py",
+    "test_benchmarks.py",
+    "simulator/test_fresh_kernel.py",
+    "exporting/test_exported_transformers_script.py",
+    "exporting/test_exported_accelerate_training.py",
+    "capture",
     "calibration/emulation",
+    "calibration/test_emulated_study.py",
+    "models/test_against_peft.py",
     "runs/test_published_system_claims.py",
     "simulator/network/test_fair_rates.py",
     "simulator/network/test_fluid_network.py",
     "simulator/test_plan_fuzz.py",
-    "test_install.py",
-    "../notebooks",
 )
+# Importing one of these takes seconds in each worker.
+SLOW_IMPORTS = {"torch", "transformers", "diffusers", "ray", "faiss"}
+
+
+@cache
+def find_position(path, names):
+    """Return the index of the first folder or file that contains a path, or None."""
+    parents = ((Path(__file__).parent / name).resolve() for name in names)
+    path = path.resolve()
+    return next((i for i, parent in enumerate(parents) if path.is_relative_to(parent)), None)
+
+
+def is_everyday_suite(config):
+    return config.option.markexpr == "not slow" and config.args == ["tests"]
+
+
+def pytest_ignore_collect(collection_path, config):
+    is_slow = find_position(collection_path, SLOW_PATHS) is not None
+    return (is_slow and is_everyday_suite(config)) or None  # False would overrule other plugins
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
-    retried_paths = [Path(__file__).parent / path for path in MULTI_PROCESS_PATHS]
-    slow_paths = [(Path(__file__).parent / path).resolve() for path in SLOW_PATHS]
+    positions = {}
     for item in items:
-        if any(map(item.path.resolve().is_relative_to, slow_paths)):
+        if (position := find_position(item.path, SLOW_PATHS)) is not None:
+            positions[item] = position
             item.add_marker(pytest.mark.slow)
-        if any(map(item.path.is_relative_to, retried_paths)):
+        if find_position(item.path, MULTI_PROCESS_PATHS) is not None:
             item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUT_PATTERNS))
+    items.sort(key=lambda item: positions.get(item, len(SLOW_PATHS)))
+
+
+def pytest_collection_finish():
+    gc.freeze()  # or each full collection would walk all modules and tests
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _no_slow_imports(request):
+    """Fail the everyday suite from the first file on that loads torch or the like."""
+    yield
+    if is_everyday_suite(request.config):
+        assert not SLOW_IMPORTS & sys.modules.keys(), "mark the importing test or file slow"
 
 
 @pytest.fixture(autouse=True, scope="session")
