@@ -63,6 +63,7 @@ def read_edited(folder, tmp_path, edit, plan=PLAN):
     return read_measurement(tmp_path / "edited.json", resolve_plan(plan))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -83,6 +84,7 @@ def test_one_rank_run_predicts_time_and_memory_of_the_planted_site(folder, chang
     assert fitted.memory.reserved == pytest.approx(truth.memory.reserved, rel=0.02)
 
 
+@pytest.mark.slow
 def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration):
     before, after = (resolve_plan(p) for p in (PLAN, with_profile(PLAN, folder / "site.toml")))
     fitted = {name for name in calibration.parameters if name.startswith("site.")}
@@ -103,6 +105,7 @@ def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     assert not calibration.next_run.one_rank_first
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("calibration")
 def test_search_and_scale_use_the_profile(folder):
     plan = with_profile(PLAN, folder / "site.toml")
@@ -115,6 +118,7 @@ def test_search_and_scale_use_the_profile(folder):
     assert table != scale(PLAN, {"cluster.nodes": [1, 2]}).text()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("calibration")
 def test_nccl_tests_log_adds_the_network_and_keeps_the_compute(folder, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -18,6 +18,7 @@ def scored():
     return [(run, predict_training(run.plan)) for run in read_rl_runs()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("quantity", "bound"),
     [

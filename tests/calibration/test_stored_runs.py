@@ -64,6 +64,7 @@ def rewrite_as_format_1(folder):
     (folder / "site.toml").write_text(re.sub(r"\w{12}/config\.json", path, text))
 
 
+@pytest.mark.slow
 def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     text = (project / "site.toml").read_text()
     assert tomllib.loads(text)["format"] == 2
@@ -71,6 +72,7 @@ def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     assert len(add_run(project.rename(project.with_name("second"))).runs) == 2
 
 
+@pytest.mark.slow
 def test_a_stored_run_keeps_its_model_when_the_file_is_edited(project):
     predicted = step_time(Plan.load(project / "plan.toml"))
     (project / "config.json").write_text(json.dumps(CONFIG | {"num_hidden_layers": 16}))
@@ -79,6 +81,7 @@ def test_a_stored_run_keeps_its_model_when_the_file_is_edited(project):
     assert len(tomllib.loads(calibration.profile)["calibration"]["files"]) == 2
 
 
+@pytest.mark.slow
 def test_a_run_of_format_1_is_stored_with_its_file_from_then_on(project):
     rewrite_as_format_1(project)
     calibration = add_run(project)
@@ -86,6 +89,7 @@ def test_a_run_of_format_1_is_stored_with_its_file_from_then_on(project):
     assert str(project) not in calibration.profile
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["moved", "edited"])
 def test_a_run_of_format_1_without_its_model_is_kept_but_not_fitted(project, change):
     rewrite_as_format_1(project)
@@ -99,6 +103,7 @@ def test_a_run_of_format_1_without_its_model_is_kept_but_not_fitted(project, cha
     assert len(tomllib.loads(calibration.profile)["calibration"]["runs"]) == 2
 
 
+@pytest.mark.slow
 def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     result = predict(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE))
     assert result.interval_kind == "calibrated"
@@ -110,6 +115,7 @@ def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     assert tomllib.loads(calibration.profile)["format"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "replacement", "message"),
     [
@@ -138,6 +144,7 @@ def test_a_lost_row_of_the_covariance_exits_with_code_2(tmp_path, capsys):
     assert re.search(r"site.toml:\d+:\d+: calibration.covariance", capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_a_peak_far_above_the_prediction_is_kept_and_reported(tmp_path):
     calibrate([(MEGATRON_PLAN, "1.74 s, 78 GiB")]).save(tmp_path / "site.toml")
     plan = with_profile(MEGATRON_PLAN, tmp_path / "site.toml")
@@ -147,6 +154,7 @@ def test_a_peak_far_above_the_prediction_is_kept_and_reported(tmp_path):
     assert predict(plan.replace({"model.sequence_length": 6144})).fits != "yes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shares", "reason"), [([0.5], "tensors alone need more"), ([1.0, 1.4], "no one allocator")]
 )
@@ -175,6 +183,7 @@ def test_a_profile_that_would_not_open_again_is_not_written(monkeypatch):
         calibrate([(ONE_NODE_PLAN, step_time(ONE_NODE_PLAN))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time", ["1 us", "1 d"])
 def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_path, time):
     calibration = calibrate([(ONE_NODE_PLAN, time)], trust_runs=True)

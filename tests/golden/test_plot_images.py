@@ -124,6 +124,7 @@ def assert_matches_reference(actual: np.ndarray, name: str) -> None:
     assert image_difference(actual, reference) < TOLERANCE, f"look at {name}, then draw it anew"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", PLOTS, ids=lambda draw: draw.__name__)
 def test_plot_matches_its_reference_image(draw, tmp_path):
     assert_matches_reference(render_thumbnail(draw, tmp_path), draw.__name__)

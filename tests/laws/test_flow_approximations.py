@@ -21,6 +21,7 @@ from tests.oracles.contended_plans import measure_approximation_errors
 LINK = {"bandwidth": 1e10, "latency": 1e-6}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 9, 12, 16, 19, 23, 30, 38, 45, 52, 60, 63])
 def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(seed):
     relative_errors = measure_approximation_errors(seed)
@@ -90,6 +91,7 @@ def make_moe_plan(**changes):
     )
 
 
+@pytest.mark.slow
 def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     healthy = simulate(make_moe_plan())
     (note,) = healthy.to_json()["network"]["approximate"]
@@ -107,6 +109,7 @@ def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     assert failed.step_time_s > healthy.step_time_s
 
 
+@pytest.mark.slow
 def test_collectives_are_not_reduced_to_one_flow_below_the_event_limit(monkeypatch):
     plan = make_moe_plan().replace({"parallelism.expert": 16, "batch.global": 32})
     monkeypatch.setattr(workload_routing, "MAX_EVENTS", 10**9)
@@ -114,6 +117,7 @@ def test_collectives_are_not_reduced_to_one_flow_below_the_event_limit(monkeypat
     assert "whole" not in forms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -141,6 +145,7 @@ def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch
         assert totals[0] == pytest.approx(totals[1])
 
 
+@pytest.mark.slow
 def test_simulating_every_message_disables_merging_of_identical_layers(monkeypatch):
     monkeypatch.setattr(workload_routing, "MAX_CALLS", 0)
     plan = make_moe_plan().replace({"model.layers": 4, "batch.global": 32})
@@ -153,6 +158,7 @@ def test_intra_node_all_to_alls_are_not_routed():
     assert "expert" not in {sent.message.axis for sent in routed.messages.values()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("multipath", ["split", "hashed"])
 def test_closed_form_for_staggered_messages_matches_simulation(multipath):
     routed_network = RoutedNetwork(
@@ -171,6 +177,7 @@ def test_closed_form_for_staggered_messages_matches_simulation(multipath):
     assert 10 < num_closed_form < 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "network", [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}], ids=str
 )

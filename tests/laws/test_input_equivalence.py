@@ -118,6 +118,7 @@ def test_sweep_rereads_an_edited_base_calibration_profile(tmp_path):
     assert step_times[0] < step_times[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FILE_CASES)
 def test_prediction_is_unchanged_after_the_plans_input_files_are_deleted(kind, tmp_path):
     path = tmp_path / FILE_CASES[kind][1]
@@ -158,6 +159,7 @@ def random_plan_with_defaults(seed):
     return Plan.from_mapping({"batch": {"global": 64}}, explicit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_dumped_plan_gives_the_same_prediction(seed):
     plan = random_plan_with_defaults(seed)
@@ -205,6 +207,7 @@ def test_numpy_values_give_the_same_plan_as_python_values():
     assert plan.replace(nodes=np.int32(2)) == plan.replace(nodes=2)
 
 
+@pytest.mark.slow
 def test_sweep_search_and_simulate_give_the_same_json_for_numpy_arguments():
     plan = Plan.from_mapping(PLAN_SECTIONS)
 

@@ -116,6 +116,7 @@ def test_hsdp_on_a_slow_link_waits_for_the_all_reduce_of_every_micro_batch(engin
     )
 
 
+@pytest.mark.slow
 def test_hsdp_step_takes_at_least_the_nic_transfer_time_of_its_gradients():
     # A ring all-reduce over 8 nodes sends 2 * 7/8 of the fp32 gradients.
     wire_time = 2 * 7 / 8 * 4 * 8.03e9 / (100e9 / 8)
@@ -128,6 +129,7 @@ def test_hsdp_step_takes_at_least_the_nic_transfer_time_of_its_gradients():
     assert all(time > wire_time * n for n, time in zip(microbatch_counts, step_times, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_step_extrapolated_from_few_microbatches_equals_the_full_simulation(seed):
     plan = random_plan(seed)
@@ -139,6 +141,7 @@ def test_step_extrapolated_from_few_microbatches_equals_the_full_simulation(seed
         assert_same_prediction(simulate(plan), simulate(plan, is_folded=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_extrapolation_is_exact_near_the_bandwidth_where_all_reduces_start_to_queue(engine):
     """Bisect the NIC's bandwidth toward the point where the backlog starts to grow."""
@@ -156,6 +159,7 @@ def test_extrapolation_is_exact_near_the_bandwidth_where_all_reduces_start_to_qu
     assert outcomes == {True, False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("link", ["ethernet-10", "roce-100"])
 def test_extrapolated_step_time_is_exact_when_all_reduces_queue_up(engine, link, monkeypatch):

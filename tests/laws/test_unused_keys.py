@@ -144,6 +144,7 @@ def any_value_has_effect(job_name, key):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_name", PLAN_SECTIONS_BY_NAME)
 def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     rng = random.Random(job_name)

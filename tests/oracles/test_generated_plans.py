@@ -65,6 +65,7 @@ HSDP = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, NUM_SEEDS, SEEDS_PER_TEST))
 def test_random_plans_violate_no_physical_bound_or_invariant(first):
     records = map(check_seed, range(first, first + SEEDS_PER_TEST))
@@ -72,12 +73,14 @@ def test_random_plans_violate_no_physical_bound_or_invariant(first):
     assert not failures, "\n".join(failures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
     record = check_seed(seed, NUM_PINNED_FEATURES)
     assert not record["violations"], format_failure(record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "law"),
     [
@@ -96,6 +99,7 @@ def test_known_failing_seeds_violate_only_their_expected_invariant(seed, law):
     assert law not in violated
 
 
+@pytest.mark.slow
 def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     seeds = range(FIRST_CPU_SEED, FIRST_CPU_SEED + 12)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
@@ -104,6 +108,7 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     assert not failed, "\n".join(failed)
 
 
+@pytest.mark.slow
 def test_about_half_of_the_training_plans_are_communication_bound():
     plans = [generate_plan(seed)[0] for seed in range(150)]
     comm_bound_flags = [
@@ -112,6 +117,7 @@ def test_about_half_of_the_training_plans_are_communication_bound():
     assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 
 
+@pytest.mark.slow
 def test_generator_uses_every_feature_and_combines_the_main_ones():
     features_by_seed = [set(generate_plan(seed)[1]) for seed in range(NUM_SEEDS)]
     assert set().union(*features_by_seed) == {propose.__name__ for propose, *_ in FEATURES}

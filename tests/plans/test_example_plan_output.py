@@ -10,6 +10,7 @@ FAILURE_HINT = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)
 def test_example_plan_report_matches_expected_output(plan):
     assert run_cli(plan) == expected_output_path(plan).read_text("utf-8"), FAILURE_HINT
@@ -27,6 +28,7 @@ def test_every_expected_output_file_belongs_to_an_example_plan():
     assert sorted(EXPECTED_DIR.glob("*.txt")) == sorted(map(expected_output_path, example_plans()))
 
 
+@pytest.mark.slow
 def test_step_time_of_the_leaf_spine_example_grows_with_oversubscription():
     (file,) = (plan for plan in example_plans() if plan.stem == "gpt-1.3b-leaf-spine")
     plan = Plan.load(file)

@@ -94,6 +94,7 @@ def test_long_tail_costs_generation_time(results):
     )
 
 
+@pytest.mark.slow
 def test_small_cache_preempts_and_slows_generation():
     crowded = COLOCATED.replace({"rollout.prompts": 512, "rollout.tensor": 1})
     roomy, tight = (simulate(crowded.replace(memory_fraction=x)).rollout for x in (0.8, 0.25))
@@ -101,6 +102,7 @@ def test_small_cache_preempts_and_slows_generation():
     assert tight.phases.generation_s > 1.3 * roomy.phases.generation_s
 
 
+@pytest.mark.slow
 def test_padding_reference_critic_and_oversampling_change_their_own_phases(results):
     base = results["colocated"].rollout.phases
     assert predict_phases({"batch.padding": "max-length"}).update_s > 1.2 * base.update_s
@@ -169,6 +171,7 @@ def test_generator_that_cannot_hold_its_weights_is_oom_with_a_working_remedy():
     assert simulate(plan.replace(result.to_json()["remedy"]["change"])).fits == "yes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bound", [0, 3])
 def test_a_few_generators_stand_for_all(monkeypatch, bound):
     changes = {"cluster.nodes": 8, "rollout.gpus": 32, "rollout.prompts": 128}
@@ -265,5 +268,6 @@ def test_scale_and_compare_take_rl_plans(results):
     assert "rollout.max_staleness" in str(compare(SEPARATE, SCHEMES["one-step-off"]).to_json())
 
 
+@pytest.mark.slow
 def test_example_plan_fits():
     assert simulate(EXAMPLE).fits == "yes"

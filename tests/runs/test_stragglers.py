@@ -60,6 +60,7 @@ def test_persistent_straggler_sets_step_rate_of_all_workers_for_any_staleness_bo
     assert result.worker_rates[3].wait_fraction < 0.03
 
 
+@pytest.mark.slow
 def test_jitter_lengthens_step_by_expected_maximum_of_worker_delays(simulate_scheme):
     # Blom's approximation for the maximum of p normal values; log-normal is close.
     sigma = 0.02
@@ -74,6 +75,7 @@ def test_jitter_lengthens_step_by_expected_maximum_of_worker_delays(simulate_sch
     assert relative_increase == pytest.approx(sigma * expected_max, rel=0.05)
 
 
+@pytest.mark.slow
 def test_waiting_due_to_jitter_falls_with_square_root_of_averaging_period(simulate_scheme):
     waits = []
     for period in (1, 16):
@@ -82,6 +84,7 @@ def test_waiting_due_to_jitter_falls_with_square_root_of_averaging_period(simula
     assert waits[0] / waits[1] == pytest.approx(4, rel=0.1)
 
 
+@pytest.mark.slow
 def test_pauses_slow_a_single_worker_by_their_duty_cycle(simulate_scheme):
     pauses = {"cluster__pauses__every": "10 s", "cluster__pauses__lasts": "1 s"}
     single_node = {"cluster__nodes": 1, "batch__global": 32}
@@ -109,6 +112,7 @@ def test_faster_links_do_not_reduce_the_time_a_straggler_adds(simulate_scheme):
     assert costs[1] == pytest.approx(costs[0], rel=0.01)
 
 
+@pytest.mark.slow
 def test_non_blocking_schemes_tolerate_a_straggler_best(simulate_scheme):
     def throughput(scheme, **overrides):
         return simulate_scheme(scheme, **ONE_STRAGGLER, **overrides).samples_per_s

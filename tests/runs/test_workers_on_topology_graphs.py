@@ -20,6 +20,7 @@ def link_rate(result, name):
     return links["bytes_per_s"][links["link"].index(name)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["asynchronous", "elastic-averaging", "gossip"])
 @pytest.mark.parametrize("topology", ["star", "fat-tree"])
 def test_step_time_on_star_or_fat_tree_equals_ideal_network(simulate_scheme, scheme, topology):
@@ -33,6 +34,7 @@ SATURATED_SERVER = pytest.mark.xfail(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("servers", "bandwidth"),
     [(4, "10 Gbit/s"), (1, "11 Gbit/s"), pytest.param(1, "10 Gbit/s", marks=SATURATED_SERVER)],
@@ -66,6 +68,7 @@ def test_worker_colocated_with_only_server_bypasses_its_nic(simulate_scheme, top
     assert colocated.compute_fraction > 0.9
 
 
+@pytest.mark.slow
 def test_step_time_with_few_servers_is_same_on_ideal_network_and_star(simulate_scheme):
     """The tolerance allows for the workers' phase pattern, which rounding can change."""
     overrides = {SYNC + "servers": 3, NETWORK + "bandwidth": "1 Gbit/s"}
@@ -99,6 +102,7 @@ def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
     assert link_rate(result, "host 3 → host 4") < 1e-3 * send_rate
 
 
+@pytest.mark.slow
 def test_server_on_ring_receives_everything_over_its_two_links(simulate_scheme):
     overrides = {
         SYNC + "servers": 1,
@@ -128,6 +132,7 @@ def test_partitioned_network_is_infeasible(simulate_scheme, scheme):
         simulate_scheme(scheme, **{NETWORK + "topology": "ring", NETWORK + "failed": failed_cables})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["d-psgd", "sgp", "ad-psgd"])
 def test_ring_gossip_on_ring_network_has_no_contention(simulate_scheme, exchange):
     overrides = {SYNC + "exchange": exchange, NETWORK + "bandwidth": "1 Gbit/s"}
@@ -161,6 +166,7 @@ def test_table_based_and_per_flow_bandwidth_sharing_give_same_step_time(
     assert by_flow.step_time_s == pytest.approx(by_table.step_time_s, rel=1e-9)
 
 
+@pytest.mark.slow
 def test_asynchronous_plan_does_not_warn_that_its_topology_is_unused(simulate_scheme):
     plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
     assert topology_notes(freeze_plan(plan)) == []

@@ -45,6 +45,7 @@ def prediction_json_or_error(tables):
         return str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", BASE_PLANS)
 def test_plans_differing_in_one_key_predict_the_same_with_warm_and_cold_caches(base):
     rng, base_config = Random(base), small_plan_sections(**BASE_PLANS[base])
@@ -76,6 +77,7 @@ TOPOLOGY_PLAN_VARIANTS = [
 ]
 
 
+@pytest.mark.slow
 def test_plans_with_a_topology_predict_the_same_with_warm_and_cold_caches():
     base_config = small_plan_sections(data=4, per_node=1, overlap=True)
     base_config["cluster"]["network"] = RANDOM_TOPOLOGY
@@ -100,6 +102,7 @@ def mutate_plan(plan, path, rng):
     return mutated if is_small and not (mutated.is_run or mutated.cluster.has_graph) else plan
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", BASE_PLANS)
 def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     """Neither caches nor state that `replace` carries over affect the result."""

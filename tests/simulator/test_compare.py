@@ -103,6 +103,7 @@ def test_compare_command_with_set_option_reports_the_overridden_key(simulate):
     assert "a trace, or --set KEY=VALUE" in err
 
 
+@pytest.mark.slow
 def test_comparison_renders_html_a_dataframe_and_a_plot(tmp_path):
     pandas = pytest.importorskip("pandas")
     first = make_small_plan()

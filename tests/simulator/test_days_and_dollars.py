@@ -149,6 +149,7 @@ def test_comparison_splits_duration_cost_and_goodput():
     assert "no price is known for mi300x" in unpriced.text()
 
 
+@pytest.mark.slow
 def test_cluster_search_keeps_rows_that_cannot_win():
     plan = small_plan({"run.prices": {"h100": 2, "h200": 20}})
     one_node = predict(plan).cost
@@ -201,6 +202,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     assert len(result.plot().axes[0].patches) == 2
 
 
+@pytest.mark.slow
 def test_asynchronous_rows_have_a_standard_error():
     plan = small_plan({"cluster.nodes": 4, "cluster.gpus_per_node": 1, "batch.global": 32})
     plan = plan.replace({"synchronization.scheme": "asynchronous"})
@@ -210,6 +212,7 @@ def test_asynchronous_rows_have_a_standard_error():
     assert "std. error" in result.text()
 
 
+@pytest.mark.slow
 def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     path, plot, best = (tmp_path / name for name in ("plan.toml", "plot.svg", "best.toml"))
     path.write_text(SMALL_PLAN, "utf-8")
@@ -274,6 +277,7 @@ def test_nics_without_a_link_are_those_of_the_gpu():
         small_plan({"gpu": "rtx-4090", "nodes": 2, "nics_per_node": 2})
 
 
+@pytest.mark.slow
 def test_sweep_names_the_largest_and_smallest_value_that_fits():
     lengths = scale(small_plan({"model": "qwen3-4b", "mbs": 1}), {"seq_len": [512, 1024, 2**17]})
     assert "Largest seq_len that fits: 1,024; 131,072 does not." in lengths.answer

@@ -43,6 +43,7 @@ def leaf_spine_plan(nodes=16, parallelism=None, **network):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "network",
     [
@@ -96,6 +97,7 @@ def test_plan_with_contending_collectives_is_simulated_instead_of_estimated():
     assert choose_variant_method(result) == "event"
 
 
+@pytest.mark.slow
 def test_html_report_marks_what_if_step_times_as_estimates(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.output.page.html_report._MAX_GRID_CELLS", 4)
     result = simulate(leaf_spine_plan(32))
@@ -103,6 +105,7 @@ def test_html_report_marks_what_if_step_times_as_estimates(monkeypatch):
     assert predict_variants(result).caveat in result.to_html()
 
 
+@pytest.mark.slow
 def test_what_if_estimates_are_scaled_by_contention_in_the_base_plan(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.output.page.html_report._MAX_GRID_CELLS", 4)
     plan = leaf_spine_plan(32, {"tensor": 2, "pipeline": 4, "expert": 8, "zero": 1})
@@ -122,12 +125,14 @@ def search_result():
     return search(leaf_spine_plan(32, oversubscription=4), keep=keep, fresh=True)
 
 
+@pytest.mark.slow
 def test_best_search_result_is_simulated_instead_of_estimated(search_result):
     best = search_result.ranked[0].measures
     assert not best.is_estimate
     assert best.step_time_s == simulate(search_result.best).step_time_s
 
 
+@pytest.mark.slow
 def test_search_output_marks_step_times_that_are_only_estimated(search_result):
     estimates = [point for point in search_result.ranked if point.measures.is_estimate]
     assert estimates

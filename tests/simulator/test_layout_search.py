@@ -67,18 +67,21 @@ def search_result():
     return search(small_plan())
 
 
+@pytest.mark.slow
 def test_search_result_is_within_1_percent_of_random_and_neighbouring_layouts():
     score = search_quality.score_search(seed=2, num_layouts=12)
     assert score.num_sampled == 12
     assert score.search_time <= 1.01 * min(score.best_random_time, score.best_neighbor_time)
 
 
+@pytest.mark.slow
 def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, tmp_path):
     path = tmp_path / "best.toml"
     path.write_text(search_result.best.dump(), encoding="utf-8")
     assert predict(Plan.load(path)).step_time_s == best_time(search_result)
 
 
+@pytest.mark.slow
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 80
@@ -111,6 +114,7 @@ def test_no_ranked_layout_beats_the_pareto_front_in_both_time_and_memory(search_
             assert not (is_faster and other.memory_peak_bytes < optimal.memory_peak_bytes)
 
 
+@pytest.mark.slow
 def test_layouts_unlike_any_published_run_are_marked_not_validated():
     user_plan = small_plan().replace(pipeline=2, data=4, schedule="zb-h1")
     result = search(user_plan, keep=layout_keys("schedule", "tensor", "pipeline", "micro"))
@@ -134,6 +138,7 @@ def test_keys_passed_as_keep_have_the_plans_value_in_every_layout():
     assert {(layout.recompute, layout.data) for layout in layouts} == {("full", 8)}
 
 
+@pytest.mark.slow
 def test_search_finds_uneven_pipeline_stages_for_an_indivisible_layer_count():
     slow_network = {"network": {"link": "ethernet-10"}}
     user_plan = make_plan(
@@ -148,6 +153,7 @@ def test_search_finds_uneven_pipeline_stages_for_an_indivisible_layer_count():
     assert "layers per stage" in result.text()
 
 
+@pytest.mark.slow
 def test_search_combines_ep_and_pp_for_an_moe_with_unequal_blocks():
     slow_network = {"network": {"link": "ethernet-10"}}
     model = {"name": "deepseek-v2-lite", "layers": 5}
@@ -161,6 +167,7 @@ def test_search_combines_ep_and_pp_for_an_moe_with_unequal_blocks():
     )
 
 
+@pytest.mark.slow
 def test_search_respects_the_library_unless_any_library_is_set():
     slow_network = {"network": {"link": "ethernet-10"}}
     user_plan = make_plan(
@@ -222,6 +229,7 @@ def test_report_starts_with_a_warning_when_the_work_limit_is_reached(monkeypatch
     assert search(small_plan()).text().startswith("Incomplete search: work limit")
 
 
+@pytest.mark.slow
 def test_search_improves_the_step_time_on_a_cluster_with_stragglers():
     stragglers = {"stragglers": [{"share": 0.5, "slowdown": 1.5}]}
     user_plan = make_plan({"name": "gpt2"}, 32, 2, cluster=stragglers)
@@ -246,6 +254,7 @@ def test_devices_objective_picks_the_fewest_gpus():
     assert result.left_out["node counts larger than needed"] == 1
 
 
+@pytest.mark.slow
 def test_search_suggests_which_constraint_to_relax_if_no_layout_fits():
     large_plan = small_plan(device="v100-sxm2-16gb").replace(
         {"model.layers": 16, "model.hidden": 4096}
@@ -279,6 +288,7 @@ def test_every_field_of_a_layout_is_a_plan_key():
     assert set(LAYOUT_KEYS.values()) <= set(plan_keys())
 
 
+@pytest.mark.slow
 def test_search_command_writes_the_best_plan_and_a_csv(simulate, tmp_path):
     plan_file, best_file, csv_file = (tmp_path / name for name in ("a.toml", "b.toml", "c.csv"))
     plan_file.write_text(small_plan().dump(), encoding="utf-8")
@@ -293,6 +303,7 @@ def test_search_command_writes_the_best_plan_and_a_csv(simulate, tmp_path):
     assert predict(best_file).step_time_s == document["plans"][0]["step_time_s"]
 
 
+@pytest.mark.slow
 def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts():
     pinned = layout_keys("pipeline", "tensor", "micro", "recompute")
     devices = ["a100-sxm4-80gb", "h100-sxm5-80gb", "v100-sxm2-16gb"]
@@ -319,6 +330,7 @@ def test_search_improves_the_step_time_of_a_single_gpu_plan():
     assert predict(best).step_time_s < predict(user_plan).step_time_s
 
 
+@pytest.mark.slow
 def test_search_finds_a_micro_batch_size_beyond_a_gap_in_valid_sizes():
     # 39 samples per GPU: the divisors of the batch between 13 and 39 need a pipeline.
     path = search_quality.PUBLISHED_DIR / "mlperf-resnet50-first.toml"
@@ -338,6 +350,7 @@ def search_and_export(plan, pinned):
     return result.best.parallelism, export_plan(result.best)
 
 
+@pytest.mark.slow
 def test_search_chooses_ulysses_for_long_sequences_under_deepspeed():
     model = {"name": "llama3-8b", "sequence_length": 65536}
     cluster = {"device": "h100", "devices_per_node": 8}
@@ -347,6 +360,7 @@ def test_search_chooses_ulysses_for_long_sequences_under_deepspeed():
     assert "sequence_parallel_size" in text
 
 
+@pytest.mark.slow
 def test_search_overlaps_moe_all_to_alls_under_megatron():
     model = {"name": "qwen3-30b-a3b", "sequence_length": 4096, "layers": 8}
     parallelism = {"expert": 8}

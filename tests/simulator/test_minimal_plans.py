@@ -105,6 +105,7 @@ def test_one_bit_adam_disables_zero_under_deepspeed():
     assert compressed.parallelism.zero == 0
 
 
+@pytest.mark.slow
 def test_notes_list_optional_settings_that_depend_on_the_software_release():
     plan = make_plan((36, 4096, 32), (512, 1), (4, 2), 16)
     explicit = plan.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})

@@ -120,6 +120,7 @@ def test_every_option_has_an_argument_with_the_same_default(command, option):
             assert (argument.default or None) == (default or None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "call"),
     [
@@ -160,6 +161,7 @@ def test_simulate_takes_every_kind_of_plan(simulate, name):
         assert rh.simulate(source).text() + "\n" == printed
 
 
+@pytest.mark.slow
 def test_learn_takes_schemes_and_short_keys(simulate):
     path = PLANS / "resnet50-16gpu-ethernet.toml"
     options = ["--scheme", "diloco period=2", "--over", "nodes=1,2", "--outer-momentum", "0.5"]
@@ -177,6 +179,7 @@ def test_learn_takes_schemes_and_short_keys(simulate):
     assert list(result.to_pandas()["nodes"]) == [1, 2]
 
 
+@pytest.mark.slow
 def test_exports_and_trace_comparisons_take_a_dict(simulate, path, tmp_path):
     printed = simulate("export", str(path), "--set", "nodes=2")[1]
     assert rh.export_plan(TABLES, overrides={"nodes": 2}) == printed
@@ -265,6 +268,7 @@ def test_catalog_is_the_table_of_the_list_command(simulate, kind):
     assert table._repr_html_().count("<tr>") == len(table) + 1
 
 
+@pytest.mark.slow
 def test_catalog_puts_current_models_first_and_shows_default_networks():
     names = rh.catalog("models").names
     assert names.index("qwen3-32b") < names.index("gpt2") < names.index("alexnet")

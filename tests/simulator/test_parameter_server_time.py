@@ -101,6 +101,7 @@ def test_pull_time_is_set_by_the_busiest_device_if_variables_stay_whole():
     assert servers.time("pull", 1e9) == pytest.approx(1e9 / rate + 5.7e-6)
 
 
+@pytest.mark.slow
 def test_pull_sends_three_quarters_of_the_bytes_if_sharded_over_four_devices():
     """Each of four devices owns a quarter of every variable and receives 3 · S / 4."""
     server_plan = make_plan(1, 4, **{"synchronization.sum_on": "devices"})
@@ -194,6 +195,7 @@ def test_grpc_reaches_a_quarter_of_25_gbit_ethernet_but_nearly_all_of_1_gbit():
     assert link_efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["switch", "star"])
 def test_grpc_does_not_slow_the_all_reduce_inside_a_worker(topology):
     def all_reduce_time(*, has_grpc):

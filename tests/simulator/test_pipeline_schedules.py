@@ -76,6 +76,7 @@ def measure_bubble(pipeline_schedule, ops, ends, timings):
     return max(last_end) - max_busy, max(active_durations) - max_busy
 
 
+@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=150)
 def test_every_schedule_runs_each_pass_once_without_deadlock(case):
@@ -91,6 +92,7 @@ def test_every_schedule_runs_each_pass_once_without_deadlock(case):
     ] == stages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULE_NAMES)
 @given(st.data(), st.sampled_from(PASS_TIMES), st.sampled_from([0.0, 0.5]))
 @settings(derandomize=True, deadline=None, max_examples=4)
@@ -108,6 +110,7 @@ def test_op_end_times_of_every_schedule_equal_the_reference_engine(
     assert expected == simulate_events(graph).end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pass_costs", PASS_TIMES, ids=str)
 @pytest.mark.parametrize("name", [name for name in SCHEDULE_NAMES if name != "zb-auto"])
 @given(data=st.data())
@@ -129,6 +132,7 @@ def test_bubbles_match_the_published_formulas(name, pass_costs, data):
     assert expected == (rank_bubble if is_overlapping else step_bubble)
 
 
+@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=150)
 def test_in_flight_activations_match_the_published_formulas(case):
@@ -143,6 +147,7 @@ def test_in_flight_activations_match_the_published_formulas(case):
             assert expected == max_in_flight(rank_schedule)
 
 
+@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_schedule_survives_a_text_round_trip(case):

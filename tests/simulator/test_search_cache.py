@@ -20,6 +20,7 @@ def forbid_searching(monkeypatch):
     monkeypatch.setattr(layout_search, "_run_search", fail)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -54,6 +55,7 @@ def test_any_other_request_is_searched_again(monkeypatch):
             search(PLAN, **options)
 
 
+@pytest.mark.slow
 def test_a_search_that_was_cut_short_is_not_cached(monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt

@@ -58,6 +58,7 @@ def start_sweep(folder, **options):
     return process, csv_path
 
 
+@pytest.mark.slow
 def test_sigterm_saves_finished_points_and_exits_with_143(tmp_path):
     process, csv_path = start_sweep(tmp_path, stdout=subprocess.PIPE)
     process.terminate()
@@ -70,6 +71,7 @@ def test_sigterm_saves_finished_points_and_exits_with_143(tmp_path):
     assert sorted(file_names(tmp_path)) == ["table.csv", "table.partial.csv"]
 
 
+@pytest.mark.slow
 def test_sigkill_leaves_the_old_file_and_a_partial_file(tmp_path):
     process, csv_path = start_sweep(tmp_path, stdout=subprocess.DEVNULL)
     process.kill()
@@ -80,6 +82,7 @@ def test_sigkill_leaves_the_old_file_and_a_partial_file(tmp_path):
     assert len(partial_csv.splitlines()) > 2
 
 
+@pytest.mark.slow
 def test_sighup_from_a_closed_terminal_saves_finished_points(tmp_path):
     master_fd, slave_fd = pty.openpty()
     process, csv_path = start_sweep(tmp_path, stdout=slave_fd, start_new_session=True)

@@ -245,6 +245,7 @@ assert not ray.is_initialized()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray[client]")
 def test_real_ray_can_wrap_and_pickle_the_code_version_task():
     """Runs in a subprocess, because importing Ray changes `sys.path` and logging."""

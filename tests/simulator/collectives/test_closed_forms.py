@@ -54,6 +54,7 @@ def busiest_port_bytes(round_, num_participants):
     return max(sent[:num_participants].max(), received[:num_participants].max())
 
 
+@pytest.mark.slow
 @for_each_algorithm
 @given(case=collective_cases())
 @property_settings
@@ -76,6 +77,7 @@ def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, cas
         assert time == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.slow
 @for_each_algorithm
 def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row):
     for num_ranks in range(1, 131):
@@ -90,6 +92,7 @@ def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row)
             assert cost.port_bytes == pytest.approx(port_bytes, rel=1e-9)
 
 
+@pytest.mark.slow
 @for_each_algorithm
 @given(case=collective_cases())
 @property_settings
@@ -120,6 +123,7 @@ def min_port_bytes(pattern, size, num_ranks):
     return buffer_fractions.get(pattern, (num_ranks - 1) / num_ranks) * size
 
 
+@pytest.mark.slow
 @for_each_algorithm
 @given(num_ranks=st.integers(2, 32), size=sizes)
 @property_settings

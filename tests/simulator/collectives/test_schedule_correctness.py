@@ -202,6 +202,7 @@ def test_barrier_notifies_every_rank_of_all_others(row, num_ranks):
     assert notified.all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm", COLLECTIVE_ALGORITHMS.values(), ids=lambda r: f"{r.pattern}-{r.name}"
 )

@@ -109,6 +109,7 @@ def random_networks_and_rounds(draw):
     return router, rounds, draw(st.sampled_from([0.0, 0.5])), start_delays
 
 
+@pytest.mark.slow
 @given(random_networks_and_rounds(), st.sampled_from([3.0, 1000.0]))
 @property_settings
 def test_per_message_time_and_link_bytes_match_a_naive_simulation(scenario, max_rate):
