@@ -100,6 +100,7 @@ def sample_mutants(tree: Path, seed: int, count: int) -> list[Mutant]:
 def run_pytest(tree: Path, *arguments: str, timeout: float | None = None) -> int:
     """Run pytest on a copy of the checkout, and return its exit code."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tree / ".editable"), str(tree)])}
+    environment |= {"OMP_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}  # as in `make test`
     command = [sys.executable, "-m", "pytest", "-q", "--tb=no", *arguments]
     return subprocess.run(
         command, cwd=tree, env=environment, capture_output=True, timeout=timeout, check=False
@@ -122,7 +123,9 @@ def record_coverage(tree: Path, mutants: list[Mutant], log: Path) -> None:
                     call = ast.parse(f"__import__('recorder').record({index})", mode="eval").body
                     node.left = ast.BoolOp(ast.Or(), [call, node.left])
             (copy / path).write_text(ast.unparse(module), "utf-8")
-        run_pytest(copy, "-p", "recorder", "-n", "2", "-m", "not slow", "tests")
+        run_pytest(
+            copy, "-p", "recorder", "-n", "2", "--dist", "loadfile", "-m", "not slow", "tests"
+        )
         partial_log.rename(log)
 
 
@@ -191,6 +194,8 @@ def main() -> None:
     mutants = sample_mutants(checkout, options.seed, options.count)
     if not log.exists():
         record_coverage(checkout, mutants, log)
+    # Each mutant's copy then starts with the bytecode of the tests and the source.
+    run_pytest(checkout, "--collect-only", "-m", "not slow", "tests")
     selections = select_tests(log, len(mutants))
     killed = json.loads(results.read_text()) if results.exists() else {}
     if options.retry:
