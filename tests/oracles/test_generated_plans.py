@@ -13,7 +13,7 @@ from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_generator import FEATURES, FIRST_CPU_SEED, generate_plan
 from tests.oracles.simulator_access import is_collective
 
-NUM_SEEDS, SEEDS_PER_TEST = 400, 50
+NUM_SEEDS, NUM_EVERYDAY_SEEDS = 400, 30
 # The seeds below were found with this many features. Later ones would change their plans.
 NUM_PINNED_FEATURES = 39
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
@@ -65,12 +65,16 @@ HSDP = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, NUM_SEEDS, SEEDS_PER_TEST))
-def test_random_plans_violate_no_physical_bound_or_invariant(first):
-    records = map(check_seed, range(first, first + SEEDS_PER_TEST))
-    failures = [format_failure(record) for record in records if record["violations"]]
-    assert not failures, "\n".join(failures)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=() if seed < NUM_EVERYDAY_SEEDS else pytest.mark.slow)
+        for seed in range(NUM_SEEDS)
+    ],
+)
+def test_random_plan_violates_no_physical_bound_or_invariant(seed):
+    record = check_seed(seed)
+    assert not record["violations"], format_failure(record)
 
 
 @pytest.mark.slow
