@@ -24,8 +24,6 @@ from rehearsal.simulator.prediction.results.step_prediction import simulate_time
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
 
-pytestmark = pytest.mark.xdist_group("emulated-study")  # shares the predictions
-
 MEASURED_DIR = Path(__file__).parents[2] / "calibration" / "measured"
 MAX_MEDIAN_ERROR, MAX_P90_ERROR, MAX_SLOWDOWN_ERROR = 0.08, 0.15, 0.10
 MAX_MEDIAN_ERROR_REAL_KERNELS = 0.12

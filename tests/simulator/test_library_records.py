@@ -9,7 +9,7 @@ import pytest
 
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("library-records")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,6 @@ from rehearsal.calibration.studies.study_records import (
 )
 from rehearsal.topologies.units import parse_quantity
 
-pytestmark = pytest.mark.xdist_group("studies")  # shares the module fixture
 NETWORK = {"topology": "star", "link": "ethernet-1", "bandwidth": "200 Mbit/s", "multipath": "one"}
 SMALL_PLAN = {
     "model": {"family": "mlp", "widths": [64, 64, 64]},

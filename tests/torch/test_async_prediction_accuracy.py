@@ -22,8 +22,6 @@ from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 
-pytestmark = pytest.mark.xdist_group("apart-studies")  # shares the predictions
-
 
 def load_measurements(name):
     return tomllib.loads((results_file.RESULTS_DIR / f"{name}.toml").read_text())["row"]

@@ -44,10 +44,7 @@ from rehearsal.topologies.measured_kernels import KernelMeasurement  # noqa: E40
 from rehearsal.topologies.profile_file import load_profile  # noqa: E402
 
 TIME_BUDGET = 3000.0  # seconds; the suite takes 30 on an idle machine
-pytestmark = [
-    pytest.mark.xdist_group("gpu suite"),  # shares the module fixture
-    pytest.mark.timeout(TIME_BUDGET),
-]
+pytestmark = pytest.mark.timeout(TIME_BUDGET)
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no NVIDIA GPU")
 FAST_CLOCK = BenchmarkTimer(repetitions=3, time_limit=0.001)
 GPT = {

@@ -21,7 +21,6 @@ from tests.twins.jobs import load  # noqa: E402
 from tests.twins.machine import benchmark_machine, save_machine  # noqa: E402
 from tests.twins.sites import Site  # noqa: E402
 
-pytestmark = pytest.mark.xdist_group("machine round trip")  # shares the module fixture
 LLAMA = {"model.name": "llama3-8b", "model.layers": 4}
 JOBS = {
     "dense": LLAMA | {"training.library": "megatron-bridge", "parallelism.tensor": 2},

@@ -43,8 +43,6 @@ from tests.torch.nccl_rules import GPU, check_nccl_rules, run_observed  # noqa: 
 from tests.torch.nccl_rules.communication_log import LoggedCall, LoggedWait  # noqa: E402
 from tests.torch.nccl_rules.log_replay import find_violations  # noqa: E402
 
-pytestmark = pytest.mark.xdist_group("nccl rules")
-
 
 def layout_case(plan_toml, world_size=2, extra_overrides=None, **parallelism):
     """Return the TOML and overrides of a one-node plan with the given parallelism."""
