@@ -114,10 +114,8 @@ class LayoutEstimator:
         if self.space.get_template(layout).parallelism.overlaps_passes:
             compute_time = model_costs[CostColumn.COMPUTE]
             pass_time -= PAIRED_OVERLAP_FRACTION * min(compute_time, pass_time - compute_time)
-        exposed_time = pass_time
-        if SCHEDULES[layout.schedule].splits_backward:
-            exposed_time = model_costs[CostColumn.FORWARD] / 2
-
+        splits_backward = SCHEDULES[layout.schedule].splits_backward
+        exposed_time = model_costs[CostColumn.FORWARD] / 2 if splits_backward else pass_time
         bubble_time = exposed_time * (pp_size - 1) / layout.num_stages * _BUBBLE_LOWER_BOUND
         num_in_flight = (
             num_microbatches if layout.schedule == "gpipe" else min(num_microbatches, pp_size)
@@ -126,7 +124,7 @@ class LayoutEstimator:
             layer_costs.prefix_sums[layer_costs.block_end, CostColumn.SAVED_ACTIVATIONS]
             * num_in_flight
         )
-        if SCHEDULES[layout.schedule].splits_backward:
+        if splits_backward:
             wgrad_bytes = model_costs[CostColumn.WGRAD_ACTIVATIONS] * min(
                 num_microbatches, pp_size / 2
             )
@@ -194,7 +192,7 @@ class LayoutEstimator:
         sites = self._get_mesh_cost_model(layout).sites if layout.site_axis == "pipeline" else None
         if sites is None:
             return 0.0
-        num_chunks = layout.num_stages // layout.pipeline
+        num_chunks = layout.stages_per_rank
         # Between two sites, gradients that wrap around take the same link as activations.
         num_sends = 2 * num_chunks - 1 if sites.num_sites == 2 else num_chunks
         stage_bytes = num_bytes * self.space.num_gpus / layout.pipeline

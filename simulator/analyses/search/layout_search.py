@@ -187,9 +187,8 @@ def iter_relaxations(
         num_gpus = nodes * request.plan.cluster.devices_per_node
         if num_gpus > MAX_DEVICES:
             return
-        if lines := try_relaxation(
-            replace(request, nodes=(nodes,)), f"{nodes} nodes ({format_gpu_count(num_gpus)})"
-        ):
+        change = f"{nodes} nodes ({format_gpu_count(num_gpus)})"
+        if lines := try_relaxation(replace(request, nodes=(nodes,)), change):
             yield from lines
             return
 

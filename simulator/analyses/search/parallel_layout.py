@@ -72,7 +72,12 @@ class Layout(NamedTuple):
     @property
     def num_stages(self) -> int:
         """Total number of virtual stages in the pipeline."""
-        return self.pipeline * (SCHEDULES[self.schedule].num_chunks or self.chunks)
+        return self.pipeline * self.stages_per_rank
+
+    @property
+    def stages_per_rank(self) -> int:
+        """Number of virtual stages on one pipeline rank, also where the schedule fixes it."""
+        return SCHEDULES[self.schedule].num_chunks or self.chunks
 
     @property
     def expert_ranks(self) -> int:

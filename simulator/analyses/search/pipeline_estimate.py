@@ -151,7 +151,7 @@ def _pipeline_time(
 ) -> Seconds:
     """Return the time from the first forward to the last backward pass of a pipeline [s]."""
     pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
-    num_chunks = layout.num_stages // pp_size
+    num_chunks = layout.stages_per_rank
     forward, wgrad_time = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.WGRAD]
     send_time = num_chunks * conditions.send_time
     if conditions.has_blocking_sends:

@@ -181,7 +181,6 @@ class SearchSpace:
             )
             for method in cp_methods
         ]
-        base_section = base_sections[0]
         parallel_sizes = divisors(self.num_gpus)
         recompute_modes = [
             mode
@@ -196,7 +195,7 @@ class SearchSpace:
                 tp
                 for tp in parallel_sizes
                 if not any(
-                    check_tensor_parallelism(base_section.with_derived(tensor=tp), model, None)
+                    check_tensor_parallelism(base_sections[0].with_derived(tensor=tp), model, None)
                 )
             ),
             "context": (
@@ -227,43 +226,31 @@ class SearchSpace:
 
     def seeds(self) -> Iterator[LayerLayout]:
         """Yield diverse layouts to start local search from, including low-memory ones."""
-        values_by_field, domain_size = self._values, self._domain_size
-        tp_sizes = {
-            values_by_field["tensor"][0],
-            _largest_at_most(values_by_field["tensor"], domain_size),
-        }
-        cp_sizes = {_largest_at_most(values_by_field["context"], cp) for cp in (1, domain_size)}
-        size_pairs = {*product(tp_sizes, cp_sizes)}
-        size_pairs.add((values_by_field["tensor"][-1], values_by_field["context"][0]))
+        all_tp_sizes, all_cp_sizes = self._values["tensor"], self._values["context"]
+        recompute_modes, domain_size = self._values["recompute"], self._domain_size
+        tp_sizes = {all_tp_sizes[0], _largest_at_most(all_tp_sizes, domain_size)}
+        cp_sizes = {_largest_at_most(all_cp_sizes, cp) for cp in (1, domain_size)}
+        size_pairs = {*product(tp_sizes, cp_sizes), (all_tp_sizes[-1], all_cp_sizes[0])}
         for tp_size in sorted(tp_sizes):  # add the smallest and largest usable CP size
             usable = [
                 cp
-                for cp in values_by_field["context"]
-                if any(
-                    self._iter_valid_layer_layouts(tp_size, cp, values_by_field["expert"], "full")
-                )
+                for cp in all_cp_sizes
+                if any(self._iter_valid_layer_layouts(tp_size, cp, "full"))
             ]
             size_pairs.update((tp_size, cp) for cp in (*usable[:1], *usable[-1:]))
         for tp_size, cp_size in sorted(size_pairs):
-            for recompute_mode in (
-                values_by_field["recompute"][0],
-                values_by_field["recompute"][-1],
-            ):
-                usable = list(
-                    self._iter_valid_layer_layouts(
-                        tp_size, cp_size, values_by_field["expert"], recompute_mode
-                    )
-                )
-                yield from [seed for seed in usable if seed.expert <= domain_size][-1:]
-                yield from usable[-1:]
+            for mode in (recompute_modes[0], recompute_modes[-1]):
+                layouts = list(self._iter_valid_layer_layouts(tp_size, cp_size, mode))
+                yield from [seed for seed in layouts if seed.expert <= domain_size][-1:]
+                yield from layouts[-1:]
 
     def _iter_valid_layer_layouts(
-        self, tp_size: int, cp_size: int, ep_sizes: Iterable[int], mode: str
+        self, tp_size: int, cp_size: int, mode: str
     ) -> Iterator[LayerLayout]:
         """Yield a valid layout with the smallest micro-batch for each EP size."""
         micro_batch_size = self._values["micro"][0]
         mode = mode if mode in self._values["recompute"] else self._user_layout.recompute
-        for ep_size in ep_sizes:
+        for ep_size in self._values["expert"]:
             layer_layout = LayerLayout(
                 tp_size, cp_size, ep_size, None, False, micro_batch_size, mode
             )
@@ -308,8 +295,8 @@ class SearchSpace:
                     layer_layout, {first_field: direction, second_field: sign * direction}
                 )
         for mode in (self._values["recompute"][0], self._values["recompute"][-1]):
-            if self.pipelines(layer_layout._replace(recompute=mode)):
-                yield layer_layout._replace(recompute=mode)
+            if self.pipelines(changed := layer_layout._replace(recompute=mode)):
+                yield changed
         yield from self._valid_variants(layer_layout)
         yield from self._iter_batch_multiples(layer_layout)
 
@@ -533,8 +520,9 @@ class SearchSpace:
 
     def single_changes(self, layout: Layout) -> Iterator[Layout]:
         """Yield layouts that differ from `layout` in one setting; `stages` may be stale."""
-        all_replicas = self._shard_group_sizes(layout)[-1]
-        for zero, shard in self._supported_shardings(layout, self._shard_group_sizes(layout)):
+        groups = self._shard_group_sizes(layout)
+        all_replicas = groups[-1]
+        for zero, shard in self._supported_shardings(layout, groups):
             if zero == layout.zero or shard in {None, layout.shard, all_replicas}:
                 yield layout._replace(zero=zero, shard=shard)
         layer_layout = LayerLayout.from_layout(layout)
