@@ -58,7 +58,7 @@ from rehearsal.topologies.hardware import Cluster
 __all__ = ["Plan"]
 
 
-def _check_with_defaults(sections: dict[str, Any]) -> list[PlanIssue]:
+def _check_with_defaults(sections: Mapping[str, Any]) -> list[PlanIssue]:
     """Check the sections against each other, with the defaults that a valid plan would get."""
     return check_sections(with_rollout_length(with_library_defaults(sections)))
 
