@@ -86,9 +86,7 @@ class ScoreReport:
         """Format the report as text."""
         sections = [_format_file(file, has_rows=self.has_rows) for file in self.files]
         if len(self.files) > 1:
-            summary_rows = [
-                (file.file.title, *_format_error_columns(file.errors)) for file in self.files
-            ]
+            summary_rows = [_format_errors(file.file.title, file.errors) for file in self.files]
             header = ("held out", *_FILE_HEADER[1:])
             sections.insert(0, "\n".join(align_columns([header, *summary_rows], num_left=1)))
         sections += filter(None, (self.regimes_text(), self.coverage_text(), self.memory.text()))
@@ -125,15 +123,15 @@ def _format_file(file_score: FileScore, *, has_rows: bool) -> str:
     lines = [file_score.file.title, f"  {file_score.file.path}"]
     if file_score.file.composed:
         lines.append(f"  summed from parts, not measured end to end: {file_score.file.composed}")
-    table_rows = [_FILE_HEADER, ("held out", *_format_error_columns(file_score.errors))]
+    table_rows = [_FILE_HEADER, _format_errors("held out", file_score.errors)]
     if file_score.fit_errors:
-        table_rows.append(("fitted", *_format_error_columns(file_score.fit_errors)))
+        table_rows.append(_format_errors("fitted", file_score.fit_errors))
     table_rows += [
-        (f"{name}, held out", *_format_error_columns(errors))
+        _format_errors(f"{name}, held out", errors)
         for name, errors in file_score.other_errors().items()
     ]
     table_rows += [
-        (f"{group}, all rows", *_format_error_columns(errors))
+        _format_errors(f"{group}, all rows", errors)
         for group, errors in group_errors(file_score).items()
     ]
     table_rows += [_format_baseline_row(baseline) for baseline in file_score.baselines]
@@ -182,10 +180,12 @@ def _worst_rows(rows: Iterable[RowScore]) -> list[RowScore]:
     return held_out[:_MAX_LISTED_ROWS]
 
 
-def _format_error_columns(errors: ErrorStats | None) -> tuple[str, ...]:
+def _format_errors(label: str, errors: ErrorStats | None) -> tuple[str, ...]:
+    """Format a table row under `_FILE_HEADER`."""
     if errors is None:
-        return ("0", "-", "-", "-", "-", "-")
+        return (label, "0", "-", "-", "-", "-", "-")
     return (
+        label,
         str(errors.rows),
         _format_percent(errors.mape),
         _format_signed_percent(errors.bias),
@@ -199,7 +199,7 @@ def _format_baseline_row(score: BaselineScore) -> tuple[str, ...]:
     name = score.baseline.name
     if score.errors:
         label = f"{name} {score.fitted_mfu:.3f}" if score.fitted_mfu else name
-        return (label, *_format_error_columns(score.errors))
+        return _format_errors(label, score.errors)
     num_rows = str(score.baseline.num_rows or "?")
     return (name, num_rows, _format_percent(score.mape), "-", "-", "-", "-")
 

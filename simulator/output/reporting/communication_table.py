@@ -32,18 +32,18 @@ def format_communication_table(result: Prediction) -> str:
         stats_by_kind.setdefault(stats.kind._replace(bytes=0.0), []).append(stats)
     if not stats_by_kind:
         return ""
-    kinds = sorted(stats_by_kind.items(), key=lambda entry: _sort_key(*entry))
+    kinds = sorted(stats_by_kind.values(), key=_sort_key)
     has_choice = _has_algorithm_choice(result)
     top_kinds = kinds[:_MAX_LINES]
     table_rows: list[tuple[str, ...]] = [("", "group", "calls", "size", "total", "exposed")]
-    table_rows += [_format_cells(kind, kind_stats) for kind, kind_stats in top_kinds]
+    table_rows += map(_format_cells, top_kinds)
     if overlap_slowdown:
         time = format_quantity(overlap_slowdown, "s")
         table_rows.append(("overlap slowdown", "", "", "", "", time))
     # The empty remarks belong to the header and to the optional row of overlap slowdown.
     remarks = [
         "",
-        *(_format_remark(*kind_and_stats, has_choice=has_choice) for kind_and_stats in top_kinds),
+        *(_format_remark(rows, has_choice=has_choice) for rows in top_kinds),
         "",
     ]
     lines = [
@@ -51,9 +51,7 @@ def format_communication_table(result: Prediction) -> str:
         for line, remark in zip(align_columns(table_rows, num_left=2), remarks, strict=False)
     ]
     if remaining_kinds := kinds[_MAX_LINES:]:
-        exposed = format_seconds(
-            sum(_exposed_time(kind_stats) for _, kind_stats in remaining_kinds)
-        )
+        exposed = format_seconds(sum(map(_exposed_time, remaining_kinds)))
         lines.append(f"    and {len(remaining_kinds)} more, {exposed} exposed")
     noun = cluster_noun(result.plan.cluster)
     title = f"  communication per step (calls per rank, mean times over {noun}s)"
@@ -73,7 +71,8 @@ def _group_name(stats: MessageStats) -> str:
     return GROUP_LABELS.get(stats.kind.axis, stats.kind.axis)
 
 
-def _format_cells(kind: MessageKind, rows: Sequence[MessageStats]) -> tuple[str, ...]:
+def _format_cells(rows: Sequence[MessageStats]) -> tuple[str, ...]:
+    kind = rows[0].kind
     is_point_to_point = kind.op == "send" and not _is_between_workers(rows)
     return (
         _SEND_LABELS.get(kind.name, kind.name),
@@ -85,12 +84,12 @@ def _format_cells(kind: MessageKind, rows: Sequence[MessageStats]) -> tuple[str,
     )
 
 
-def _sort_key(kind: MessageKind, rows: Sequence[MessageStats]) -> tuple[bool, float, float, str]:
+def _sort_key(rows: Sequence[MessageStats]) -> tuple[bool, float, float, str]:
     """Sort by exposed time, rounded so that float noise does not reorder rows."""
     exposed, uncontended = (
         float(f"{time:.9g}") for time in (_exposed_time(rows), _uncontended_time(rows))
     )
-    return not _is_between_workers(rows), -exposed, -uncontended, kind.name
+    return not _is_between_workers(rows), -exposed, -uncontended, rows[0].kind.name
 
 
 def _uncontended_time(rows: Sequence[MessageStats]) -> float:
@@ -105,15 +104,12 @@ def _is_between_workers(rows: Sequence[MessageStats]) -> bool:
     return isinstance(rows[0], WorkerMessageStats)
 
 
-def _format_remark(kind: MessageKind, rows: Sequence[MessageStats], *, has_choice: bool) -> str:
+def _format_remark(rows: Sequence[MessageStats], *, has_choice: bool) -> str:
     """Name a collective's algorithm, or the time and period of an exchange between workers."""
-    calls_per_step = mean_message_count(rows)
-    if (
-        _is_between_workers(rows)
-        and (steps_between_calls := float(f"{1 / calls_per_step:.3g}")) > 1
-    ):
+    kind, calls_per_step = rows[0].kind, mean_message_count(rows)
+    if _is_between_workers(rows) and (period := float(f"{1 / calls_per_step:.3g}")) > 1:
         time_per_call = format_quantity(_uncontended_time(rows) / calls_per_step, "s")
-        return f"{time_per_call} every {_format_count(steps_between_calls)} steps"
+        return f"{time_per_call} every {_format_count(period)} steps"
     return f"{kind.algorithm}, {kind.protocol}" if kind.algorithm and has_choice else ""
 
 

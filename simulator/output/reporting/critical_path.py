@@ -7,7 +7,7 @@ the step time. Each one is traced to the formula that estimated it and to that f
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -98,14 +98,14 @@ def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
     for index, successors in enumerate(dependency_graph.successors):
         for successor in successors:
             predecessors[successor].append(index)
-    ops = workload.ops
-    current = max(range(len(ops)), key=lambda index: end_times[id(ops[index])])
-    path = [current]
+    ops, path = workload.ops, []
     # Walk backwards: each op waited for the predecessor that ended last.
-    while predecessors[current]:
-        current = max(predecessors[current], key=lambda index: end_times[id(ops[index])])
-        path.append(current)
-    return [ops[index] for index in reversed(path)]
+    candidates: Sequence[int] = range(len(ops))
+    while candidates:
+        last = max(candidates, key=lambda index: end_times[id(ops[index])])
+        path.append(ops[last])
+        candidates = predecessors[last]
+    return path[::-1]
 
 
 def compute_contributions(result: Prediction) -> list[Contribution]:

@@ -58,7 +58,7 @@ _PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_n
 def build_topology_rows() -> list[TopologyRow]:
     """Return one row per topology family, inter-node families first."""
     non_blocking_row = {
-        **_base_row("switch", "a non-blocking switch, on which nothing is shared", _INTER_NODE),
+        **_base_row("switch", "a non-blocking switch, on which nothing is shared", _INTER_NODE, {}),
         "hosts": 16,
         "switches": 1,
         "cables": 16,
@@ -74,24 +74,25 @@ def build_topology_rows() -> list[TopologyRow]:
     return [non_blocking_row, *inter_node_rows, *intra_node_rows]
 
 
-def _base_row(name: str, summary: str, scope: str) -> TopologyRow:
+def _base_row(name: str, summary: str, scope: str, parameters: dict[str, Any]) -> TopologyRow:
+    """Return a row without statistics; `parameters` are the generator's, with their defaults."""
+    optional = {
+        key: value for key, value in parameters.items() if value is not inspect.Parameter.empty
+    }
     return {
         "name": name,
         "where": scope,
         **_EMPTY_STATS,
         "example": "",
-        "also": "",
-        "parameters": "",
+        "also": _format_parameters(optional),
+        "parameters": _format_parameters(parameters),
         "topology": summary,
         "bisection is": "exact",
     }
 
 
 def _inter_node_topology_row(name: str, summary: str) -> TopologyRow:
-    row = _base_row(name, summary, _INTER_NODE)
-    parameters = get_network_parameters(name)
-    row["parameters"] = _format_parameters(parameters)
-    row["also"] = _format_optional_parameters(parameters)
+    row = _base_row(name, summary, _INTER_NODE, get_network_parameters(name))
     if name == "file":
         row["example"] = 'file = "graph.json"'
         return row
@@ -118,15 +119,12 @@ def _inter_node_topology_row(name: str, summary: str) -> TopologyRow:
 
 
 def _intra_node_topology_row(name: str, summary: str) -> TopologyRow:
-    row = _base_row(name, summary, _INTRA_NODE)
     parameters = get_node_parameters(name)
     defaults_by_key = {
         key.removesuffix("_bandwidth"): default
         for key, default in parameters.items()
         if not key.endswith("_latency")
     }
-    row["parameters"] = _format_parameters(defaults_by_key)
-    row["also"] = _format_optional_parameters(defaults_by_key)
     pcie = ', pcie = "pcie-3-x16"' if "pcie_bandwidth" in parameters else ""
     required_arguments = {
         key: 1.0 for key, default in parameters.items() if default is inspect.Parameter.empty
@@ -141,18 +139,12 @@ def _intra_node_topology_row(name: str, summary: str) -> TopologyRow:
         **required_arguments,
     )
     return {
-        **row,
+        **_base_row(name, summary, _INTRA_NODE, defaults_by_key),
         "example": f"devices_per_node = {_EXAMPLE_DEVICES}{pcie}",
         "hosts": _EXAMPLE_DEVICES,
         "switches": node.network.num_switches,
         "cables": node.network.num_links // 2,
     }
-
-
-def _format_optional_parameters(parameters: dict[str, Any]) -> str:
-    return _format_parameters(
-        {key: value for key, value in parameters.items() if value is not inspect.Parameter.empty}
-    )
 
 
 def _format_parameters(parameters: dict[str, Any]) -> str:

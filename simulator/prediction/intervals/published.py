@@ -116,18 +116,14 @@ def parse_intervals(content: Mapping[str, Any]) -> PublishedIntervals:
     return PublishedIntervals(
         fitted={family: frozenset(names) for family, names in content["fitted"].items()},
         intervals={
-            kind: Interval(kind, kind_data["low"], kind_data["high"], kind != "assumed")
-            for kind, kind_data in kinds.items()
+            kind: Interval(kind, entry["low"], entry["high"], kind != "assumed")
+            for kind, entry in kinds.items()
         },
-        twice_at={
-            kind: kind_data["twice_at"]
-            for kind, kind_data in kinds.items()
-            if "twice_at" in kind_data
-        },
-        covered={kind: kind_data["covered"] for kind, kind_data in kinds.items()},
+        twice_at={kind: entry["twice_at"] for kind, entry in kinds.items() if "twice_at" in entry},
+        covered={kind: entry["covered"] for kind, entry in kinds.items()},
         errors={
-            kind: {source: tuple(errors) for source, errors in kind_data["errors"].items()}
-            for kind, kind_data in kinds.items()
+            kind: {source: tuple(errors) for source, errors in entry["errors"].items()}
+            for kind, entry in kinds.items()
         },
     )
 
