@@ -20,7 +20,6 @@ from rehearsal.models.elementwise_costs import (
     SOFTCAP,
     STRIDED_COPY,
     TRANSFORMERS_ROPE,
-    UNFUSED_BACKENDS,
     ZERO_COST,
 )
 from rehearsal.models.elementwise_functions import (
@@ -42,7 +41,12 @@ from rehearsal.models.transformer_elementwise import (
     build_residual,
     inner_norm_cost,
 )
-from rehearsal.models.transformer_shape import MlaShape, TransformerShape
+from rehearsal.models.transformer_shape import (
+    HF_KERNELS,
+    UNFUSED_BACKENDS,
+    MlaShape,
+    TransformerShape,
+)
 
 _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
     "eager": 0,
@@ -186,7 +190,7 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
         saved_bytes, passes = 2.0 * seq_len * qkv_width, FUSED_ROPE.passes(rotated_elements)
     elif is_rotary and shape.kernels != "library":
         # k and v are repeated for all heads, unless the attention kernel supports GQA.
-        supports_gqa = shape.kernels.startswith("huggingface")
+        supports_gqa = shape.kernels in HF_KERNELS
         is_copied = shape.kv_heads < shape.heads and not supports_gqa
         rope = COMPLEX_ROPE.followed_by(STRIDED_COPY) if is_copied else COMPLEX_ROPE
         bytes_accessed = rope.forward_bytes * rotated_elements

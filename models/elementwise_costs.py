@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from rehearsal.models.hf_implementation import ActivationKernels, NormKind
 from rehearsal.models.memory_passes import MemoryPass, MemoryPasses, build_passes, scale_passes
-from rehearsal.models.transformer_shape import Kernels
+from rehearsal.models.transformer_shape import UNFUSED_BACKENDS, Kernels
 
 
 class ElementwiseCost(NamedTuple):
@@ -79,13 +79,6 @@ def _reductions(*bytes_per_element: float) -> MemoryPasses:
 
 ZERO_COST = ElementwiseCost(0.0, 0.0, 0.0, (0, 0))
 
-UNFUSED_BACKENDS: tuple[Kernels, ...] = (
-    "eager",
-    "fused-norm",
-    "huggingface",
-    "huggingface-autocast",
-)
-"""Backends with one kernel per PyTorch operator, except possibly for the norm."""
 
 # Forward reads and writes once. Backward reads the input and gradient and writes once, then reads
 # both again for the weight gradient.

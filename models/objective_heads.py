@@ -25,12 +25,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from rehearsal.models.elementwise_costs import LOSS, UNFUSED_BACKENDS, ZERO_COST, ElementwiseCost
+from rehearsal.models.elementwise_costs import LOSS, ZERO_COST, ElementwiseCost
 from rehearsal.models.elementwise_functions import Loss
 from rehearsal.models.memory_passes import build_passes
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_shape import UNFUSED_BACKENDS, TransformerShape
 
 TILE_TOKENS, TILE_VOCABULARY = 4096, 32768
 """The rows and columns of the logits that a tiled head holds at once."""

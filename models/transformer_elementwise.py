@@ -17,7 +17,6 @@ from rehearsal.models.elementwise_costs import (
     RESIDUAL,
     RMS_NORM,
     TRANSFORMERS_NORM,
-    UNFUSED_BACKENDS,
     ElementwiseCost,
     gate_on_halves,
 )
@@ -31,7 +30,7 @@ from rehearsal.models.elementwise_functions import (
 )
 from rehearsal.models.memory_passes import MemoryPass
 from rehearsal.models.operators import Elementwise, Split
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_shape import UNFUSED_BACKENDS, TransformerShape
 
 
 def build_hidden_norm(

@@ -14,6 +14,9 @@ from rehearsal.models.state_space_scan import ChunkedScanShape, SelectiveScanSha
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, Family, TransformerTraits
 
 __all__ = [
+    "HF_KERNELS",
+    "HF_MODULE_KERNELS",
+    "UNFUSED_BACKENDS",
     "AttentionKind",
     "BlockKind",
     "CompressedAttentionShape",
@@ -41,6 +44,13 @@ Kernels = Literal[
 ]
 PatchedKernels = Literal["liger", "unsloth"]
 """Libraries that patch fused norms, RoPE, gates and a chunked loss into Hugging Face's code."""
+
+HF_KERNELS: tuple[Kernels, ...] = ("huggingface", "huggingface-autocast")
+"""Backends that run Hugging Face's code without patches."""
+HF_MODULE_KERNELS = (*HF_KERNELS, *get_args(PatchedKernels))
+"""The values of `model.kernels` that run Hugging Face's modules, patched or not."""
+UNFUSED_BACKENDS: tuple[Kernels, ...] = ("eager", "fused-norm", *HF_KERNELS)
+"""Backends with one kernel per PyTorch operator, except possibly for the norm."""
 
 _POSITIVE_FIELDS = (
     "layers",
@@ -323,7 +333,7 @@ class TransformerShape:
     @property
     def hf_implementation(self) -> HfImplementation | None:
         """The Hugging Face implementation, if its kernels are selected."""
-        if self.kernels not in {"huggingface", "huggingface-autocast"}:
+        if self.kernels not in HF_KERNELS:
             return None
         return self.modeling or (LLAMA if self.family == "llama" else None)
 

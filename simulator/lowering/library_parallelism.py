@@ -11,25 +11,25 @@ from itertools import takewhile
 
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Linear
+from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, parse_quantity
 
 _MIB = parse_quantity("1 MiB", "B")
 _DDP_DEFAULT_BUCKET_MIB = 25
-_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 
 
 def uses_transformers_tp(plan: ResolvedPlan) -> bool:
     """Return whether TP wraps each linear layer of a Transformers model on its own."""
     parallelism = plan.parallelism
     is_plain_tp = parallelism.tensor > 1 and not parallelism.sequence
-    has_modules = plan.model.kernels in _TRANSFORMERS_KERNELS
+    has_modules = plan.model.kernels in HF_MODULE_KERNELS
     return is_plain_tp and has_modules and plan.has_dtensor_parameters
 
 
 def has_projection_modules(plan: ResolvedPlan) -> bool:
     """Return whether unfused Q, K, V, gate and up projections each have their own parameters."""
-    return plan.model.kernels in _TRANSFORMERS_KERNELS or plan.traits.has_projection_modules
+    return plan.model.kernels in HF_MODULE_KERNELS or plan.traits.has_projection_modules
 
 
 def first_bucket_bytes(plan: ResolvedPlan) -> Bytes:
@@ -46,7 +46,7 @@ def shares_frozen_table(plan: ResolvedPlan) -> bool:
     """Return whether a frozen head and its tied embedding are one FSDP unit, as in accelerate."""
     shape, model = plan.built_model.shape, plan.model
     is_frozen_and_tied = bool(model.adapter_rank and shape and shape.tied)
-    is_transformers = model.kernels in _TRANSFORMERS_KERNELS
+    is_transformers = model.kernels in HF_MODULE_KERNELS
     return is_frozen_and_tied and is_transformers and plan.has_dtensor_parameters
 
 

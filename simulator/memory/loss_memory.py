@@ -28,11 +28,11 @@ from rehearsal.models.objective_heads import (
     find_logits,
 )
 from rehearsal.models.operators import Elementwise, Linear
+from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 _FP32_BYTES = 4.0
-_TORCH_KERNELS = {"eager", "fused-norm", "huggingface", "huggingface-autocast"}
 
 
 class LossSetup(NamedTuple):
@@ -74,7 +74,7 @@ def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     is_parallel = training.loss_parallel
     if is_parallel is None:
         is_parallel = bool(
-            plan.traits.uses_torch_tp or training.library or kernels not in _TORCH_KERNELS
+            plan.traits.uses_torch_tp or training.library or kernels not in UNFUSED_BACKENDS
         )
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
     shape = plan.built_model.shape

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
-
-_PEFT_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
-"""Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too."""
 
 
 def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
@@ -17,7 +15,8 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     is_valid = isinstance(model, ModelSection) and isinstance(training, TrainingSection)
     if not is_valid or model.adapter_rank is None:
         return dict(sections)
-    is_peft = model.kernels in _PEFT_KERNELS and not training.traits.casts_parameters
+    # Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too.
+    is_peft = model.kernels in HF_MODULE_KERNELS and not training.traits.casts_parameters
     precision = model.adapter_precision or ("autocast" if is_peft else "base")
     if training.precision in {"fp32", "tf32"}:  # there is nothing to cast
         precision = "base"

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 
 from rehearsal.models.model import Model
 from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.references import with_architecture
 from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter, MoeSoftware
 
-_TRANSFORMERS_KERNELS = frozenset({"huggingface", "huggingface-autocast", "liger", "unsloth"})
 _PRECISIONS_WITHOUT_TORCH_KERNEL = frozenset({"fp16", "fp32", "tf32"})
 _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at most 4 on SM120
 
@@ -57,7 +57,7 @@ def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
 
 def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:
     """Yield the grouped GEMM of the other release of transformers, if the plan may use either."""
-    is_open = plan.training.grouped_gemm is None and plan.model.kernels in _TRANSFORMERS_KERNELS
+    is_open = plan.training.grouped_gemm is None and plan.model.kernels in HF_MODULE_KERNELS
     if not is_open or plan.training.traits.stacks_experts or not has_experts(model):
         return
     if resolve_grouped_gemm(plan) == "loop":
@@ -68,9 +68,7 @@ def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:
 
 def _select_router(plan: Plan) -> MoeRouter:
     traits = plan.training.traits
-    is_transformers = (
-        plan.model.kernels in _TRANSFORMERS_KERNELS or traits.defaults_to_eager_kernels
-    )
+    is_transformers = plan.model.kernels in HF_MODULE_KERNELS or traits.defaults_to_eager_kernels
     return traits.moe_router or ("transformers" if is_transformers else "megatron")
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from rehearsal.models.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.low_precision import supports_precision
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
@@ -30,7 +31,6 @@ TRAINING_KEYS = frozenset(
 _LORA_RANK = 16
 _FACTORS = (2, 4, 8)
 _MIN_SEQUENCE_LENGTH = 256
-_UNFUSED_LOSS_KERNELS = frozenset({"huggingface", "huggingface-autocast"})
 
 
 class MemorySavers:
@@ -65,7 +65,7 @@ class MemorySavers:
         plan, model = self._plan, self._resolved.built_model
         parallelism, shape = plan.parallelism, model.shape
         if shape and not shape.is_classifier and not shape.has_liger:
-            if plan.model.kernels in _UNFUSED_LOSS_KERNELS and shape.family == "llama":
+            if plan.model.kernels in HF_KERNELS and shape.family == "llama":
                 yield [{"model.kernels": "liger"}]
             elif shape.loss_kernels not in {"engine", "compiled", "xla"}:
                 yield [{"model.fused_loss": True}]

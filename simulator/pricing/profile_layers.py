@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from rehearsal.models.model import Model
+from rehearsal.models.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
@@ -42,7 +43,7 @@ from rehearsal.topologies.moe_software import MoeSoftware
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.step_components import COMPONENT_PARAMETERS, component_slowdowns
 
-_EAGER_KERNELS = frozenset({"eager", "huggingface", "huggingface-autocast"})
+_EAGER_KERNELS = frozenset({"eager", *HF_KERNELS})
 _GRACE_HOST_LINK = "nvlink-c2c"
 _CPU_ARCHS = frozenset({"x86", "arm"})
 

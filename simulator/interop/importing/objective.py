@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name, is_repository_id
+from rehearsal.models.transformer_shape import HF_KERNELS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.finetuning.model import can_fetch_config
 from rehearsal.simulator.interop.importing.job_files import JobFiles
@@ -209,7 +210,7 @@ def _read_preference_loss(
     elif defaults.is_config_driven:
         if builder.values.get("model.kernels") == "liger":
             builder.set("model.fused_loss", False, "Liger's cross-entropy does not apply to pairs")
-    elif builder.values.get("model.kernels") in {None, "huggingface", "huggingface-autocast"}:
+    elif builder.values.get("model.kernels") in {None, *HF_KERNELS}:
         remark = "TRL holds the logits of both models until 1.14, and is fused since 1.15"
         builder.guess("model.fused_loss", False, remark)
     if not defaults.is_config_driven and builder.is_guess("model.sequence_length"):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
+from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
 from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
@@ -42,7 +43,6 @@ _CAUSES_BY_COMPONENT = {
     "other_s": "cluster.read_rate",
 }
 
-_EAGER_KERNELS = ("eager", "huggingface", "huggingface-autocast", "fused-norm")
 _MIN_SHARDED_FRACTION = 0.9
 _MIN_PCIE_FRACTION = 0.05  # of the step time, overlapped or not
 
@@ -78,7 +78,7 @@ def _unmodelled_op_notes(result: Prediction) -> list[str]:
 def _ignored_kernel_notes(result: Prediction) -> list[str]:
     model_section = result.job.plan.model
     ignored_keys = find_ignored_kernel_keys(model_section)
-    if not ignored_keys and model_section.kernels in {None, "compiled", *_EAGER_KERNELS}:
+    if not ignored_keys and model_section.kernels in {None, "compiled", *UNFUSED_BACKENDS}:
         return []
     ignored_text = ", ".join(ignored_keys) or f'the library\'s kernels = "{model_section.kernels}"'
     return [f"a capture is priced with the kernels that it recorded, not with {ignored_text}"]
