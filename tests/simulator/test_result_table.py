@@ -2,6 +2,7 @@
 
 from operator import itemgetter
 
+import rehearsal
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 
 ITEMS = [("first", 0.5, None), ("<second>", None, None)]
@@ -62,3 +63,16 @@ def test_membership_goes_by_identity():
     member = [1]
     column = membership_column("is_member", [member])
     assert (column.get(member), column.get([1])) == (True, False)
+
+
+def test_csv_and_json_of_a_search_over_node_counts_have_the_same_speedups():
+    plan = {
+        "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 512},
+        "batch": {"global": 4, "micro": 1},
+        "training": {"library": "ddp"},
+        "cluster": {"device": "h100", "devices_per_node": 1},
+    }
+    result = rehearsal.search(plan, nodes=[1, 2], keep=["batch.micro"])
+    speedups = [row["speedup"] for row in result.rows]
+    assert speedups == [row["speedup"] for row in result.to_json()["plans"]]
+    assert len(set(speedups)) > 1

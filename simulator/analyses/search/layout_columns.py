@@ -140,11 +140,12 @@ def _list_rank_columns(search: SearchData) -> list[PointColumn]:
 def build_layout_row(search: SearchData, point: SweepPoint) -> dict[str, Any]:
     """Return one layout of a search as a flat row of data, in SI base units."""
     plan = search.request.plan
+    # The closest layout of a search that misses its limits is not among its points.
+    peers = (*search.points, point) if point is search.closest else search.points
     columns = [
         *_list_rank_columns(search),
         *_LEADING_COLUMNS,
-        # The closest layout of a search that misses its limits is not among its points.
-        *list_outcome_columns(peers=(*search.points, point)),
+        *list_outcome_columns(peers),
         *_APPENDED_COLUMNS,
         *list_verdict_columns(has_run=plan.run is not None),
         *map(_setting_column, GENERATOR_KEYS if plan.rollout else ()),
