@@ -12,6 +12,7 @@ from rehearsal.simulator.interop.exporting.launch_script import format_option, f
 from rehearsal.simulator.interop.exporting.objective import describe_script
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
+    SYNC_EACH_BATCH,
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -179,8 +180,7 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
     yield format_trainer_option("parallelism.recompute", json.dumps(is_checkpointed))
     if is_sharded(job):
         if parallelism.reduce_each is not False and plan.num_microbatches > 1:
-            sync_config = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
-            yield format_option("accelerator_config", json.dumps(sync_config))
+            yield format_trainer_option("parallelism.reduce_each", SYNC_EACH_BATCH)
     elif parallelism.data > 1:
         yield format_option("ddp_bucket_cap_mb", bucket_megabytes(job))
         yield format_option("ddp_find_unused_parameters", "false")

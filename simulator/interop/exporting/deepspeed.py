@@ -139,7 +139,7 @@ def _parallelism_settings(job: ExportJob) -> _Settings:
     if parallelism.context > 1:
         job.add_note("Register UlyssesSPAttentionHF and shard the batches in your code.")
     if parallelism.expert > 1:
-        yield "expert_parallel.enabled", True
+        yield DEEPSPEED_OPTIONS["expert_parallelism"], True
     if parallelism.pipeline > 1:
         job.add_note(
             "DeepSpeed takes the pipeline from your code: build a PipelineModule with"

@@ -141,7 +141,7 @@ def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
         etp_degree = 1 if parallelism.has_unsharded_experts else parallelism.tensor
         backend = "deepep" if parallelism.expert_neighbours > 1 else "standard"
         yield _format_key_option("parallelism.expert_tensor", etp_degree)
-        yield format_option("parallelism.expert_parallel_comm_backend", backend)
+        yield _format_key_option("parallelism.expert_neighbours", backend)
     if parallelism.zero == 3:
         yield _format_key_option("parallelism.reshard", reshard_policy(job))
     if parallelism.async_tensor:
@@ -150,7 +150,7 @@ def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
         key = "parallelism.context_method"
         balancer = "headtail" if parallelism.context_balanced else "None"
         yield _format_key_option(key, job.library_value(key, TORCH_CP_METHODS))
-        yield format_option("parallelism.context_parallel_load_balancer", balancer)
+        yield _format_key_option("parallelism.context_balanced", balancer)
 
 
 def _pipeline_options(job: ExportJob) -> Iterator[str]:

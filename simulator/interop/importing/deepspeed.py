@@ -248,9 +248,9 @@ def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuild
 
 def _read_parallel_sizes(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     """Read AutoTP, AutoEP, Ulysses and the pipeline size; return the keys used."""
-    used_keys = {"expert_parallel.enabled"}
+    used_keys = {DEEPSPEED_OPTIONS["expert_parallelism"]}
     axes = ["tensor", "pipeline", "context"]
-    if parse_bool(_get_section(config_json, "expert_parallel").get("enabled")):
+    if parse_bool(_get_setting(config_json, "expert_parallelism")):
         axes.append("expert")
     for name in axes:
         key = f"parallelism.{name}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import ceil
+from math import ceil, gcd
 from typing import Any
 
 from rehearsal.models import catalogue
@@ -195,6 +195,7 @@ def read_torchtitan(
     if not is_recipe:
         _read_recomputation(settings, builder)
     _read_batch(settings, builder, stated_size)
+    _read_token_dispatch(settings, builder)
     num_steps = settings.get_option("run.steps", 0)
     builder.set("run.steps", num_steps if num_steps > 0 else None)
     for key, value in settings.values.items():
@@ -216,16 +217,16 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     compiled_components = settings.get_by_path(
         TORCHTITAN_OPTIONS["compiled_components"], ["model", "loss"]
     )
-    is_compiled = (
-        settings.get_by_path(TORCHTITAN_OPTIONS["compile"], default=False)
-        and "model" in compiled_components
-    )
+    is_enabled = settings.get_by_path(TORCHTITAN_OPTIONS["compile"], default=False)
+    is_compiled = is_enabled and "model" in compiled_components
     is_compiled = settings.get_by_name("compile", default=False) or is_compiled
     builder.set_default(
         "training.library", "torchtitan-compiled" if is_compiled else "torchtitan", ""
     )
     if is_compiled and "loss" not in compiled_components:
         builder.set("model.fused_loss", False)
+    elif is_enabled and not is_compiled and "loss" in compiled_components:
+        builder.set("model.fused_loss", True)
     _read_precision(settings, builder)
     optimizer = settings.get_by_path("optimizer.name", "AdamW")
     if optimizer.lower() not in {"adam", "adamw"}:
@@ -285,6 +286,22 @@ def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) 
     method = to_plan_value(TORCH_CP_METHODS, rotation)
     if method == "all-gather" and builder.get_int("parallelism.context") > 1:
         builder.set("parallelism.context_method", "all-gather")
+    balancer = settings.get_option("parallelism.context_balanced", "headtail")
+    if balancer.lower() == "none" and builder.get_int("parallelism.context") > 1:
+        builder.set("parallelism.context_balanced", False)
+
+
+def _read_token_dispatch(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+    """Read whether DeepEP dispatches the tokens. The cluster's size must be known."""
+    backend = settings.get_option("parallelism.expert_neighbours", "standard")
+    ep_size = builder.get_int("parallelism.expert")
+    ep_ranks_per_node = gcd(ep_size, builder.get_int("cluster.devices_per_node"))
+    if backend not in {"standard", "deepep"}:
+        option = TORCHTITAN_OPTIONS["parallelism.expert_neighbours"]
+        builder.warn(f"{option} = {abbreviate(backend)}", REASON_UNRECOGNIZED)
+    elif backend == "deepep" and ep_ranks_per_node > 1:
+        note = "DeepEP sends a token once to each node"
+        builder.set("parallelism.expert_neighbours", ep_ranks_per_node, note)
 
 
 def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:

@@ -19,6 +19,8 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
+    SYNC_EACH_BATCH,
+    TRAINER_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
@@ -101,6 +103,10 @@ def read_data_parallel_backend(
         builder.set("parallelism.fsdp_version", 1)
     if reshard == "false" and not is_zero_2:
         builder.set("parallelism.reshard", False)
+    # An accelerator config with other contents stays unread, and so gets a warning.
+    option = TRAINER_OPTIONS["parallelism.reduce_each"]
+    if settings.values.get(option) == SYNC_EACH_BATCH:
+        builder.set("parallelism.reduce_each", bool(settings.get_raw(option)))
     if not defaults.has_master_weights and builder.values.get("training.precision") == "bf16":
         builder.set("training.master_weights", False)
         builder.set("training.parameter_precision", "bf16")

@@ -174,6 +174,7 @@ DEEPSPEED_OPTIONS = OptionNames(
         "synchronization.overlap": "zero_optimization.overlap_comm",
         "synchronization.bucket": "zero_optimization.reduce_bucket_size",
         "training.offload_parameters": "zero_optimization.offload_param",
+        "expert_parallelism": "expert_parallel.enabled",
         "accumulation_steps": "gradient_accumulation_steps",
     },
 )
@@ -186,6 +187,7 @@ DEEPSPEED_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
 
 _setting, _flag = DEEPSPEED_OPTIONS.format, MEGATRON_OPTIONS.format
 _CPU_OPTIMIZER = f"{DEEPSPEED_OPTIONS['training.offload']}.device: cpu"
+_AUTO_EP = _setting("expert_parallelism", "true")
 _CPU_PARAMETERS = f"{DEEPSPEED_OPTIONS['training.offload_parameters']}.device: cpu"
 _MEMORY_OPTIONS = MemoryOptions(
     {
@@ -193,7 +195,7 @@ _MEMORY_OPTIONS = MemoryOptions(
         "training.library": "--deepspeed CONFIG",
         "parallelism.zero": _setting("parallelism.zero"),
         "parallelism.context": _setting("parallelism.context"),
-        "parallelism.expert": _setting("parallelism.expert"),
+        "parallelism.expert": f"{_AUTO_EP}, {_setting('parallelism.expert')}",
         "training.offload": _CPU_OPTIMIZER,
         "training.offload_parameters": f"{_CPU_PARAMETERS}, {_CPU_OPTIMIZER}",
     },

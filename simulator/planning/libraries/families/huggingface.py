@@ -78,6 +78,8 @@ _HF_DDP_5: LibraryDefaults = {
     "synchronization.bucket": 26.2e6,
 }
 
+SYNC_EACH_BATCH = '{"gradient_accumulation_kwargs": {"sync_each_batch": true}}'
+"""The accelerator config with which FSDP reduce-scatters gradients after every micro-batch."""
 TRAINER_OPTIONS = OptionNames(
     "--{name} {value}",
     {
@@ -95,6 +97,7 @@ TRAINER_OPTIONS = OptionNames(
         "batch.padding=packed": "packing",
         "batch.padding=none": "padding_free",
         "parallelism.recompute": "gradient_checkpointing",
+        "parallelism.reduce_each": "accelerator_config",
         "training.attention_kernel": "attn_implementation",
         "training.offload_activations": "activation_offloading",
         "training.optimizer": "optim",
@@ -150,8 +153,9 @@ _FSDP_OPTIONS = MemoryOptions(
         "parallelism.zero": {3: _setting("parallelism.reshard", "true")},
         "parallelism.reshard": _setting("parallelism.reshard", "true"),
         "parallelism.shard": _setting("parallelism.data", 1),
-        "parallelism.reduce_each": "--accelerator_config"
-        """ '{{"gradient_accumulation_kwargs": {{"sync_each_batch": true}}}}'""",
+        "parallelism.reduce_each": lambda _: TRAINER_OPTIONS.format(
+            "parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'"
+        ),
         "parallelism.tensor": _setting("parallelism.tensor"),
         "parallelism.context": _setting("parallelism.context"),
         "training.offload_parameters": _setting("training.offload_parameters", "true"),

@@ -232,11 +232,13 @@ TORCHTITAN_OPTIONS = OptionNames(
         "parallelism.context": "parallelism.context_parallel_degree",
         "parallelism.expert": "parallelism.expert_parallel_degree",
         "parallelism.expert_tensor": "parallelism.expert_tensor_parallel_degree",
+        "parallelism.expert_neighbours": "parallelism.expert_parallel_comm_backend",
         "parallelism.data": "parallelism.data_parallel_replicate_degree",
         "parallelism.shard": "parallelism.data_parallel_shard_degree",
         "parallelism.reshard": "parallelism.fsdp_reshard_after_forward",
         "parallelism.async_tensor": "parallelism.enable_async_tensor_parallel",
         "parallelism.context_method": "parallelism.context_parallel_rotate_method",
+        "parallelism.context_balanced": "parallelism.context_parallel_load_balancer",
         "parallelism.schedule": "parallelism.pipeline_parallel_schedule",
         "parallelism.recompute": "activation_checkpoint.mode",
         "parallelism.layers": "activation_checkpoint.selective_ac_option",
@@ -288,7 +290,12 @@ _MEMORY_OPTIONS_0_2 = MemoryOptions(
             "batch.micro" if plan.parallelism.pipeline > 1 else "local_batch_size", plan.batch.micro
         ),
         "parallelism.recompute": {
-            "operators": _option("parallelism.recompute", '"selective"'),
+            "operators": ", ".join(
+                [
+                    _option("parallelism.recompute", '"selective"'),
+                    _option("parallelism.layers", '"op"'),
+                ]
+            ),
             "full": _option("parallelism.recompute", '"full"'),
         },
         "model.fused_loss": ", ".join(
