@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.model_states import ema_bytes
+from rehearsal.simulator.lowering.data_parallel.optimizer_step import ema_bytes
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.layers.offload import (
     offloaded_activation_bytes,

@@ -14,6 +14,7 @@ gradient is as large as its saved tensors.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import starmap
 from typing import NamedTuple
 
 from rehearsal.models.attention_softmax import MaskedSoftmax
@@ -25,12 +26,15 @@ from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Lin
 from rehearsal.models.quantization import Dequantize
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
+from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
-from rehearsal.simulator.memory.loss_memory import LossSetup, logits_memory
+from rehearsal.simulator.memory.loss_memory import LossSetup, get_loss_setup, logits_memory
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -48,16 +52,44 @@ class LayerMemory(NamedTuple):
         allocating_peak: Replaces `backward_peak` if `.grad` is None before the pass.
     """
 
-    saved: Bytes
-    recomputed: Bytes
-    saved_for_wgrad: Bytes
-    activation_grads: Bytes
-    weight_grad: Bytes
-    backward_peak: Bytes
+    saved: Bytes = 0.0
+    recomputed: Bytes = 0.0
+    saved_for_wgrad: Bytes = 0.0
+    activation_grads: Bytes = 0.0
+    weight_grad: Bytes = 0.0
+    backward_peak: Bytes = 0.0
     forward_peak: Bytes = 0.0
     allocating_peak: Bytes | None = None
 
 
+def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = None) -> LayerMemory:
+    """Return the GPU memory that a layer needs under a plan; `recompute` overrides the plan.
+
+    With offloading, the backward pass holds the layer's own activations and the next layer's
+    prefetched ones. The same holds for weights if no all-gather buffer holds them.
+    """
+    training, settings = plan.training, plan.layer_settings(layer)
+    memory = estimate_layer_memory(
+        layer,
+        apply_layer_overrides(plan, layer, plan.shard_spec),
+        recompute or settings.recompute,
+        loss_copies=training.loss_copies,
+        cp_method=settings.context_method,
+        shards_saved_input=plan.parallelism.recompute_divided,
+        loss=get_loss_setup(plan),
+    )
+    if training.offload_activations and layer.role == "block":
+        memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
+    if training.offload_parameters and plan.parallelism.num_replicas == 1:
+        weight_bytes = 2 * weight_shard_bytes(plan, layer)
+        memory = memory._replace(
+            activation_grads=memory.activation_grads + weight_bytes,
+            backward_peak=memory.backward_peak + weight_bytes,
+        )
+    return memory
+
+
+@lru_cache(maxsize=1024)
 def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
     layer: Layer,
     shard: ShardSpec,
@@ -68,26 +100,11 @@ def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
     shards_saved_input: bool = False,
     loss: LossSetup = LossSetup(),  # noqa: B008 - immutable
 ) -> LayerMemory:
-    """Return the memory that a layer needs on one GPU.
+    """Return the memory that a layer needs on one GPU, without offloading.
 
     `loss_copies` is the number of fp32 copies of the logits that are live at once. With
     `shards_saved_input`, TP ranks shard a checkpointed block's input.
     """
-    return _cached_layer_memory(
-        layer, shard, recompute, loss_copies, cp_method, shards_saved_input, loss
-    )
-
-
-@lru_cache(maxsize=1024)
-def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `estimate_layer_memory`
-    layer: Layer,
-    shard: ShardSpec,
-    recompute: str,
-    loss_copies: Count,
-    cp_method: str,
-    shards_saved_input: bool,
-    setup: LossSetup,
-) -> LayerMemory:
     saved_bytes = saved_activation_bytes(layer, shard, recompute)
     if shards_saved_input and layer.role == "block" and recompute == "full":
         saved_bytes /= shard.tp_size
@@ -103,7 +120,7 @@ def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `estimate_layer_memory`
         activation_grads = max(activation_grads, transient_bytes)
         weight_grad = max(weight_grad, wgrad_bytes)
         backward_peak = max(backward_peak, transient_bytes + wgrad_bytes)
-    logits = logits_memory(layer, shard, loss_copies, setup)
+    logits = logits_memory(layer, shard, loss_copies, loss)
     loss_bytes = logits.temporaries + logits.gather_buffers - logits.chunking_savings
     return LayerMemory(
         saved_bytes + logits.extra_saved,
@@ -119,9 +136,7 @@ def _captured_layer_memory(layer: Layer, shard: ShardSpec, saved: Bytes) -> Laye
     """Return the memory that was measured when the layer was captured."""
     assert layer.measurements
     peak = layer.measurements.peak_bytes
-    weight_grad: Bytes = 0.0
-    for operator, operator_shard in iter_operator_shards(layer, shard):
-        weight_grad = max(weight_grad, weight_grad_bytes(operator, operator_shard))
+    weight_grad = max(starmap(weight_grad_bytes, iter_operator_shards(layer, shard)), default=0.0)
     return LayerMemory(
         saved=saved,
         recomputed=max(saved_activation_bytes(layer, shard, "none") - saved, 0.0),

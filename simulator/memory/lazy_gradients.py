@@ -13,11 +13,12 @@ Source: torch 2.13, `Optimizer.zero_grad(set_to_none=True)`.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.model_states import offloads_gradients
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.memory.model_states import offloads_gradients
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -40,13 +41,23 @@ def lazy_grad_bytes_by_layer(
         return {}
     if any(lowered.dense_chunks for lowered in stages):  # these accumulate over chunks
         return {}
-    dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
-    layers = {layer for lowered in stages for layer in lowered.stage.layers}
+    layers = distinct_layers(stages)
     tied_names = {layer.tied_to for layer in layers if not layer.measurements}
     bytes_by_layer = {}
     for layer in layers:
         if layer.name not in tied_names:
             ep_size = plan.layer_settings(layer).ep_size
             num_params = count_layer_params(layer, parallelism.tensor, ep_size, is_tied_copy=False)
-            bytes_by_layer[layer] = dtype_bytes * num_params
+            bytes_by_layer[layer] = plan.grad_dtype_bytes * num_params
     return bytes_by_layer
+
+
+def sum_layer_bytes(
+    bytes_by_layer: Mapping[Layer, Bytes], stages: tuple[LoweredStage, ...]
+) -> Bytes:
+    """Return the total of `bytes_by_layer` over every layer of `stages`, with repeats."""
+    if not bytes_by_layer:
+        return 0.0
+    return sum(
+        bytes_by_layer.get(layer, 0.0) for lowered in stages for layer in lowered.stage.layers
+    )

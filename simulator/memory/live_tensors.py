@@ -26,7 +26,6 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Embedding
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers, PassSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     count_stored_padding,
@@ -38,17 +37,20 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     block_input_bytes,
 )
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
+from rehearsal.simulator.memory.buffers import build_segment_table
 from rehearsal.simulator.memory.layer_memory import (
     LayerMemory,
     activation_grad_bytes,
     weight_grad_bytes,
 )
-from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.memory.lazy_gradients import frees_gradients, sum_layer_bytes
 from rehearsal.simulator.memory.loss_memory import (
     LogitsMemory,
     get_loss_setup,
     logits_memory,
 )
+from rehearsal.simulator.memory.model_states import state_bytes_per_param
+from rehearsal.simulator.memory.pass_buffers import LiveBuffers, PassSegment
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.tracker import OBJECTIVE_LAYER, MemoryTracker
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
@@ -281,8 +283,7 @@ def find_live_peak(
     new_grad_bytes = _new_grad_bytes_by_layer(tracker)
     iter_snapshots = iter_fsdp_snapshots if is_captured_fsdp(tracker.plan) else _iter_snapshots
     snapshots = iter_snapshots(tracker, rank_schedule, new_grad_bytes)
-    layers = tracker.stages[0].stage.layers
-    lazy_grad_bytes = sum(new_grad_bytes.get(layer, 0.0) for layer in layers)
+    lazy_grad_bytes = sum_layer_bytes(new_grad_bytes, tracker.stages)
     return max(snapshots, key=lambda snapshot: snapshot.total), lazy_grad_bytes
 
 
@@ -300,7 +301,7 @@ def _iter_snapshots(
     # The output of the previous layer, or its gradient, waits while a unit is all-gathered.
     hidden_bytes = block_input_bytes(layers[0], plan.shard_spec)
     saved_bytes = allocated_grads = pending_tied_grads = 0.0
-    for segment in tracker.scheme.pass_segments(rank_schedule, tracker.stages).iter_segments():
+    for segment in build_segment_table(plan, rank_schedule, tracker.stages).iter_segments():
         first_layer, last_layer = segment.layer_range or (0, len(layers) - 1)
         buffers, is_forward = _capped_buffers(segment, max_buffer_bytes), segment.action.kind == "F"
         snapshot = MemorySnapshot(action=segment.action, gradients=allocated_grads)
@@ -414,7 +415,7 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
         for layer in tracker.layer_memory
     }
     # Expert parallelism only changes which ranks hold the shards of the experts.
-    shard_bytes_per_param = tracker.scheme.state_bytes_per_param(3).gradients
+    shard_bytes_per_param = state_bytes_per_param(plan, 3).gradients
     return {layer: shard_bytes_per_param * count for layer, count in params_by_layer.items()}
 
 

@@ -8,7 +8,7 @@ counts from the end of its layer's backward pass.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from math import inf
 from operator import attrgetter
@@ -68,7 +68,7 @@ class PassMemoryChange(NamedTuple):
 
 
 def compute_pass_memory_change(
-    entries: tuple[LayerWithMemory, ...],
+    entries: Sequence[LayerWithMemory],
     kind: PassKind,
     workspaces: Mapping[tuple[Layer, PassKind], Bytes],
     *,
@@ -80,7 +80,11 @@ def compute_pass_memory_change(
     """
     saved_bytes = allocated_grads = 0.0
     peak, peak_bytes = MemorySnapshot(), -inf
-    for (layer, memory, new_grad_bytes), count in _iter_layer_runs(entries, kind):
+    for _, equal_entries in groupby(
+        entries if kind == "F" else reversed(entries), attrgetter("layer")
+    ):
+        layer_run = list(equal_entries)
+        (layer, memory, new_grad_bytes), count = layer_run[0], len(layer_run)
         saved_delta = _saved_delta(memory, kind)
         grads_per_layer = new_grad_bytes if kind in {"B", "W"} else 0.0
         # A run of identical layers peaks at its first or its last layer.
@@ -110,16 +114,6 @@ def compute_pass_memory_change(
             if (total := snapshot.total) > peak_bytes:
                 peak, peak_bytes = snapshot, total
     return PassMemoryChange(saved_bytes, peak, peak.total, allocated_grads)
-
-
-def _iter_layer_runs(
-    layer_memories: tuple[LayerWithMemory, ...], kind: PassKind
-) -> Iterator[tuple[LayerWithMemory, int]]:
-    """Yield each run of identical layers with its length, in execution order."""
-    ordered_layers = layer_memories if kind == "F" else tuple(reversed(layer_memories))
-    for _, layer_group in groupby(ordered_layers, key=attrgetter("layer")):
-        equal_layers = list(layer_group)
-        yield equal_layers[0], len(equal_layers)
 
 
 def _saved_delta(memory: LayerMemory, kind: PassKind) -> Bytes:

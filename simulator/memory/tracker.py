@@ -14,22 +14,25 @@ Source: DeepSpeed, `runtime/pipe/engine.py`, `_exec_backward_pass`, as copied by
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Hashable, Mapping
+from dataclasses import replace
 from itertools import accumulate
 from operator import add
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import PassSegment
-from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
 from rehearsal.simulator.lowering.early_recomputation import first_microbatch_skips_recompute
-from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
-from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
+from rehearsal.simulator.lowering.layers.per_layer_sharding import (
+    block_input_bytes,
+)
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
-from rehearsal.simulator.memory.layer_memory import LayerMemory, estimate_layer_memory
+from rehearsal.simulator.memory.buffers import build_segment_table
+from rehearsal.simulator.memory.layer_memory import (
+    LayerMemory,
+    get_layer_memory,
+)
 from rehearsal.simulator.memory.lazy_gradients import lazy_grad_bytes_by_layer
-from rehearsal.simulator.memory.loss_memory import get_loss_setup
 from rehearsal.simulator.memory.other_models import objective_bytes_by_stage
+from rehearsal.simulator.memory.pass_buffers import PassSegment
 from rehearsal.simulator.memory.pass_memory import (
     LayerWithMemory,
     MemorySnapshot,
@@ -44,128 +47,77 @@ OBJECTIVE_LAYER = "log-probabilities"
 """Where a peak is that the reference model or the loss of a post-training objective causes."""
 
 
-def apply_offloading(plan: ResolvedPlan, layer: Layer, memory: LayerMemory) -> LayerMemory:
-    """Return the GPU memory that a layer needs under the plan's offloading.
-
-    During its backward pass, its own activations and the next layer's prefetched ones are on the
-    GPU. The same holds for weights if no all-gather buffer holds them.
-    """
-    training = plan.training
-    if training.offload_activations and layer.role == "block":
-        memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
-    if training.offload_parameters and plan.parallelism.num_replicas == 1:
-        weight_bytes = 2 * weight_shard_bytes(plan, layer)
-        memory = memory._replace(
-            activation_grads=memory.activation_grads + weight_bytes,
-            backward_peak=memory.backward_peak + weight_bytes,
-        )
-    return memory
-
-
 def estimate_memory_by_layer(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], recompute: str | None = None
 ) -> dict[Layer, LayerMemory]:
     """Return each layer's memory per micro-batch; `recompute` overrides the plan."""
-    shard, parallelism = plan.shard_spec, plan.parallelism
-    layers = distinct_layers(stages)
-    loss = get_loss_setup(plan)
-    memory_by_layer = {}
-    for layer in layers:
-        settings = plan.layer_settings(layer)
-        memory = estimate_layer_memory(
-            layer,
-            apply_layer_overrides(plan, layer, shard),
-            recompute or settings.recompute,
-            loss_copies=plan.training.loss_copies,
-            cp_method=settings.context_method,
-            shards_saved_input=parallelism.recompute_divided,
-            loss=loss,
-        )
-        memory_by_layer[layer] = apply_offloading(plan, layer, memory)
-    return memory_by_layer
+    return {layer: get_layer_memory(plan, layer, recompute) for layer in distinct_layers(stages)}
 
 
-@dataclass(frozen=True, slots=True)
 class MemoryTracker:
     """Accumulates the memory that a rank's passes allocate and free, to find the peak.
 
     Fields:
-        memory_without_recompute: For micro-batches that skip recomputation; may be None.
+        layer_memory: Each layer's memory per micro-batch.
         early_input_bytes: Each stage's saved input with `recompute_early`.
         retained_output_bytes: Each stage's output, if it is kept after the send.
-        workspaces: Convolution workspace bytes.
         new_grad_bytes: The gradients that each layer's backward pass allocates.
         objective_bytes: What a reference model and the loss need after each stage's forward pass.
     """
 
-    plan: ResolvedPlan
-    scheme: DataParallelScheme
-    stages: tuple[LoweredStage, ...]
-    layer_memory: Mapping[Layer, LayerMemory]
-    memory_without_recompute: Mapping[Layer, LayerMemory] | None
-    early_input_bytes: Mapping[int, Bytes]
-    retained_output_bytes: Mapping[int, Bytes]
-    workspaces: Mapping[tuple[Layer, PassKind], Bytes]
-    new_grad_bytes: Mapping[Layer, Bytes]
-    objective_bytes: Mapping[int, Bytes]
-    effect_cache: dict[tuple[object, ...], PassMemoryChange] = field(default_factory=dict)
-
-    @classmethod
-    def build(
-        cls,
+    def __init__(
+        self,
         plan: ResolvedPlan,
-        scheme: DataParallelScheme,
         stages: tuple[LoweredStage, ...],
         workspaces: Mapping[tuple[Layer, PassKind], Bytes],
-    ) -> MemoryTracker:
-        """Estimate the memory of each layer of a plan, and return a tracker that uses it."""
-        default_memory = estimate_memory_by_layer(plan, stages)
+    ) -> None:
+        """Estimate the memory of each layer. `workspaces` are those of its convolutions."""
+        self.plan, self.stages, self._workspaces = plan, stages, workspaces
         is_early = plan.parallelism.recompute_early
-        skips_first = first_microbatch_skips_recompute(plan)
-        full_memory = (
-            estimate_memory_by_layer(plan, stages, "none") if skips_first or is_early else None
-        )
-        retains_outputs = plan.traits.retains_stage_outputs
-        input_bytes = _stage_input_bytes(plan, stages) if is_early or retains_outputs else {}
-        early_inputs = input_bytes if is_early else {}
-        layer_memory = full_memory if is_early and full_memory else default_memory
+        self.layer_memory = estimate_memory_by_layer(plan, stages, "none" if is_early else None)
+        self._memory_without_recompute = {}
+        if first_microbatch_skips_recompute(plan):
+            self._memory_without_recompute = estimate_memory_by_layer(plan, stages, "none")
         # A stage's output is the next stage's input.
-        output_bytes = {stage - 1: size for stage, size in input_bytes.items() if stage}
-        retained_outputs = output_bytes if retains_outputs else {}
-        new_grad_bytes = lazy_grad_bytes_by_layer(plan, stages)
-        return cls(
-            plan,
-            scheme,
-            stages,
-            layer_memory,
-            full_memory,
-            early_inputs,
-            retained_outputs,
-            workspaces,
-            new_grad_bytes,
-            objective_bytes_by_stage(plan, stages),
+        last_layers = (lowered.stage.layers[-1] for lowered in stages[:-1])
+        outputs = [block_input_bytes(layer, plan.shard_spec) for layer in last_layers]
+        self.early_input_bytes = [0.0, *outputs] if is_early else []
+        self.retained_output_bytes = (
+            dict(enumerate(outputs)) if plan.traits.retains_stage_outputs else {}
         )
-
-    def lazy_grad_bytes(self, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
-        """Return the bytes of a rank's gradients that the step allocates lazily."""
-        if not self.new_grad_bytes:
-            return 0.0
-        return sum(
-            self.new_grad_bytes.get(layer, 0.0)
-            for lowered in rank_stages
-            for layer in lowered.stage.layers
-        )
+        self.new_grad_bytes = lazy_grad_bytes_by_layer(plan, stages)
+        self.objective_bytes = objective_bytes_by_stage(plan, stages)
+        self._memory_changes: dict[Hashable, PassMemoryChange] = {}
 
     def find_peak_snapshot(
         self, rank_stages: tuple[LoweredStage, ...], rank_schedule: RankSchedule
     ) -> MemorySnapshot:
-        """Return the memory in use at the first moment when a rank's passes need the most."""
-        actions, distinct_segments, indices = self.scheme.pass_segments(rank_schedule, rank_stages)
+        """Return the memory in use at the first moment when a rank's passes need the most.
+
+        Overlapped passes of one stage alternate layer by layer, so the backward pass frees what the
+        forward pass allocates. They need one layer more than sequential passes.
+        """
+        parallelism = self.plan.parallelism
+        is_paired = parallelism.num_stages == 1 and parallelism.overlaps_passes
+        if not is_paired or self.plan.num_microbatches == 1:
+            return self._follow_schedule(rank_stages, rank_schedule)
+        unpaired = tuple(sorted(rank_schedule, key=lambda action: action.microbatch))
+        snapshot = self._follow_schedule(rank_stages, unpaired)
+        blocks = (layer for layer in self.layer_memory if layer.role == "block")
+        block_bytes = max(get_layer_memory(self.plan, layer).saved for layer in blocks)
+        return snapshot._replace(activations=snapshot.activations + block_bytes)
+
+    def _follow_schedule(
+        self, rank_stages: tuple[LoweredStage, ...], rank_schedule: RankSchedule
+    ) -> MemorySnapshot:
+        """Return the first peak of passes that run one after the other."""
+        table = build_segment_table(self.plan, rank_schedule, rank_stages)
+        actions, distinct_segments, indices = table
         memory_changes = [
             self._get_memory_change(segment, skips_recompute=False) for segment in distinct_segments
         ]
         buffer_sizes = [segment.buffer_bytes for segment in distinct_segments]
-        if first_microbatch_skips_recompute(self.plan):
+        if self._memory_without_recompute:
             # Micro-batch 0 skips recomputation, so it indexes a second copy of the tables.
             memory_changes += [
                 self._get_memory_change(segment, skips_recompute=True)
@@ -187,7 +139,8 @@ class MemoryTracker:
             current_bytes + peak_sizes[i] + buffer_sizes[i]
             for current_bytes, i in zip(resident_bytes, indices, strict=False)
         ]
-        peak_bytes, peak_index = _max_with_index(total_bytes)
+        peak_bytes = max(total_bytes)
+        peak_index = total_bytes.index(peak_bytes)
         all_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
         dense_chunk_bytes = max((chunks.activation_bytes for chunks in all_chunks), default=0.0)
         if dense_chunk_bytes:
@@ -195,7 +148,8 @@ class MemoryTracker:
                 current_bytes + dense_chunk_bytes + buffer_sizes[i] if action.kind == "F" else 0.0
                 for current_bytes, action, i in zip(saved_bytes[1:], actions, indices, strict=True)
             ]
-            dense_peak, dense_index = _max_with_index(dense_totals)
+            dense_peak = max(dense_totals)
+            dense_index = dense_totals.index(dense_peak)
             # On a tie, the earlier segment wins.
             if (dense_peak, -dense_index) > (peak_bytes, -peak_index):
                 activations = saved_bytes[dense_index + 1] + dense_chunk_bytes
@@ -240,39 +194,35 @@ class MemoryTracker:
             retained_output,
             objective_bytes,
         )
-        memory_change = self.effect_cache.get(cache_key)
-        if memory_change is None:
-            memory_by_layer = self.layer_memory
-            if skips_recompute and self.memory_without_recompute:
-                memory_by_layer = self.memory_without_recompute
-            entry_by_layer = {
-                layer: LayerWithMemory(
-                    layer, memory_by_layer[layer], self.new_grad_bytes.get(layer, 0.0)
-                )
-                for layer in set(segment_layers)
-            }
-            layer_memories = tuple(map(entry_by_layer.__getitem__, segment_layers))
-            if early_input is not None:
-                layer_memories = _merge_for_early_recompute(layer_memories, early_input)
-            if retained_output is not None:
-                layer_memories = (
-                    _retained_output_entry(layer_memories[0].layer, retained_output),
-                    *layer_memories,
-                )
-            if objective_bytes:
-                layer_memories = (*layer_memories, _objective_entry(layers[-1], objective_bytes))
-            memory_change = compute_pass_memory_change(
-                layer_memories, kind, self.workspaces, has_separate_wgrads=has_separate_wgrads
+        if cache_key in self._memory_changes:
+            return self._memory_changes[cache_key]
+        memory_by_layer = self._memory_without_recompute if skips_recompute else self.layer_memory
+        entry_by_layer = {
+            layer: LayerWithMemory(
+                layer, memory_by_layer[layer], self.new_grad_bytes.get(layer, 0.0)
             )
-            self.effect_cache[cache_key] = memory_change
-        return memory_change
+            for layer in set(segment_layers)
+        }
+        entries = [entry_by_layer[layer] for layer in segment_layers]
+        if early_input is not None:
+            entries = [_merge_for_early_recompute(entries, early_input)]
+        if retained_output is not None:  # like an extra first layer that only saves it
+            output = replace(layers[0], name="output")
+            entries.insert(0, LayerWithMemory(output, LayerMemory(saved=retained_output)))
+        if objective_bytes:  # like an extra last layer that saves nothing
+            objective = replace(layers[-1], name=OBJECTIVE_LAYER)
+            entries.append(LayerWithMemory(objective, LayerMemory(forward_peak=objective_bytes)))
+        self._memory_changes[cache_key] = change = compute_pass_memory_change(
+            entries, kind, self._workspaces, has_separate_wgrads=has_separate_wgrads
+        )
+        return change
 
 
 def _merge_for_early_recompute(
-    layer_memories: tuple[LayerWithMemory, ...], input_bytes: Bytes
-) -> tuple[LayerWithMemory, ...]:
+    entries: list[LayerWithMemory], input_bytes: Bytes
+) -> LayerWithMemory:
     """Merge layers into one that saves its input and is recomputed as a whole."""
-    memories = [layer_memory.memory for layer_memory in layer_memories]
+    memories = [entry.memory for entry in entries]
     stage_memory = LayerMemory(
         saved=input_bytes,
         recomputed=sum(memory.saved for memory in memories),
@@ -281,33 +231,5 @@ def _merge_for_early_recompute(
         weight_grad=max(memory.weight_grad for memory in memories),
         backward_peak=max(memory.backward_peak for memory in memories),
     )
-    new_grad_bytes = sum(layer_memory.new_grad_bytes for layer_memory in layer_memories)
-    return (LayerWithMemory(layer_memories[-1].layer, stage_memory, new_grad_bytes),)
-
-
-def _retained_output_entry(layer: Layer, size: Bytes) -> LayerWithMemory:
-    """Model a stage output that stays allocated as an extra layer before the first one."""
-    memory = LayerMemory(size, 0.0, 0.0, 0.0, 0.0, 0.0)  # only `saved`
-    return LayerWithMemory(replace(layer, name="output"), memory)
-
-
-def _objective_entry(layer: Layer, size: Bytes) -> LayerWithMemory:
-    """Model the reference model and the loss as an extra layer that saves nothing."""
-    memory = LayerMemory(0.0, 0.0, 0.0, 0.0, 0.0, 0.0, forward_peak=size)
-    return LayerWithMemory(replace(layer, name=OBJECTIVE_LAYER), memory)
-
-
-def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:
-    """Return the maximum of `totals` and its first index."""
-    maximum = max(totals, default=0.0)
-    return maximum, totals.index(maximum) if totals else 0
-
-
-def _stage_input_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
-    """Return each stage's input bytes per micro-batch; 0 for the first stage."""
-    shard = plan.shard_spec
-    input_sizes = [0, *(lowered.stage.layers[-1].output_elements for lowered in stages[:-1])]
-    return {
-        stage: shard.dtype_bytes * shard.samples * num_elements / shard.sp_size
-        for stage, num_elements in enumerate(input_sizes)
-    }
+    new_grad_bytes = sum(entry.new_grad_bytes for entry in entries)
+    return LayerWithMemory(entries[-1].layer, stage_memory, new_grad_bytes)

@@ -12,12 +12,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.lowering.cache import get_role_stages
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.memory.model_states import ModelStateBytes
 from rehearsal.simulator.memory.other_models import forward_only_peaks
-from rehearsal.simulator.memory.peak import rank_state_bytes
+from rehearsal.simulator.memory.resident import rank_state_bytes
 from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak

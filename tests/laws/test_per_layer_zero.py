@@ -8,12 +8,12 @@ import tomllib
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
     build_sharded_segments,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
+from rehearsal.simulator.memory.buffers import build_segment_table
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -217,9 +217,7 @@ def test_block_is_resharded_before_its_reduce_scatter(reshard):
     """
     plan = make_zero_plan(3, {"reshard": reshard})
     job = build_job(freeze_plan(plan))
-    segments = (
-        select_scheme(freeze_plan(plan)).pass_segments(job.schedule[0], job.stages).iter_segments()
-    )
+    segments = build_segment_table(job.resolved, job.schedule[0], job.stages).iter_segments()
     middle_block = next(s for s in segments if s.action.kind == "B" and s.layer_range == (3, 3))
     live = middle_block.live_buffers
     new_grad_bytes = PARAM_BYTES * BLOCK_PARAMS

@@ -7,8 +7,8 @@ import pytest
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.data_parallel.model_states import build_cpu_optimizer_step
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
+from rehearsal.simulator.lowering.data_parallel.optimizer_step import build_cpu_optimizer_step
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -16,13 +16,13 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    build_cpu_optimizer_step,
+from rehearsal.simulator.lowering.data_parallel.optimizer_step import build_cpu_optimizer_step
+from rehearsal.simulator.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.memory.model_states import (
     ddp_bucket_bytes_per_param,
+    sharded_state_bytes,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
-from rehearsal.simulator.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel

@@ -12,16 +12,13 @@ from numpy.typing import NDArray
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.lowering.stage_partition import (
     count_expert_params,
     count_layer_params,
     frozen_weight_bytes,
 )
-from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
-from rehearsal.simulator.memory.loss_memory import get_loss_setup
-from rehearsal.simulator.memory.tracker import apply_offloading
+from rehearsal.simulator.memory.layer_memory import get_layer_memory
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
@@ -193,16 +190,7 @@ def _compute_layer_cost_row(
     settings = plan.layer_settings(layer)
     forward = cost_model.items_timing(passes.forward, "forward")
     backward = cost_model.items_timing(passes.backward, "backward")
-    memory = estimate_layer_memory(
-        layer,
-        apply_layer_overrides(plan, layer, plan.shard_spec),
-        settings.recompute,
-        loss_copies=plan.training.loss_copies,
-        cp_method=settings.context_method,
-        shards_saved_input=parallelism.recompute_divided,
-        loss=get_loss_setup(plan),
-    )
-    memory = apply_offloading(plan, layer, memory)
+    memory = get_layer_memory(plan, layer)
     parallel_sizes = parallelism.tensor, settings.ep_size
     dtype_bytes = get_dtype_bytes(plan.training.precision)
     return [

@@ -6,27 +6,18 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from typing_extensions import override
-
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
     GradBucket,
     all_grads_as_bucket,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ModelStateBytes,
-    ddp_bucket_bytes_per_param,
-    unsharded_state_bytes,
-)
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable, unsplit_segments
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Bytes, Count
 
@@ -64,38 +55,9 @@ class ReplicatedScheme:
         """Return how many parameters the GPU's optimizer updates: all that the GPU holds."""
         return sum(counts.num_params for counts in params_by_zero_stage.values())
 
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes that one GPU stores per parameter."""
-        del zero_stage, for_experts
-        return unsharded_state_bytes(self.plan)
-
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return each pass's temporary memory: two gradient buckets if reduction is overlapped."""
-        del stages
-        sync = self.plan.synchronization
-        is_bucketed = sync.overlap and self.plan.parallelism.num_replicas > 1
-        buffer_bytes = 2 * sync.bucket if is_bucketed else 0.0
-        return unsplit_segments(rank_schedule, buffer_bytes)
-
     def notes(self) -> list[str]:
         """Return the scheme's warnings for the report; by default there are none."""
         return []
-
-
-def add_ddp_bucket_bytes(
-    plan: ResolvedPlan, states: ModelStateBytes, *, for_experts: bool
-) -> ModelStateBytes:
-    """Add DDP's bucket copy of each gradient to the per-parameter `states`.
-
-    DDP ignores expert-parallel parameters.
-    """
-    is_reduced = plan.parallelism.num_replicas > 1 and not for_experts
-    bucket_copy_bytes = ddp_bucket_bytes_per_param(plan) if is_reduced else 0.0
-    return states._replace(gradients=states.gradients + bucket_copy_bytes)
 
 
 @dataclass(frozen=True)
@@ -120,22 +82,6 @@ class AllReduceScheme(ReplicatedScheme):
 
     def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
         """Emit nothing, because every rank already has the reduced gradients."""
-
-    @override
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes per parameter, counting DDP buckets as gradients."""
-        states = super().state_bytes_per_param(zero_stage, for_experts=for_experts)
-        return add_ddp_bucket_bytes(self.plan, states, for_experts=for_experts)
-
-    @override
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return no temporary memory per pass, because bucket buffers are always allocated."""
-        del stages
-        return unsplit_segments(rank_schedule)
 
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
         """Return the all-reduce of all gradients, unless it overlapped the backward."""

@@ -31,20 +31,17 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     CompressionRound,
     GradBuffer,
     build_compression_rounds,
-    error_buffer_ratio,
     iter_weight_matrices,
     make_hierarchical,
     max_received_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
-from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
-from rehearsal.topologies.units import Count
+from rehearsal.topologies.units import Bytes, Count
 
 
 @dataclass(frozen=True)
@@ -95,17 +92,6 @@ class CompressedScheme(AllReduceScheme):
         return ()
 
     @override
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes per parameter, counting error feedback as gradients."""
-        states = self.base_scheme.state_bytes_per_param(zero_stage, for_experts=for_experts)
-        intra_node_size = self.plan.data_parallel.uncompressed_group_size
-        num_ranks = self.plan.parallelism.num_replicas // intra_node_size
-        error_ratio = error_buffer_ratio(self.plan.synchronization, num_ranks) / intra_node_size
-        return states._replace(gradients=(1 + error_ratio) * states.gradients)
-
-    @override
     def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
         """Return the number of parameters that one GPU's optimizer updates."""
         return self.base_scheme.num_updated_params(params_by_zero_stage)
@@ -117,20 +103,9 @@ class CompressedScheme(AllReduceScheme):
         """Emit the collectives that distribute the updated parameters."""
         self.base_scheme.emit_param_sync(emitter, stages, rank)
 
-    @override
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return each pass's temporary memory: buckets, plus a receive buffer in the last pass."""
-        bucket_buffer_bytes = 2 * self.plan.synchronization.bucket * self.is_bucketed
-        receive_buffer_bytes = max_received_bytes(self._build_rounds(self._rank_gradients(stages)))
-        buffer_bytes_per_pass = (
-            bucket_buffer_bytes + receive_buffer_bytes * (action == rank_schedule[-1])
-            for action in rank_schedule
-        )
-        return SegmentTable.build(
-            rank_schedule, ((None, size, True, None) for size in buffer_bytes_per_pass)
-        )
+    def receive_buffer_bytes(self, stages: tuple[LoweredStage, ...]) -> Bytes:
+        """Return the buffer into which a rank receives its peers' compressed gradients."""
+        return max_received_bytes(self._build_rounds(self._rank_gradients(stages)))
 
     def _build_rounds(self, gradients: GradBuffer) -> tuple[CompressionRound, ...]:
         plan, intra_node_size = self.plan, self.plan.data_parallel.uncompressed_group_size

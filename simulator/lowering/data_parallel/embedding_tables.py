@@ -23,7 +23,6 @@ from dataclasses import replace
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
@@ -60,18 +59,16 @@ def _get_embedding_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
 
 def embedding_table_state_bytes(
     plan: ResolvedPlan, stages: Iterable[PipelineStage]
-) -> ModelStateBytes:
+) -> tuple[Bytes, Bytes, Bytes]:
     """Return the bytes of a GPU's embedding tables, their gradients and optimizer state."""
     tables = list(_iter_local_tables(stages))
-    if not tables:
-        return ModelStateBytes(0, 0, 0)
     num_params = sum(table.parameters for table in tables)
     grad_bytes = sum(
         _num_lookups(plan, table) * (_FP32_BYTES * table.embedding_dim + _INDEX_BYTES)
         for table in tables
     )
     optimizer_bytes = sum(table.num_embeddings * _row_state_bytes(plan, table) for table in tables)
-    return ModelStateBytes(_FP32_BYTES * num_params, grad_bytes, optimizer_bytes)
+    return _FP32_BYTES * num_params, grad_bytes, optimizer_bytes
 
 
 def iter_embedding_update_kernels(

@@ -30,17 +30,9 @@ from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
-from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.lowering.stage_partition import (
-    ParamCounts,
-    count_layer_params,
-    sum_by_zero_stage,
-)
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis, Message, SequenceItem
-from rehearsal.topologies.units import Bytes
 
 _NEWTON_SCHULZ_STEPS = 5
 _BF16_BYTES = 2  # the iterations run in bf16
@@ -79,27 +71,6 @@ def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Itera
         yield from all_to_alls
         yield from _iter_orthogonalization_kernels(short_side, long_side, share)
         yield from all_to_alls
-
-
-def adam_moment_bytes(
-    plan: ResolvedPlan, scheme: DataParallelScheme, stages: Iterable[LoweredStage]
-) -> Bytes:
-    """Return one GPU's second moments of the layers that Muon leaves to Adam; 0 without Muon."""
-    training, parallelism = plan.training, plan.parallelism
-    if training.optimizer != "muon":
-        return 0.0
-    is_tied_copy = plan.has_tied_embedding_copy
-    params_by_zero_stage = sum_by_zero_stage(
-        (
-            plan.layer_settings(layer).zero_stage,
-            ParamCounts(count_layer_params(layer, parallelism.tensor, is_tied_copy=is_tied_copy)),
-        )
-        for lowered in stages
-        for layer in lowered.stage.layers
-        if layer.role != "block"
-    )
-    moment_bytes = get_dtype_bytes(plan.optimizer.state_precision)
-    return moment_bytes * scheme.num_updated_params(params_by_zero_stage)
 
 
 def _iter_matrices(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[_MatrixBatch, int]]:

@@ -11,10 +11,6 @@ from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
     iter_embedding_update_kernels,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    build_cpu_optimizer_step,
-    ema_bytes,
-)
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import DataParallelScheme
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
@@ -31,7 +27,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_tp_replicated_params,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES
+from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import (
     HostTask,
@@ -40,7 +36,7 @@ from rehearsal.simulator.primitives.workload import (
     Message,
     SequenceItem,
 )
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Count
 
 
 def emit_gradient_sync(
@@ -241,3 +237,26 @@ def _build_ema_update(
     if plan.training.offload_parameters:
         return HostTask("EMA update", "update", host_bytes_accessed=bytes_accessed)
     return memory_kernel("EMA update", bytes_accessed)
+
+
+def ema_bytes(plan: ResolvedPlan) -> Bytes:
+    """Return the bytes per parameter of the weights' moving average, which clones them.
+
+    It therefore has their stored dtype, and is sharded only as they are.
+
+    Source: diffusers 0.43, `EMAModel`; torchtitan 0.4.0, `components/optim/ema.py`.
+    """
+    return float(plan.training.ema * get_dtype_bytes(plan.param_precision))
+
+
+def build_cpu_optimizer_step(plan: ResolvedPlan, num_params: Count) -> HostTask:
+    """Build the CPU update of one GPU's parameters, including both transfers."""
+    training = plan.training
+    num_copied_back = 0.0 if training.offload_parameters else num_params
+    return HostTask(
+        "CPU optimizer step",
+        "update",
+        d2h_bytes=get_dtype_bytes(training.gradient_precision) * num_params,
+        h2d_bytes=get_dtype_bytes(training.precision) * num_copied_back,
+        host_bytes_accessed=plan.optimizer.cpu_bytes_accessed * num_params,
+    )

@@ -32,9 +32,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
     compression_kernels,
-    error_buffer_ratio,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
@@ -152,17 +150,6 @@ class ParameterServerScheme(ReplicatedScheme):
         """Return 0, because the servers run the optimizer."""
         del params_by_zero_stage
         return 0.0
-
-    @override
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes per parameter, counting error feedback as gradients."""
-        del zero_stage, for_experts
-        states = super().state_bytes_per_param(0)
-        error_ratio = error_buffer_ratio(self.plan.synchronization, 1)
-        grad_copies = 1 + error_ratio * gpu_compressed_fraction(self.plan)
-        return states._replace(gradients=grad_copies * states.gradients, optimizer=0.0)
 
     def _grad_buffer(self, bucket: GradBucket, fraction: Ratio = 1.0) -> GradBuffer:
         """Return a fraction of a gradient bucket as the buffer to be compressed."""

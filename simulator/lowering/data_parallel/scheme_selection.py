@@ -1,7 +1,7 @@
 """The interface of the data-parallel synchronization schemes, and the choice among them.
 
-Callers get a scheme from `select_scheme` and never branch on its `name`. The names, which the torch
-engine also uses, are:
+Callers get a scheme from `select_scheme` and never branch on its `name`. `simulator/memory` has the
+model states and buffers of each scheme. The names, which the torch engine also uses, are:
 
 * all-reduce: DDP, with replicated model states.
 * state-owners: `ZeroRedundancyOptimizer`; one rank updates and broadcasts each tensor.
@@ -17,9 +17,7 @@ from typing import Protocol
 
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import ParameterServerScheme
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import ZeroRedundancyScheme
 from rehearsal.simulator.lowering.data_parallel.zero_scheme import ZeroScheme
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
@@ -27,7 +25,6 @@ from rehearsal.simulator.lowering.pipeline_passes import PassEmitter, StepContex
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count
 
@@ -76,16 +73,6 @@ class DataParallelScheme(Protocol):
     def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
         """Return the number of parameters that one GPU's optimizer updates."""
 
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes that one GPU stores per parameter."""
-
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return the communication-buffer memory during each part of a rank's passes."""
-
     def notes(self) -> list[str]:
         """Return caveats to print with the prediction."""
 
@@ -102,23 +89,3 @@ def select_scheme(plan: ResolvedPlan) -> DataParallelScheme:
     if plan.data_parallel.uses_compression:
         return CompressedScheme(plan, base_scheme)
     return base_scheme
-
-
-def total_state_bytes(
-    scheme: DataParallelScheme, params_by_zero_stage: Mapping[int, ParamCounts]
-) -> ModelStateBytes:
-    """Return the model-state bytes of all parameters on one GPU."""
-    total_bytes = ModelStateBytes(0.0, 0.0, 0.0)
-    for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
-        dense_states = expert_states = scheme.state_bytes_per_param(zero_stage)
-        if num_expert_params:
-            expert_states = scheme.state_bytes_per_param(zero_stage, for_experts=True)
-        num_dense_params = num_params - num_expert_params
-        bytes_by_state = zip(total_bytes, dense_states, expert_states, strict=True)
-        total_bytes = ModelStateBytes(
-            *(
-                subtotal + dense_bytes * num_dense_params + expert_bytes * num_expert_params
-                for subtotal, dense_bytes, expert_bytes in bytes_by_state
-            )
-        )
-    return total_bytes

@@ -19,15 +19,8 @@ from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.all_reduce import (
     AllReduceScheme,
-    add_ddp_bucket_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
-from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
-    build_sharded_segment_table,
-    count_optimizer_shard_params,
-    sharded_state_bytes,
-)
+from rehearsal.simulator.lowering.data_parallel.zero_scheme import count_optimizer_shard_params
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
@@ -35,7 +28,6 @@ from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_oper
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message
 from rehearsal.topologies.units import Count
 
@@ -73,21 +65,6 @@ class ZeroRedundancyScheme(AllReduceScheme):
     def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
         """Return the number of parameters that one GPU owns."""
         return count_optimizer_shard_params(self.sharding, params_by_zero_stage)
-
-    @override
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes that one GPU stores per parameter."""
-        states = sharded_state_bytes(self.plan, self.sharding, zero_stage, for_experts=for_experts)
-        return add_ddp_bucket_bytes(self.plan, states, for_experts=for_experts)
-
-    @override
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return the communication-buffer memory between a rank's gradient-bucket reductions."""
-        return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
 
 
 def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[Axis, Count]]:

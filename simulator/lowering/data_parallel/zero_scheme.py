@@ -6,16 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (
     ShardedPassEmitter,
     emit_param_all_gather,
-)
-from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
-    build_sharded_segment_table,
-    count_optimizer_shard_params,
-    sharded_state_bytes,
 )
 from rehearsal.simulator.lowering.op_emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
@@ -23,7 +16,6 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
-from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count
 
@@ -80,18 +72,6 @@ class ZeroScheme:
         """Return the number of parameters in one GPU's optimizer shard."""
         return count_optimizer_shard_params(self.sharding, params_by_zero_stage)
 
-    def state_bytes_per_param(
-        self, zero_stage: int, *, for_experts: bool = False
-    ) -> ModelStateBytes:
-        """Return the bytes that one GPU stores per parameter."""
-        return sharded_state_bytes(self.plan, self.sharding, zero_stage, for_experts=for_experts)
-
-    def pass_segments(
-        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
-    ) -> SegmentTable:
-        """Return the communication-buffer memory between a rank's all-gathers and reductions."""
-        return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
-
     def notes(self) -> list[str]:
         """Return a note if ZeRO-2 holds unsharded gradients during the step."""
         if self.sharding.zero_stage != 2 or self.sharding.reduces_every_microbatch:
@@ -100,3 +80,17 @@ class ZeroScheme:
         if self.sharding.reduces_after_each_run:
             return [f"{prefix} until a stage's last consecutive backward pass"]
         return [f"{prefix} until the last micro-batch (reduce_each = false)"]
+
+
+def count_optimizer_shard_params(
+    sharding: ShardingConfig, params_by_zero_stage: Mapping[int, ParamCounts]
+) -> Count:
+    """Return the number of parameters that one GPU's optimizer updates."""
+    num_updated_params = 0.0
+    for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
+        if zero_stage == 0:
+            num_updated_params += num_params
+        else:
+            dense_shard = (num_params - num_expert_params) / sharding.num_shards
+            num_updated_params += dense_shard + num_expert_params / sharding.num_expert_shards
+    return num_updated_params

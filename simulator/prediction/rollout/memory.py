@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.memory.breakdown import PeakMemory
+from rehearsal.simulator.memory.model_states import ModelStateBytes
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan

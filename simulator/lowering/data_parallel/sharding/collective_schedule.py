@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Hashable, Mapping
 from functools import lru_cache
-from itertools import accumulate, groupby, pairwise, zip_longest
+from itertools import accumulate, groupby, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -23,7 +23,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import Shard
 from rehearsal.simulator.lowering.pass_dependencies import last_grad_pass_by_stage
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.topologies.units import Count
 
 _MAX_CACHED_SEGMENTS = 2_000  # of one rank; a long step would stay in memory
 _PASSES_THAT_GATHER: dict[int, tuple[PassKind, ...]] = {
@@ -299,72 +299,3 @@ class PrefetchOrder:
         """Return the position of the prefetchable unit `count` places before `index`, or None."""
         position = self.num_before[index] - count
         return self.indices[position] if position >= 0 else None
-
-
-def segment_buffer_bytes(
-    sharding: ShardingConfig,
-    segments: tuple[ShardedSegment, ...],
-    sharding_savings: Bytes,
-    num_params: Count,
-) -> tuple[Bytes, ...]:
-    """Return the bytes of gathered parameters and in-flight gradients as each FSDP unit runs.
-
-    ZeRO-3 holds the gathered and the prefetched units, the gradients about to be reduced, and the
-    larger of the current and the previous reduce-scatter input. ZeRO-2 holds two buckets, but never
-    more gradients than ZeRO-1. Gradients that accumulate unsharded across micro-batches replace
-    their shards and are reduced in place.
-
-    `sharding_savings` is the memory saved by sharding the gradients of `num_params` parameters.
-    """
-    # `and` avoids the division if there are no sharded parameters.
-    unsharded_bytes = [
-        sharding_savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
-        for segment in segments
-    ]
-    if sharding.zero_stage < 3:
-        buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
-        max_bucket_pair = max(
-            (first_bucket + second_bucket for first_bucket, second_bucket in pairwise(buckets)),
-            default=0.0,
-        )
-        bucket_bytes = sharding.grad_dtype_bytes * max_bucket_pair
-        size_by_extra = {
-            extra_bytes: min(bucket_bytes + extra_bytes, sharding_savings)
-            for extra_bytes in set(unsharded_bytes)
-        }
-        return tuple(map(size_by_extra.__getitem__, unsharded_bytes))
-    prefetch_order = PrefetchOrder(sharding, segments)
-    gather_sizes = [
-        segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
-        for segment in segments
-    ]
-    buffer_sizes: list[Bytes] = []
-    previous_reduced_params = 0.0
-    for index, reduced_params in enumerate(_reduce_buffer_sizes(sharding, segments)):
-        segment = segments[index]
-        next_indices = prefetch_order.next_indices(index, sharding.prefetch)
-        prefetched_params = sum(map(gather_sizes.__getitem__, next_indices))
-        buffer_bytes = sharding.param_dtype_bytes * (segment.gathered_params + prefetched_params)
-        reduce_input_bytes = sharding.grad_dtype_bytes * max(
-            reduced_params, previous_reduced_params
-        )
-        buffer_bytes += reduce_input_bytes + unsharded_bytes[index]
-        if segment.span and segment.span.unit.zero_stage == sharding.zero_stage:
-            buffer_bytes += sharding.param_dtype_bytes * reduced_params
-        buffer_sizes.append(buffer_bytes)
-        previous_reduced_params = reduced_params
-    return tuple(buffer_sizes)
-
-
-def _reduce_buffer_sizes(
-    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]
-) -> list[Count]:
-    """Return the gradient elements copied to a reduction buffer after each part of a pass."""
-    return [
-        segment.span.unit.num_params
-        if segment.span
-        and segment.is_reduced
-        and sharding.has_reduce_buffers(segment.span.unit.zero_stage)
-        else 0.0
-        for segment in segments
-    ]

@@ -21,9 +21,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import LiveBuffers, SegmentFields
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
+from rehearsal.simulator.memory.pass_buffers import LiveBuffers, SegmentFields
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig

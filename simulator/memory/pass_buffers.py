@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes
 
 
@@ -79,9 +79,3 @@ class SegmentTable(NamedTuple):
         """Yield each `PassSegment` in execution order, with its own micro-batch."""
         for action, index in zip(self.actions, self.indices, strict=True):
             yield PassSegment(action, *self.distinct[index][1:])
-
-
-def unsplit_segments(rank_schedule: RankSchedule, buffer_bytes: Bytes = 0.0) -> SegmentTable:
-    """Return a `SegmentTable` of whole passes that each hold `buffer_bytes` of buffers."""
-    segment_fields = (None, buffer_bytes, True, None)
-    return SegmentTable.build(rank_schedule, [segment_fields] * len(rank_schedule))

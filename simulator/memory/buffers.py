@@ -16,39 +16,60 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import pairwise
 from operator import add
 
-from rehearsal.simulator.lowering.data_parallel.model_states import (
-    ModelStateBytes,
-    unsharded_state_bytes,
-)
-from rehearsal.simulator.lowering.data_parallel.pass_buffers import (
-    LiveBuffers,
-    SegmentFields,
-    SegmentTable,
-)
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
+    PrefetchOrder,
     ShardedSegment,
     build_sharded_segments,
-    segment_buffer_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.sharding.fsdp2_buffers import iter_fsdp2_fields
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     ShardingUnit,
     UnitSpan,
-    count_stored_padding,
     get_unit_spans,
     has_root_embeddings,
 )
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
-from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_layer_params
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.memory.fsdp2_buffers import iter_fsdp2_fields
+from rehearsal.simulator.memory.model_states import (
+    sharded_state_bytes,
+)
+from rehearsal.simulator.memory.pass_buffers import (
+    LiveBuffers,
+    SegmentFields,
+    SegmentTable,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.topologies.units import Bytes, Count
 
 _SpansByStage = Mapping[int, tuple[UnitSpan, ...]]
+
+
+def build_segment_table(
+    plan: ResolvedPlan, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+) -> SegmentTable:
+    """Return the communication-buffer memory during each part of a rank's passes.
+
+    Parameter servers and compression hold two gradient buckets if they overlap the backward pass.
+    DDP's buckets are always allocated, so they count as model states.
+    """
+    scheme, sync = select_scheme(plan), plan.synchronization
+    has_buckets, receive_bytes = False, 0.0
+    if plan.data_parallel.uses_servers:
+        has_buckets = sync.overlap and plan.parallelism.num_replicas > 1
+    elif isinstance(scheme, CompressedScheme):
+        has_buckets, receive_bytes = scheme.is_bucketed, scheme.receive_buffer_bytes(stages)
+    elif plan.sharding:
+        return _build_sharded_table(plan, plan.sharding, rank_schedule, stages)
+    bucket_bytes = 2 * sync.bucket if has_buckets else 0.0
+    sizes = [bucket_bytes] * (len(rank_schedule) - 1) + [bucket_bytes + receive_bytes]
+    return SegmentTable.build(rank_schedule, [(None, size, True, None) for size in sizes])
 
 
 def iter_retained_bytes(
@@ -84,31 +105,6 @@ def _retained_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[
     return retained_bytes
 
 
-def sharded_state_bytes(
-    plan: ResolvedPlan, sharding: ShardingConfig, zero_stage: int, *, for_experts: bool
-) -> ModelStateBytes:
-    """Return the bytes that one GPU stores per parameter after sharding.
-
-    ZeRO-1 shards the optimizer state, ZeRO-2 also the gradients and ZeRO-3 also the weights.
-    Gradient shards use at least as many bytes per element as the parameters. `segment_buffer_bytes`
-    covers gradients that accumulate unsharded.
-    """
-    # `replicas=2` stands for any count above one, which keeps the gradient buffers.
-    full_weight_bytes, grad_bytes, optimizer_bytes = unsharded_bytes = unsharded_state_bytes(
-        plan, replicas=2
-    )
-    if zero_stage == 0:
-        return unsharded_bytes
-    num_shards = sharding.num_expert_shards if for_experts else sharding.num_shards
-    optimizer_bytes /= num_shards
-    weight_bytes = full_weight_bytes if zero_stage < 3 else full_weight_bytes / num_shards
-    if zero_stage == 1:
-        return ModelStateBytes(weight_bytes, grad_bytes, optimizer_bytes)
-    # Offloaded gradients take 0 bytes, which must stay 0.
-    grad_dtype_bytes = grad_bytes and max(get_dtype_bytes(plan.param_precision), grad_bytes)
-    return ModelStateBytes(weight_bytes, grad_dtype_bytes / num_shards, optimizer_bytes)
-
-
 def grad_sharding_savings(
     plan: ResolvedPlan, sharding: ShardingConfig, num_params: Count, num_expert_params: Count
 ) -> Bytes:
@@ -121,21 +117,7 @@ def grad_sharding_savings(
     return max(sharding.grad_dtype_bytes * num_params - shard_bytes, 0.0)
 
 
-def count_optimizer_shard_params(
-    sharding: ShardingConfig, params_by_zero_stage: Mapping[int, ParamCounts]
-) -> Count:
-    """Return the number of parameters that one GPU's optimizer updates."""
-    num_updated_params = 0.0
-    for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
-        if zero_stage == 0:
-            num_updated_params += num_params
-        else:
-            dense_shard = (num_params - num_expert_params) / sharding.num_shards
-            num_updated_params += dense_shard + num_expert_params / sharding.num_expert_shards
-    return num_updated_params
-
-
-def build_sharded_segment_table(
+def _build_sharded_table(
     plan: ResolvedPlan,
     sharding: ShardingConfig,
     rank_schedule: RankSchedule,
@@ -185,20 +167,6 @@ def _with_padding(spans_by_stage: _SpansByStage) -> _SpansByStage:
     }
 
 
-def padding_state_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> ModelStateBytes:
-    """Return the model states that the first rank of an FSDP2 group holds above the mean.
-
-    FSDP2 splits dimension 0. With 8 experts on 16 ranks, 8 ranks hold a whole expert each.
-    """
-    sharding = plan.sharding
-    if sharding is None or sharding.zero_stage < 3:
-        return ModelStateBytes(0.0, 0.0, 0.0)
-    layer_runs = (run for lowered in stages for run in lowered.stage.layer_runs())
-    padding = sum(count * count_stored_padding(plan, layer) for layer, count in layer_runs)
-    bytes_per_param = sharded_state_bytes(plan, sharding, 3, for_experts=False)
-    return ModelStateBytes(*(padding * size for size in bytes_per_param))
-
-
 def _iter_segment_fields(
     sharding: ShardingConfig, segments: tuple[ShardedSegment, ...], buffer_sizes: tuple[Bytes, ...]
 ) -> Iterator[SegmentFields]:
@@ -245,3 +213,72 @@ def _live_buffers(
     before_prefetch = during_compute - param_dtype_bytes * prefetched_params
     during_reduce = base_bytes + grad_dtype_bytes * unit.num_params - resharded_bytes
     return LiveBuffers(before_prefetch, during_compute, during_reduce)
+
+
+def segment_buffer_bytes(
+    sharding: ShardingConfig,
+    segments: tuple[ShardedSegment, ...],
+    sharding_savings: Bytes,
+    num_params: Count,
+) -> tuple[Bytes, ...]:
+    """Return the bytes of gathered parameters and in-flight gradients as each FSDP unit runs.
+
+    ZeRO-3 holds the gathered and the prefetched units, the gradients about to be reduced, and the
+    larger of the current and the previous reduce-scatter input. ZeRO-2 holds two buckets, but never
+    more gradients than ZeRO-1. Gradients that accumulate unsharded across micro-batches replace
+    their shards and are reduced in place.
+
+    `sharding_savings` is the memory saved by sharding the gradients of `num_params` parameters.
+    """
+    # `and` avoids the division if there are no sharded parameters.
+    unsharded_bytes = [
+        sharding_savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
+        for segment in segments
+    ]
+    if sharding.zero_stage < 3:
+        buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
+        max_bucket_pair = max(
+            (first_bucket + second_bucket for first_bucket, second_bucket in pairwise(buckets)),
+            default=0.0,
+        )
+        bucket_bytes = sharding.grad_dtype_bytes * max_bucket_pair
+        size_by_extra = {
+            extra_bytes: min(bucket_bytes + extra_bytes, sharding_savings)
+            for extra_bytes in set(unsharded_bytes)
+        }
+        return tuple(map(size_by_extra.__getitem__, unsharded_bytes))
+    prefetch_order = PrefetchOrder(sharding, segments)
+    gather_sizes = [
+        segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
+        for segment in segments
+    ]
+    buffer_sizes: list[Bytes] = []
+    previous_reduced_params = 0.0
+    for index, reduced_params in enumerate(_reduce_buffer_sizes(sharding, segments)):
+        segment = segments[index]
+        next_indices = prefetch_order.next_indices(index, sharding.prefetch)
+        prefetched_params = sum(map(gather_sizes.__getitem__, next_indices))
+        buffer_bytes = sharding.param_dtype_bytes * (segment.gathered_params + prefetched_params)
+        reduce_input_bytes = sharding.grad_dtype_bytes * max(
+            reduced_params, previous_reduced_params
+        )
+        buffer_bytes += reduce_input_bytes + unsharded_bytes[index]
+        if segment.span and segment.span.unit.zero_stage == sharding.zero_stage:
+            buffer_bytes += sharding.param_dtype_bytes * reduced_params
+        buffer_sizes.append(buffer_bytes)
+        previous_reduced_params = reduced_params
+    return tuple(buffer_sizes)
+
+
+def _reduce_buffer_sizes(
+    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]
+) -> list[Count]:
+    """Return the gradient elements copied to a reduction buffer after each part of a pass."""
+    return [
+        segment.span.unit.num_params
+        if segment.span
+        and segment.is_reduced
+        and sharding.has_reduce_buffers(segment.span.unit.zero_stage)
+        else 0.0
+        for segment in segments
+    ]
