@@ -69,7 +69,7 @@ def iter_fsdp2_fields(
             num_copies = divides_experts * (1 + (has_grads or is_cast))  # or it is the gradient
             copy_bytes = num_copies * sharding.grad_dtype_bytes * reduced.num_expert_params
             during_reduce += kept_bytes + prefetch + copy_bytes
-            if not (reduced.reshard_after_forward or reduced.is_root):
+            if not reduced.reshard_after_forward:
                 during_reduce -= sharding.param_dtype_bytes * reduced.num_gathered_params
             during_compute = base + prefetch
             if regathers_experts and not last_reduced.num_expert_params:

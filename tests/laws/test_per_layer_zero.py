@@ -223,3 +223,13 @@ def test_block_is_resharded_before_its_reduce_scatter(reshard):
     new_grad_bytes = PARAM_BYTES * BLOCK_PARAMS
     freed_bytes = PARAM_BYTES * BLOCK_PARAMS if reshard else 0
     assert live.during_reduce - live.during_compute == new_grad_bytes - freed_bytes
+
+
+def test_fsdp2_reshards_the_root_before_its_reduce_scatter_whatever_the_blocks_do():
+    def bytes_during_last_reduction(reshard):
+        changes = {"training.framework": "torch", "parallelism.reshard": reshard}
+        job = build_job(freeze_plan(make_zero_plan(3).replace(changes)))
+        *_, root = build_segment_table(job.resolved, job.schedule[0], job.stages).iter_segments()
+        return root.live_buffers.during_reduce
+
+    assert bytes_during_last_reduction(False) == bytes_during_last_reduction(True)
