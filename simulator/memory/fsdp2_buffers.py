@@ -2,7 +2,8 @@
 
 * An all-gather fills a flat buffer, which is copied out into the parameters. The forward pass keeps
   it until the next unit's copy-out. The backward pass frees it before it prefetches.
-* Prefetching stops at the end of a pass.
+* The root and then each unit prefetch the next units of the backward pass. A block that runs twice
+  in a row does not prefetch itself. A block without a backward pass leaves its buffer unused.
 * A unit is resharded before its reduce-scatter, also without `reshard_after_forward`.
 * A reduce-scatter's input lives until the next one starts. Expert-parallel weights are a unit of
   their own, which is reduced before the rest of its block.
@@ -19,11 +20,13 @@ and `_fsdp_collectives.py` (`foreach_reduce`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 
+from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
-from rehearsal.simulator.memory.pass_buffers import LiveBuffers, SegmentFields
+from rehearsal.simulator.memory.pass_buffers import LiveBuffers
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
@@ -32,53 +35,117 @@ from rehearsal.topologies.units import Bytes
 _NO_UNIT = ShardingUnit("", 0.0)
 
 
-def iter_fsdp2_fields(
+def is_captured_fsdp(plan: ResolvedPlan) -> bool:
+    """Return whether a plan runs a captured model under FSDP2's default prefetch."""
+    sharding, training = plan.sharding, plan.training
+    if sharding is None or plan.built_model.layers[0].measurements is None:
+        return False
+    is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
+    is_fsdp2 = sharding.zero_stage == 3 and sharding.has_copy_out
+    is_unsupported = (
+        sharding.gathers_per_weight or plan.traits.keeps_gradient_partitions or training.offload
+    )
+    return is_fsdp2 and is_default and not (is_unsupported or plan.parallelism.layers)
+
+
+def get_gathered_unit(segment: ShardedSegment) -> ShardingUnit:
+    """Return the FSDP unit that is all-gathered for a part of a pass, or an empty one."""
+    return segment.span.unit if segment.span and segment.is_gathered else _NO_UNIT
+
+
+def iter_fsdp2_buffers(
+    plan: ResolvedPlan,
+    layers: Sequence[Layer],
+    segments: Sequence[ShardedSegment],
+    held_sizes: Sequence[Bytes],
+) -> Iterator[LiveBuffers]:
+    """Yield the buffers in use in each part of a step without a pipeline.
+
+    `held_sizes` are the bytes of each part's gradients that are not yet due for their reduction.
+    """
+    sharding = plan.sharding
+    assert sharding
+    table_excess = _accumulated_table_excess(plan, sharding)
+    for action, group in groupby(
+        zip(segments, held_sizes, strict=True), lambda pair: pair[0].action
+    ):
+        excess = table_excess * (action.microbatch > 0)
+        parts = [
+            (segment, sharding.param_dtype_bytes * segment.gathered_params + held_bytes + excess)
+            for segment, held_bytes in group
+        ]
+        if action.kind != "F":
+            yield from _iter_backward_buffers(plan, sharding, layers, parts)
+            continue
+        kept_bytes = 0.0
+        for segment, base_bytes in parts:
+            flat_bytes = _flat_buffer_bytes(sharding, get_gathered_unit(segment))
+            during_copy_out = base_bytes + kept_bytes + flat_bytes
+            kept_bytes = flat_bytes or kept_bytes
+            yield LiveBuffers(*(base_bytes + kept_bytes,) * 3, during_copy_out)
+
+
+def _iter_backward_buffers(
     plan: ResolvedPlan,
     sharding: ShardingConfig,
-    segments: tuple[ShardedSegment, ...],
-    fields: Iterable[SegmentFields],
-) -> Iterator[SegmentFields]:
-    """Refine the buffers in use of each part of a step without a pipeline."""
-    gathered = [s.span.unit if s.span and s.is_gathered else _NO_UNIT for s in segments]
-    is_cast = get_dtype_bytes(plan.param_precision) > sharding.grad_dtype_bytes
+    layers: Sequence[Layer],
+    parts: Sequence[tuple[ShardedSegment, Bytes]],
+) -> Iterator[LiveBuffers]:
+    """Yield the buffers in use in one backward pass, on top of the bytes given for each part."""
+    param_bytes, grad_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
+    # A reduced shard becomes the gradient, unless it is cast or added to an earlier one.
+    has_grads = sharding.reduces_every_microbatch and parts[0][0].action.microbatch > 0
+    is_shard_copied = has_grads or get_dtype_bytes(plan.param_precision) > grad_bytes
     regathers_experts = plan.traits.gathers_moe_tokens and plan.parallelism.recompute != "none"
     divides_experts = plan.traits.gathers_moe_tokens and sharding.num_expert_shards == 1
-    table_excess = _accumulated_table_excess(plan, sharding)
-    kept_bytes, last_reduced, has_grads = 0.0, _NO_UNIT, False
-    for index, (layer_range, buffer_bytes, has_separate_wgrads, live) in enumerate(fields):
-        segment, flat_bytes = segments[index], _flat_buffer_bytes(sharding, gathered[index])
-        if index and segments[index - 1].action != segment.action:
-            kept_bytes = 0.0
-            has_grads = has_grads or last_reduced is not _NO_UNIT
-        reserved_prefetch = prefetch = 0.0
-        for ahead in range(index + 1, min(index + 1 + sharding.prefetch, len(segments))):
-            reserved_prefetch += sharding.param_dtype_bytes * gathered[ahead].num_gathered_params
-            if segments[ahead].action == segment.action:
-                prefetch += _flat_buffer_bytes(sharding, gathered[ahead])
-        base = live.before_prefetch if live else buffer_bytes - reserved_prefetch
-        base += table_excess * (segment.action.microbatch > 0)
-        reduced = segment.span.unit if segment.span and segment.is_reduced else _NO_UNIT
-        if segment.action.kind == "F":
-            base -= sharding.grad_dtype_bytes * last_reduced.num_params
-            during_copy_out = base + kept_bytes + flat_bytes
-            kept_bytes = flat_bytes or kept_bytes
-            buffers = LiveBuffers(*(base + kept_bytes,) * 3, during_copy_out)
-        else:
-            during_reduce = (live.during_reduce if live else buffer_bytes) - reserved_prefetch
-            base += kept_bytes - sharding.grad_dtype_bytes * last_reduced.num_expert_params
-            num_copies = divides_experts * (1 + (has_grads or is_cast))  # or it is the gradient
-            copy_bytes = num_copies * sharding.grad_dtype_bytes * reduced.num_expert_params
-            during_reduce += kept_bytes + prefetch + copy_bytes
-            if not reduced.reshard_after_forward:
-                during_reduce -= sharding.param_dtype_bytes * reduced.num_gathered_params
-            during_compute = base + prefetch
-            if regathers_experts and not last_reduced.num_expert_params:
-                during_compute += _expert_buffer_bytes(sharding, gathered[index])
-            buffers = LiveBuffers(base, during_compute, during_reduce, base + flat_bytes)
-            if sharding.num_shard_replicas > 1 and (has_grads or is_cast):
-                kept_bytes += _grad_shard_bytes(sharding, reduced)
-        last_reduced = reduced
-        yield layer_range, buffer_bytes, has_separate_wgrads, buffers
+    prefetch_sizes = _iter_prefetch_bytes(sharding, layers, [segment for segment, _ in parts])
+    kept_bytes, last_reduced = 0.0, _NO_UNIT
+    for (segment, base_bytes), prefetched_bytes in zip(parts, prefetch_sizes, strict=True):
+        gathered = get_gathered_unit(segment)
+        reduce_input_bytes = grad_bytes * (last_reduced.num_params - last_reduced.num_expert_params)
+        before_prefetch = base_bytes + kept_bytes + reduce_input_bytes
+        during_compute = during_reduce = before_prefetch + prefetched_bytes
+        if regathers_experts and not last_reduced.num_expert_params:
+            during_compute += _expert_buffer_bytes(sharding, gathered)
+        if segment.span and segment.is_reduced and segment.span.unit.zero_stage == 3:
+            last_reduced = unit = segment.span.unit
+            # The gradients and their copy replace the parameters and the previous input.
+            during_reduce += (param_bytes + grad_bytes) * unit.num_params
+            during_reduce -= param_bytes * unit.num_gathered_params + reduce_input_bytes
+            if divides_experts:
+                during_reduce += (1 + is_shard_copied) * grad_bytes * unit.num_expert_params
+            if sharding.num_shard_replicas > 1 and is_shard_copied:
+                kept_bytes += _grad_shard_bytes(sharding, unit)
+        during_copy_out = before_prefetch + _flat_buffer_bytes(sharding, gathered)
+        yield LiveBuffers(before_prefetch, during_compute, during_reduce, during_copy_out)
+
+
+def _iter_prefetch_bytes(
+    sharding: ShardingConfig, layers: Sequence[Layer], segments: Sequence[ShardedSegment]
+) -> Iterator[Bytes]:
+    """Yield the all-gather buffers of later units while each part of a backward pass runs."""
+    # The module and buffer size of each unit that can be prefetched, by its position in the pass.
+    units: dict[int, tuple[int, Bytes]] = {}
+    skipped = set()
+    for index, segment in enumerate(segments):
+        if (span := segment.span) and span.unit.zero_stage == 3 and not span.unit.is_root:
+            captured = layers[span.first_layer].measurements
+            module = (captured and captured.reused_layer) or span.first_layer
+            units[index] = module, _flat_buffer_bytes(sharding, get_gathered_unit(segment))
+            if captured and not captured.has_backward:
+                skipped.add(index)
+    upcoming = list(units.values())
+    prefetched_bytes = sum(size for _, size in upcoming[: sharding.prefetch])
+    unused_bytes = 0.0
+    for index in range(len(segments)):
+        if index in units:
+            module, size = upcoming.pop(0)
+            if index in skipped:
+                unused_bytes, prefetched_bytes = unused_bytes + size, 0.0
+            else:
+                prefetched = upcoming[: sharding.prefetch]
+                prefetched_bytes = sum(size for other, size in prefetched if other != module)
+        yield prefetched_bytes + unused_bytes
 
 
 def _accumulated_table_excess(plan: ResolvedPlan, sharding: ShardingConfig) -> Bytes:

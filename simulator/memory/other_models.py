@@ -14,7 +14,6 @@ Source: TRL 1.20.0, `DPOTrainer._compute_loss`, `prepare_deepspeed` and `prepare
 
 from __future__ import annotations
 
-from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
@@ -22,7 +21,12 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_u
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    count_params_by_zero_stage,
+    distinct_layers,
+    get_rank_stages,
+)
 from rehearsal.simulator.memory.layer_memory import activation_grad_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
@@ -52,7 +56,7 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
     if not has_reference(training) or reference_shares_weights(plan.model, training):
         return 0.0
     _, reference_stages = get_role_stages(plan, stages, "reference")
-    rank_stages = tuple(lowered for lowered in reference_stages if rank in lowered.ranks)
+    rank_stages = get_rank_stages(reference_stages, rank)
     sharding, num_params = plan.sharding, 0.0
     for zero_stage, (total, experts) in count_params_by_zero_stage(rank_stages).items():
         if sharding and zero_stage == 3:
@@ -69,14 +73,14 @@ def uncast_head_bytes(plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...])
     if not logits or plan.parallelism.zero == 3:
         return 0.0
     num_weights = logits.in_features * logits.out_features / plan.parallelism.tensor
-    return get_dtype_bytes(plan.training.precision) * num_weights
+    return plan.dtype_bytes * num_weights
 
 
 def _is_cast(plan: ResolvedPlan) -> bool:
     """Return whether the policy, and so its reference, has fp32 weights under autocast."""
     training = plan.training
     is_fp32 = training.parameter_precision == "fp32" and plan.model.adapter_rank is None
-    return training.autocast and is_fp32 and get_dtype_bytes(training.precision) < 4
+    return training.autocast and is_fp32 and plan.dtype_bytes < 4
 
 
 def objective_bytes_by_stage(
@@ -102,9 +106,7 @@ def forward_only_peaks(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
 ) -> list[MemorySnapshot]:
     """Return each stage's transient memory at the peak of a forward pass without gradients."""
-    shard = plan.shard_spec
-    layers = {layer for lowered in stages for layer in lowered.stage.layers}
-    working = {layer: _forward_only_bytes(plan, layer, shard) for layer in layers}
+    working = {layer: _forward_only_bytes(plan, layer) for layer in distinct_layers(stages)}
     peaks = []
     for lowered in stages:
         buffers = _gathered_bytes_by_layer(plan, lowered)
@@ -116,11 +118,11 @@ def forward_only_peaks(
     return peaks
 
 
-def _forward_only_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:
+def _forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the tensors that are live while a layer's largest operator runs."""
     shape = plan.built_model.shape
     assert shape is not None
-    shard = apply_layer_overrides(plan, layer, shard)
+    shard = apply_layer_overrides(plan, layer, plan.shard_spec)
     stream_bytes = 4.0 if shape.kernels == "huggingface-autocast" else shard.dtype_bytes
     hidden_bytes = stream_bytes * shard.samples * shape.sequence_length * shape.hidden
     hidden_bytes /= shard.sp_size

@@ -85,7 +85,7 @@ def compute_pass_memory_change(
     ):
         layer_run = list(equal_entries)
         (layer, memory, new_grad_bytes), count = layer_run[0], len(layer_run)
-        saved_delta = _saved_delta(memory, kind)
+        saved_delta = saved_bytes_change(memory, kind)
         grads_per_layer = new_grad_bytes if kind in {"B", "W"} else 0.0
         # A run of identical layers peaks at its first or its last layer.
         layers_before_peak = count - 1 if saved_delta + grads_per_layer > 0 else 0
@@ -116,7 +116,7 @@ def compute_pass_memory_change(
     return PassMemoryChange(saved_bytes, peak, peak.total, allocated_grads)
 
 
-def _saved_delta(memory: LayerMemory, kind: PassKind) -> Bytes:
+def saved_bytes_change(memory: LayerMemory, kind: PassKind) -> Bytes:
     """Return the change in saved activation bytes that one pass through a layer causes."""
     match kind:
         case "F":

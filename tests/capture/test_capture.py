@@ -161,6 +161,15 @@ def test_frozen_reference_model_has_weights_and_only_a_forward_pass(capture_file
     assert not result.job.stages[0].layer_passes[1][0].backward
 
 
+def test_hsdp_holds_the_all_reduced_shards_of_a_traced_model(capture_file):
+    def buffer_bytes(gpus):
+        parallelism = {"zero": 3, "shard": 2}
+        plan = make_capture_plan(capture_file("mlp"), 1, 2, gpus=gpus, parallelism=parallelism)
+        return simulate(plan).memory.buffers
+
+    assert buffer_bytes(gpus=4) > buffer_bytes(gpus=2)
+
+
 PLAN_VARIANTS = [
     {"parallelism": {"zero": 1}},
     {"parallelism": {"zero": 2, "recompute": "full"}},

@@ -14,6 +14,7 @@ from rehearsal.simulator.prediction.results.kernel_classes import (
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.workload import Phase
 from rehearsal.topologies.units import Seconds
 
 SUMMARY_KEY, SUMMARY_FORMAT = "rehearsalStep", 1
@@ -71,5 +72,6 @@ def _sum_class_times(job: Job, _timeline: Timeline) -> dict[DetailedClass, Secon
 
 
 def _sum_backward_times(job: Job, _timeline: Timeline) -> dict[DetailedClass, Seconds]:
-    times = kernel_class_times(job, phases=("backward",))
+    phases: tuple[Phase] = ("backward",)
+    times = kernel_class_times(job, phases=phases)
     return {name: times[name] for name in SPLIT_CLASSES if name in times}
