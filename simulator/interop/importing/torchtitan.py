@@ -81,7 +81,7 @@ _IGNORED_REASONS: Mapping[str, str] = {
     **dict.fromkeys(
         (
             *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"),
-            *("tee", "node_rank", "master_addr", "master_port"),
+            *("tee", "node_rank", "master_addr", "master_port", "standalone"),
         ),
         REASON_LAUNCHER,
     ),
