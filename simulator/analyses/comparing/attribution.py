@@ -184,7 +184,7 @@ def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
             for group, contribution in zip(groups, contributions, strict=True)
         ),
         num_orders=count_orders(len(groups)),
-        _points=evaluator.build_points(),
+        _totals=evaluator.build_points(),
     )
 
 

@@ -43,11 +43,11 @@ class Comparison(ComparisonData, Tabular):
         num_orders: number of orders of the changes that contributions are averaged over.
     """
 
-    _points: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
+    _totals: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
 
     def text(self) -> str:
         """Return the table that `simulate compare` prints."""
-        return format_comparison(self, self._points)
+        return format_comparison(self, self._totals)
 
     @property
     @override
@@ -97,7 +97,7 @@ class Comparison(ComparisonData, Tabular):
             "notes": describe_guesses(self.first, self.second),
             "totals": [
                 build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)
-                for point in self._points
+                for point in self._totals
             ],
         }
 
@@ -106,4 +106,4 @@ class Comparison(ComparisonData, Tabular):
         return f"<Comparison: {len(self.differences)} differences>"
 
     def _repr_html_(self) -> str:
-        return format_comparison_html(self, self._points)
+        return format_comparison_html(self, self._totals)
