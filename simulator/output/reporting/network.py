@@ -19,7 +19,7 @@ import numpy as np
 
 from rehearsal.simulator.engines.network import RingOrder
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
-from rehearsal.simulator.prediction.results.links import (
+from rehearsal.simulator.prediction.results.link_load import (
     LinkLoad,
     compute_link_bytes,
 )

@@ -41,7 +41,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan_validation import 
     collective_options,
     parse_patterns,
 )
-from rehearsal.simulator.prediction.results.links import (
+from rehearsal.simulator.prediction.results.link_load import (
     LinkLoad,
     describe_approximation,
 )

@@ -40,7 +40,7 @@ from rehearsal.topologies.units import (
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
-    from rehearsal.simulator.prediction.results.links import LinkLoad
+    from rehearsal.simulator.prediction.results.link_load import LinkLoad
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -168,7 +168,7 @@ class Prediction:
         """Bytes per step on each link; None without a topology graph [B]."""
         if self.routed is None:
             return None
-        from rehearsal.simulator.prediction.results.links import compute_link_bytes  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.results.link_load import compute_link_bytes  # noqa: PLC0415 - NumPy
 
         return compute_link_bytes(self.known_from)
 
@@ -289,7 +289,7 @@ def get_memory_plan(result: Prediction) -> ResolvedPlan:
 
 def get_link_load(result: Prediction) -> LinkLoad:
     """Return the link loads of a prediction that was made on a network topology."""
-    from rehearsal.simulator.prediction.results.links import measure_link_load  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.results.link_load import measure_link_load  # noqa: PLC0415 - NumPy
 
     return measure_link_load(result.known_from, result.engine, is_expanded=result.is_expanded)
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from rehearsal.simulator.prediction.results.links import get_routed_workload
+from rehearsal.simulator.prediction.results.link_load import get_routed_workload
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import reverse_graph, to_undirected
