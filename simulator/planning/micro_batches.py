@@ -28,14 +28,9 @@ def iter_micro_batch_sizes(
     max_size = samples_per_rank // min_microbatches
     for size in reversed(sorted_divisors(samples_per_rank)):
         if size <= max_size and not any(
-            check_batch(with_micro_batch_size(batch, size), parallelism, dp_size)
+            check_batch(batch.with_derived(micro=size), parallelism, dp_size)
         ):
             yield size
-
-
-def with_micro_batch_size(batch: BatchSection, size: int) -> BatchSection:
-    """Set the micro-batch size without marking it as set by the user."""
-    return batch.with_derived(micro=size)
 
 
 def resolve_micro_batch_size(
@@ -45,4 +40,4 @@ def resolve_micro_batch_size(
     if "micro" in batch.model_fields_set:
         return batch
     sizes = iter_micro_batch_sizes(batch, parallelism, dp_size) if dp_size else iter(())
-    return with_micro_batch_size(batch, next(sizes, 1))
+    return batch.with_derived(micro=next(sizes, 1))

@@ -22,11 +22,17 @@ from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
 from rehearsal.simulator.planning.tables.model import ModelSection
 
-_LORA_KEYS = ("adapter_matrices", "adapter_precision", "quantization", "double_quantization")
+LORA_KEYS = (
+    "adapter_rank",
+    "adapter_matrices",
+    "adapter_precision",
+    "quantization",
+    "double_quantization",
+)
 _DIMENSION_KEYS = tuple(
     name
     for name in ModelSection.model_fields
-    if name not in {"name", "family", "file", "mtp_layers", "adapter_rank", *_LORA_KEYS}
+    if name not in {"name", "family", "file", "mtp_layers", *LORA_KEYS}
 )
 
 

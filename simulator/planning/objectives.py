@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from rehearsal.simulator.planning.model_builder import LORA_KEYS
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection, is_model_path
 
@@ -19,13 +20,6 @@ _SHARED_KEYS = (
     "loss_chunks",
 )
 """The keys of `[model]` that also apply to a reference of another architecture."""
-_ADAPTER_KEYS = (
-    "adapter_rank",
-    "adapter_matrices",
-    "adapter_precision",
-    "quantization",
-    "double_quantization",
-)
 
 
 def is_reinforcement_learning(training: TrainingSection) -> bool:
@@ -69,4 +63,4 @@ def build_reference_section(model: ModelSection, training: TrainingSection) -> M
         return ModelSection(**values)
     if model.adapter_rank is None or reference_shares_weights(model, training):
         return model
-    return model.with_derived(**dict.fromkeys(_ADAPTER_KEYS))
+    return model.with_derived(**dict.fromkeys(LORA_KEYS))

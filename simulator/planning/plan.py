@@ -28,7 +28,6 @@ from rehearsal.simulator.planning.libraries.application import (
 )
 from rehearsal.simulator.planning.micro_batches import (
     resolve_micro_batch_size,
-    with_micro_batch_size,
 )
 from rehearsal.simulator.planning.model_customization import build_customized_model
 from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
@@ -195,7 +194,7 @@ class Plan(PlanFile):
 
     def with_micro_batches(self, size: int) -> Self:
         """Return a copy with another micro-batch size, not marked as set by the user."""
-        batch = with_micro_batch_size(self.batch, size)
+        batch = self.batch.with_derived(micro=size)
         training = resolve_gradient_precision(self.training, batch, self.parallelism)
         return self.model_copy(update={"batch": batch, "training": training})
 
@@ -212,10 +211,7 @@ class Plan(PlanFile):
         changes = {"parallelism.zero": stage}
         if group is not None:
             changes["parallelism.shard"] = group
-        parallelism = self.replace(changes).parallelism
-        explicit_keys = set(parallelism.model_fields_set) - {"zero", "shard"}
-        sharded = type(parallelism).model_construct(_fields_set=explicit_keys, **dict(parallelism))
-        return self.model_copy(update={"parallelism": sharded})
+        return self._with_chosen_parallelism(changes, {"zero", "shard"})
 
     def with_recomputation(self) -> Self:
         """Return a copy with full activation checkpointing, not marked as set by the user.
@@ -223,12 +219,14 @@ class Plan(PlanFile):
         Raises:
             PlanError: another setting is incompatible with checkpointing.
         """
-        parallelism = self.replace({"parallelism.recompute": "full"}).parallelism
-        explicit_keys = set(parallelism.model_fields_set) - {"recompute"}
-        checkpointed = type(parallelism).model_construct(
-            _fields_set=explicit_keys, **dict(parallelism)
-        )
-        return self.model_copy(update={"parallelism": checkpointed})
+        return self._with_chosen_parallelism({"parallelism.recompute": "full"}, {"recompute"})
+
+    def _with_chosen_parallelism(self, changes: Mapping[str, Any], chosen_keys: set[str]) -> Self:
+        """Validate changes to `[parallelism]`, and mark the chosen keys as not set by the user."""
+        parallelism = self.replace(changes).parallelism
+        explicit_keys = parallelism.model_fields_set - chosen_keys
+        chosen = type(parallelism).model_construct(_fields_set=explicit_keys, **dict(parallelism))
+        return self.model_copy(update={"parallelism": chosen})
 
     def build_model(self) -> Model:
         """Build the model's layers and operators, with per-layer overrides applied.

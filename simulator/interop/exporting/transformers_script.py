@@ -59,9 +59,9 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
     return {
         "world_size": job.plan.world_size,
         "steps": job.train_steps,
-        **dict(_batch_settings(job)),
+        **_batch_settings(job),
         **dict(_model_settings(job)),
-        **dict(_precision_settings(job)),
+        **_precision_settings(job),
         "lora": dict(_lora_settings(job)),
         "quantization": dict(_quantization_settings(job)),
         **dict(_optimizer_settings(job)),
@@ -70,18 +70,10 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
     }
 
 
-def _batch_settings(job: ExportJob) -> _Settings:
+def _batch_settings(job: ExportJob) -> dict[str, Any]:
     batch, shape = job.plan.batch, job.model.shape
-    yield "micro_batch_size", batch.micro
-    yield "gradient_accumulation_steps", job.plan.num_microbatches
-    yield "sequence_length", shape.sequence_length if shape else 0
-    has_decoder = shape is not None and shape.has_encoder
-    yield (
-        "decoder_length",
-        (shape.decoder_length or shape.sequence_length) if shape and has_decoder else 0,
-    )
-    yield "next_sentence", shape is not None and get_class_suffix(shape) == "PreTraining"
-    yield "vocab_size", shape.vocabulary if shape else 0
+    if shape is None:  # `_model_settings` rejects the model
+        return {}
     lengths = {}
     if batch.mean_length and batch.padding != "packed":
         deviation = (
@@ -92,7 +84,16 @@ def _batch_settings(job: ExportJob) -> _Settings:
             "deviation": deviation,
             "padding": batch.padding or "longest",
         }
-    yield "lengths", lengths
+    decoder_length = shape.decoder_length or shape.sequence_length
+    return {
+        "micro_batch_size": batch.micro,
+        "gradient_accumulation_steps": job.plan.num_microbatches,
+        "sequence_length": shape.sequence_length,
+        "decoder_length": decoder_length if shape.has_encoder else 0,
+        "next_sentence": get_class_suffix(shape) == "PreTraining",
+        "vocab_size": shape.vocabulary,
+        "lengths": lengths,
+    }
 
 
 def _model_settings(job: ExportJob) -> _Settings:
@@ -123,15 +124,8 @@ def _model_settings(job: ExportJob) -> _Settings:
     if shape.family != "llama":
         job.applied_keys.add("model.dropout")
     yield "model_options", options
-    yield (
-        "liger",
-        {
-            "fused_linear_cross_entropy": plan.model.fused_loss is not False
-            and not shape.is_classifier
-        }
-        if shape.has_liger
-        else {},
-    )
+    fuses_loss = plan.model.fused_loss is not False and not shape.is_classifier
+    yield "liger", {"fused_linear_cross_entropy": fuses_loss} if shape.has_liger else {}
     if plan.model.fused_loss and not shape.has_liger and shape.kernels != "compiled":
         job.reject("model.fused_loss", 'use kernels = "liger"')
     yield "compile", shape.kernels == "compiled"
@@ -140,15 +134,17 @@ def _model_settings(job: ExportJob) -> _Settings:
     yield "offload_activations", plan.training.offload_activations
 
 
-def _precision_settings(job: ExportJob) -> _Settings:
+def _precision_settings(job: ExportJob) -> dict[str, Any]:
     training, model = job.plan.training, job.plan.model
     job.require("training.precision", *_DTYPES)
     is_16_bit = training.precision in {"bf16", "fp16"}
     is_mixed = training.master_weights or model.adapter_precision == "autocast"
     is_mixed = is_mixed and model.adapter_precision != "fp32"
-    yield "dtype", trainer_arguments.weight_dtype(job)
-    yield "mixed_precision", training.precision if is_16_bit and is_mixed else "no"
-    yield "tf32", training.precision == "tf32"
+    return {
+        "dtype": trainer_arguments.weight_dtype(job),
+        "mixed_precision": training.precision if is_16_bit and is_mixed else "no",
+        "tf32": training.precision == "tf32",
+    }
 
 
 def _lora_settings(job: ExportJob) -> _Settings:
@@ -233,7 +229,7 @@ def _fsdp_settings(job: ExportJob) -> _Settings:
     yield "cpu_offload", training.has_cpu_optimizer
     if version == 1:
         yield "use_orig_params", True
-    if dict(_precision_settings(job))["mixed_precision"] != "no":
+    if _precision_settings(job)["mixed_precision"] != "no":
         dtype = _DTYPES[training.precision]
         policy = {
             "param_dtype": dtype,
