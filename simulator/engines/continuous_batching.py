@@ -1,12 +1,13 @@
-"""One generator that decodes responses with continuous batching, as vLLM schedules them.
+"""An inference engine that decodes responses with continuous batching, as vLLM schedules them.
 
-Responses are admitted in order while the batch and the KV cache have room, and each iteration adds
-a token to all of them. When the cache fills, the newest is preempted, and is prefilled again when
-there is room. Between such events the batch is constant and the context grows linearly, so any
-number of iterations is timed at once.
+Responses are admitted in order while the batch and the KV cache have room, and each decode
+iteration adds one token to every running response. When the cache fills, the newest response is
+preempted, and is prefilled again when there is room. Between admissions, preemptions and
+completions, the batch size is constant and the context grows linearly, so all those iterations are
+timed in one closed form.
 
-Limits: the responses to a prompt share its prefill and its cache equally, however many of them are
-running. The cache is allocated by token, not by block.
+Limits: the responses to a prompt split its prefill time and its KV cache equally, however many of
+them are running. The cache is allocated by token, not by block.
 
 Source: Kwon et al., PagedAttention, arXiv:2309.06180, section 4.5, from memory.
 """
@@ -20,13 +21,13 @@ from heapq import heappop, heappush
 from math import ceil, inf
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.rollout_schemes import GeneratedShare
+from rehearsal.simulator.engines.rollout_schemes import GeneratedShard
 from rehearsal.simulator.pricing.generation import GeneratorCosts, IterationTime
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 
 class BatchingLimits(NamedTuple):
-    """What bounds a generator's batch, and the prompt that every response continues.
+    """The limits on a generator's batch size and KV cache, and the length of every prompt.
 
     Fields:
         cache_bytes: Capacity of the KV cache on each GPU. It must hold the longest sequence.
@@ -41,7 +42,7 @@ class BatchingLimits(NamedTuple):
 
 @dataclass(slots=True)
 class GeneratorTotals:
-    """What a generator has done so far.
+    """A generator's accumulated times and counts, and the peak size of its KV cache.
 
     Fields:
         host_time: The part of `busy_time` in which the GPU waited for the host.
@@ -58,8 +59,12 @@ class GeneratorTotals:
 
 
 @dataclass(slots=True)
-class _Share:
-    """The part of one step's batch that this generator produces."""
+class _Shard:
+    """The part of one step's batch that this generator produces.
+
+    Fields:
+        versions: The number of responses that started with each version of the weights.
+    """
 
     step: int
     num_unfinished: int
@@ -68,9 +73,16 @@ class _Share:
 
 @dataclass(slots=True)
 class _Response:
-    """A response; `num_generated` is only up to date while it waits."""
+    """A response that is waiting or running.
 
-    share: _Share
+    Fields:
+        length: Its final number of tokens.
+        num_generated: Its tokens so far; not updated while it runs.
+        last_iteration: The iteration in which it completes, unless it is preempted.
+        has_started: Whether it was admitted before, and so has a weight version.
+    """
+
+    shard: _Shard
     length: int
     num_generated: int = 0
     last_iteration: int = 0
@@ -78,7 +90,7 @@ class _Response:
 
 
 class ContinuousBatchingGenerator:
-    """A `Generator` whose share of step j has the response lengths `lengths[j % len(lengths)]`."""
+    """A `Generator` whose shard of batch j has the response lengths `lengths[j % len(lengths)]`."""
 
     def __init__(
         self, costs: GeneratorCosts, limits: BatchingLimits, lengths: Sequence[Sequence[int]]
@@ -86,18 +98,21 @@ class ContinuousBatchingGenerator:
         self.totals = GeneratorTotals()
         self._costs, self._limits, self._lengths = costs, limits, lengths
         self._waiting: deque[_Response] = deque()
-        # By admission number. Heap entries of preempted responses are skipped when they surface.
+        # Keyed by admission id, so the newest response is last.
         self._running: dict[int, _Response] = {}
         self._num_admissions = 0
-        self._ends: list[tuple[int, int]] = []
-        self._window_ends: list[tuple[int, int]] = []
-        self._within_window: set[int] = set()
-        # Sums over the running responses: their context, and its part inside the window.
+        # Heaps of (iteration, admission id): when a response completes, and when its context fills
+        # the sliding window. Entries of preempted responses stay, and are ignored when popped.
+        self._completions: list[tuple[int, int]] = []
+        self._window_fills: list[tuple[int, int]] = []
+        self._shorter_than_window: set[int] = set()
+        # The context tokens of all running responses, and those inside their sliding windows.
         self._context_tokens = self._window_tokens = 0
         self._iteration_times: dict[int, IterationTime] = {}
+        # Prefix caching saves each response this fraction of its prompt's prefill and KV cache.
         shared_fraction = 1 - limits.prompt_share
-        self._shared_prefill_time = shared_fraction * costs.time_prefill(limits.prompt_length)
-        self._shared_bytes = shared_fraction * limits.prompt_length * costs.cache_bytes.every
+        self._saved_prefill_time = shared_fraction * costs.time_prefill(limits.prompt_length)
+        self._saved_prefix_bytes = shared_fraction * limits.prompt_length * costs.cache_bytes.every
 
     @property
     def is_idle(self) -> bool:
@@ -105,80 +120,87 @@ class ContinuousBatchingGenerator:
         return not (self._running or self._waiting)
 
     def submit(self, step: int) -> None:
-        """Queue this generator's share of a step's batch."""
+        """Queue this generator's shard of a step's batch."""
         lengths = self._lengths[step % len(self._lengths)]
-        share = _Share(step, len(lengths))
-        self._waiting.extend([_Response(share, length) for length in lengths])
+        shard = _Shard(step, len(lengths))
+        self._waiting.extend([_Response(shard, length) for length in lengths])
 
-    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShare]]:
-        """Decode until a share is complete, or to the end of the iteration at `duration`."""
-        elapsed, finished = 0.0, []
+    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
+        """Decode until a shard is complete or `duration` has passed, in whole iterations."""
+        elapsed = 0.0
         while True:
             elapsed += self._schedule(version)
             elapsed += self._decode(duration - elapsed)
-            finished = self._retire()
-            if finished or elapsed >= duration:
+            finished_shards = self._remove_completed()
+            if finished_shards or elapsed >= duration:
                 self.totals.busy_time += elapsed
-                return elapsed, finished
+                return elapsed, finished_shards
 
-    def _cache_bytes(self) -> tuple[Bytes, Bytes]:
-        """Return the bytes in the cache, and those that the next iteration adds."""
-        every, in_window = self._costs.cache_bytes
+    def _count_cache_bytes(self) -> tuple[Bytes, Bytes]:
+        """Return the KV cache bytes in use, and the bytes that the next iteration adds."""
+        token_bytes, window_token_bytes = self._costs.cache_bytes
         num_running = len(self._running)
-        used = every * self._context_tokens + in_window * self._window_tokens
-        used += num_running * (self._costs.state_bytes - self._shared_bytes)
-        return used, every * num_running + in_window * len(self._within_window)
+        used_bytes = token_bytes * self._context_tokens + window_token_bytes * self._window_tokens
+        used_bytes += num_running * (self._costs.state_bytes - self._saved_prefix_bytes)
+        added_bytes = token_bytes * num_running + window_token_bytes * len(
+            self._shorter_than_window
+        )
+        return used_bytes, added_bytes
 
     def _schedule(self, version: int) -> Seconds:
         """Preempt or admit responses so that the next iteration fits; return the prefill time."""
         costs, limits, running, waiting = self._costs, self._limits, self._running, self._waiting
-        needed_bytes = sum(self._cache_bytes())
+        needed_bytes = sum(self._count_cache_bytes())
         while needed_bytes > limits.cache_bytes and len(running) > 1:
             waiting.appendleft(self._remove(next(reversed(running))))
             self.totals.num_preemptions += 1
-            needed_bytes = sum(self._cache_bytes())
+            needed_bytes = sum(self._count_cache_bytes())
         prefill_time = 0.0
         while waiting and len(running) < limits.max_sequences:
             context = limits.prompt_length + waiting[0].num_generated
-            needed_bytes += costs.sequence_bytes(context + 1) - self._shared_bytes
+            needed_bytes += costs.sequence_bytes(context + 1) - self._saved_prefix_bytes
             if needed_bytes > limits.cache_bytes and running:
                 break
             self._admit(waiting.popleft(), context, version)
-            prefill_time += costs.time_prefill(context) - self._shared_prefill_time
+            prefill_time += costs.time_prefill(context) - self._saved_prefill_time
         self.totals.prefill_time += prefill_time
         return prefill_time
 
     def _admit(self, response: _Response, context: int, version: int) -> None:
+        """Add a response with `context` prefilled tokens to the running batch."""
         iteration, window = self.totals.num_iterations, self._costs.window
         if not response.has_started:
             response.has_started = True
-            response.share.versions[version] += 1
-        self._num_admissions = number = self._num_admissions + 1
-        self._running[number] = response
+            response.shard.versions[version] += 1
+        self._num_admissions = admission_id = self._num_admissions + 1
+        self._running[admission_id] = response
         response.last_iteration = iteration + response.length - response.num_generated
-        heappush(self._ends, (response.last_iteration, number))
+        heappush(self._completions, (response.last_iteration, admission_id))
         self._context_tokens += context
         self._window_tokens += min(context, window)
         if context < window:
-            self._within_window.add(number)
-            heappush(self._window_ends, (iteration + window - context, number))
+            self._shorter_than_window.add(admission_id)
+            heappush(self._window_fills, (iteration + window - context, admission_id))
 
-    def _remove(self, number: int) -> _Response:
-        response = self._running.pop(number)
-        num_left = response.last_iteration - self.totals.num_iterations
-        response.num_generated = response.length - num_left
+    def _remove(self, admission_id: int) -> _Response:
+        """Take a response out of the running batch, and record how many tokens it has."""
+        response = self._running.pop(admission_id)
+        num_remaining = response.last_iteration - self.totals.num_iterations
+        response.num_generated = response.length - num_remaining
         context = self._limits.prompt_length + response.num_generated
         self._context_tokens -= context
         self._window_tokens -= min(context, self._costs.window)
-        self._within_window.discard(number)
+        self._shorter_than_window.discard(admission_id)
         return response
 
-    def _iterations_to_next_event(self, used_bytes: Bytes, added_bytes: Bytes) -> int:
-        """Return the iterations until a response ends or leaves the window, or the cache fills."""
-        ends, window_ends = self._ends, self._window_ends
-        while ends[0][1] not in self._running:
-            heappop(ends)
-        next_event = min(ends[0][0], window_ends[0][0]) if window_ends else ends[0][0]
+    def _count_iterations_to_event(self, used_bytes: Bytes, added_bytes: Bytes) -> int:
+        """Count the iterations until a response ends or fills its window, or the cache is full."""
+        completions, window_fills = self._completions, self._window_fills
+        while completions[0][1] not in self._running:
+            heappop(completions)
+        next_event = completions[0][0]
+        if window_fills:
+            next_event = min(next_event, window_fills[0][0])
         count = next_event - self.totals.num_iterations
         free_bytes = self._limits.cache_bytes - used_bytes
         if count * added_bytes > free_bytes and added_bytes:
@@ -186,43 +208,50 @@ class ContinuousBatchingGenerator:
         return count
 
     def _decode(self, duration: Seconds) -> Seconds:
-        """Run iterations up to the next event, or just beyond `duration`; return their time."""
+        """Decode until the next event, or for about `duration`; return the elapsed time."""
         costs, totals, batch_size = self._costs, self.totals, len(self._running)
-        used_bytes, added_bytes = self._cache_bytes()
-        count = self._iterations_to_next_event(used_bytes, added_bytes)
-        fixed = self._iteration_times.get(batch_size)
-        if fixed is None:
-            fixed = self._iteration_times[batch_size] = costs.time_iteration(batch_size)
-        every, in_window = costs.attention_time
-        first = fixed.device + every * self._context_tokens + in_window * self._window_tokens
-        growth = every * batch_size + in_window * len(self._within_window)
+        used_bytes, added_bytes = self._count_cache_bytes()
+        count = self._count_iterations_to_event(used_bytes, added_bytes)
+        base_time = self._iteration_times.get(batch_size)
+        if base_time is None:
+            base_time = self._iteration_times[batch_size] = costs.time_iteration(batch_size)
+        token_time, window_token_time = costs.attention_time
+        # The GPU time of iteration i is `first_time` + i · `time_increment`.
+        first_time = base_time.device + token_time * self._context_tokens
+        first_time += window_token_time * self._window_tokens
+        time_increment = token_time * batch_size + window_token_time * len(
+            self._shorter_than_window
+        )
         host_time = costs.host_time + batch_size * costs.sequence_host_time
         if duration < inf:
-            slowest = max(first + growth * count, costs.launch_time) + host_time
-            count = max(min(count, ceil(duration / slowest)), 1)
-        if first < costs.launch_time < first + growth * (count - 1):
-            count = ceil((costs.launch_time - first) / growth)  # until the GPU sets the pace
-        device_time = count * (first + growth * (count - 1) / 2)
+            max_iteration_time = (
+                max(first_time + time_increment * count, costs.launch_time) + host_time
+            )
+            count = max(min(count, ceil(duration / max_iteration_time)), 1)
+        if first_time < costs.launch_time < first_time + time_increment * (count - 1):
+            # Stop where the iterations turn from launch-bound to GPU-bound.
+            count = ceil((costs.launch_time - first_time) / time_increment)
+        device_time = count * (first_time + time_increment * (count - 1) / 2)
         time = max(device_time, count * costs.launch_time) + count * host_time
         self._context_tokens += count * batch_size
-        self._window_tokens += count * len(self._within_window)
+        self._window_tokens += count * len(self._shorter_than_window)
         totals.num_iterations += count
-        totals.communication_time += count * fixed.communication
+        totals.communication_time += count * base_time.communication
         totals.host_time += time - device_time
         totals.peak_cache_bytes = max(totals.peak_cache_bytes, used_bytes + count * added_bytes)
         return time
 
-    def _retire(self) -> list[GeneratedShare]:
-        """Remove the responses that have ended, and return the shares that they complete."""
-        iteration, finished = self.totals.num_iterations, []
-        while self._window_ends and self._window_ends[0][0] <= iteration:
-            self._within_window.discard(heappop(self._window_ends)[1])
-        while self._ends and self._ends[0][0] <= iteration:
-            number = heappop(self._ends)[1]
-            if number in self._running:
-                share = self._remove(number).share
-                share.num_unfinished -= 1
+    def _remove_completed(self) -> list[GeneratedShard]:
+        """Remove the responses that have ended, and return the shards that they complete."""
+        iteration, finished_shards = self.totals.num_iterations, []
+        while self._window_fills and self._window_fills[0][0] <= iteration:
+            self._shorter_than_window.discard(heappop(self._window_fills)[1])
+        while self._completions and self._completions[0][0] <= iteration:
+            admission_id = heappop(self._completions)[1]
+            if admission_id in self._running:
+                shard = self._remove(admission_id).shard
+                shard.num_unfinished -= 1
                 self.totals.num_responses += 1
-                if not share.num_unfinished:
-                    finished.append(GeneratedShare(share.step, share.versions))
-        return finished
+                if not shard.num_unfinished:
+                    finished_shards.append(GeneratedShard(shard.step, shard.versions))
+        return finished_shards

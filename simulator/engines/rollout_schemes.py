@@ -1,14 +1,14 @@
 """Simulate the generators and the trainer of an RL job as SimPy processes around a queue.
 
 Step j trains on batch j, and then sends version j + 1 of the weights to the generators. Batch j is
-submitted once they hold version j - `max_staleness`, which bounds every sample's staleness: the
-steps between the weights of its first token and those that train on it. With a bound of 0, the two
-sides take turns, on the same GPUs or on their own.
+submitted once the generators hold version j - `max_staleness`. A sample's staleness is the step
+that trains on it minus the weight version that generated its first token. With `max_staleness` = 0,
+training is synchronous: generation and training alternate, on the same GPUs or on separate ones.
 
-New weights wait until the generators have finished all submitted batches. In-flight updates
-instead pause them in the middle of their responses, which keep their KV cache.
+By default, the weight sync waits until the generators have finished all submitted batches. With
+in-flight updates, the generators pause in the middle of their responses, and keep their KV cache.
 
-`FixedTimeGenerator` runs the same schemes with given phase times.
+`FixedTimeGenerator` replaces the inference engine when the generation time is given.
 
 Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`.
 """
@@ -30,25 +30,33 @@ TrainerPhase = Literal["logprob", "update", "weight_sync"]
 _Process = Coroutine[simpy.Event, Any, None]
 
 
-class GeneratedShare(NamedTuple):
-    """One generator's finished part of a batch, with its samples counted by weight version."""
+class GeneratedShard(NamedTuple):
+    """One generator's finished part of a batch, or a whole batch once all parts are merged.
+
+    Fields:
+        versions: The number of samples that started with each version of the weights.
+    """
 
     step: int
     versions: Mapping[int, int]
 
 
 class Generator(Protocol):
-    """An inference engine that produces its share of every batch."""
+    """An inference engine that produces its shard of every batch."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether all submitted shares are complete."""
+        """Whether all submitted shards are complete."""
 
     def submit(self, step: int) -> None:
-        """Queue the generator's share of a step's batch."""
+        """Queue the generator's shard of a step's batch."""
 
-    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShare]]:
-        """Generate until a share is complete or `duration` is up; return the time and shares."""
+    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
+        """Generate with weight `version` until a shard is complete or `duration` has passed.
+
+        Returns:
+            The elapsed time, and the shards that were completed.
+        """
 
 
 class FixedTimeGenerator:
@@ -69,16 +77,16 @@ class FixedTimeGenerator:
         """Queue a step's batch."""
         self._steps.append(step)
 
-    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShare]]:
+    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
         """Work on the oldest batch until it is complete, or for `duration`."""
         if self._version is None:
             self._version = version
         if duration < self._remaining_time:
             self._remaining_time -= duration
             return duration, []
-        share = GeneratedShare(self._steps.popleft(), {self._version: self._num_samples})
+        shard = GeneratedShard(self._steps.popleft(), {self._version: self._num_samples})
         elapsed, self._remaining_time, self._version = self._remaining_time, self._batch_time, None
-        return elapsed, [share]
+        return elapsed, [shard]
 
 
 class TrainerTimes(NamedTuple):
@@ -99,7 +107,7 @@ class TrainerSpan(NamedTuple):
 
 
 class GeneratorSpan(NamedTuple):
-    """A time in which a generator was busy; `step` is its oldest unfinished batch."""
+    """An interval in which a generator was busy; `step` is its oldest unfinished batch."""
 
     generator: int
     step: int
@@ -109,11 +117,11 @@ class GeneratorSpan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SchemeRun:
-    """The events of a simulated RL run. Its figures leave out the first `num_warmup_steps`.
+    """The events of a simulated RL run. Its statistics exclude the warm-up steps.
 
     Fields:
         step_ends: When each step's weights had reached the generators.
-        staleness_by_step: The samples of each step, counted by staleness.
+        staleness_by_step: For each step, the number of samples with each staleness.
     """
 
     num_generators: int
@@ -140,7 +148,7 @@ class SchemeRun:
 
     @property
     def staleness(self) -> Counter[int]:
-        """All samples, counted by staleness."""
+        """The number of samples with each staleness, over all steps after the warm-up."""
         return sum(self.staleness_by_step[self.num_warmup_steps :], Counter())
 
     @property
@@ -159,13 +167,14 @@ class SchemeRun:
         return total / (self.num_steps * self.num_generators)
 
     def _iter_busy_intervals(self) -> Iterator[tuple[Seconds, Seconds]]:
-        first, last = self.start, self.step_ends[-1]
+        """Yield the generators' busy intervals, clipped to the steps after the warm-up."""
+        start, end = self.start, self.step_ends[-1]
         for span in self.generator_spans:
-            if span.end > first and span.start < last:
-                yield max(span.start, first), min(span.end, last)
+            if span.end > start and span.start < end:
+                yield max(span.start, start), min(span.end, end)
 
 
-def simulate_scheme(  # noqa: PLR0913 - the two sides, the scheme and the length of the run
+def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the length of the run
     generators: Sequence[Generator],
     times: TrainerTimes,
     *,
@@ -206,46 +215,50 @@ class _TrainingLoop:
         self.staleness_by_step: list[Counter[int]] = []
         self._generators, self._times = generators, times
         self._max_staleness, self._has_in_flight_updates = max_staleness, has_in_flight_updates
-        self._queue = simpy.FilterStore(self.env)
-        self._version = 0  # of the generators' weights, and the trainer's current step
+        self._finished_batches = simpy.FilterStore(self.env)
+        self._version = 0  # the generators' weight version, which is also the trainer's step
         self._unfinished_steps: list[set[int]] = [set() for _ in generators]
-        self._shares_by_step: dict[int, list[GeneratedShare]] = defaultdict(list)
-        self._pause_time = inf  # known once the trainer has its batch
-        self._new_weights, self._drained = self.env.event(), self.env.event()
+        self._shards_by_step: dict[int, list[GeneratedShard]] = defaultdict(list)
+        # When in-flight updates pause the generators; unknown until the trainer has its batch.
+        self._pause_time = inf
+        self._new_weights, self._generators_idle = self.env.event(), self.env.event()
 
     def train(self, num_steps: int) -> _Process:
         """Take each batch from the queue in order, train on it and publish the new weights."""
-        self._submit(range(self._max_staleness + 1))
+        self._submit_batches(range(self._max_staleness + 1))
         for step in range(num_steps):
-            _, versions = yield self._queue.get(lambda batch: batch.step == self._version)
-            self.staleness_by_step.append(Counter({step - v: n for v, n in versions.items()}))
+            _, versions = yield self._finished_batches.get(
+                lambda batch: batch.step == self._version
+            )
+            staleness = Counter({step - version: count for version, count in versions.items()})
+            self.staleness_by_step.append(staleness)
             self._pause_time = self.env.now + self._times.logprob + self._times.update
             yield self._run_phase("logprob", self._times.logprob)
             yield self._run_phase("update", self._times.update)
             if not self._has_in_flight_updates and any(self._unfinished_steps):
-                self._drained = self.env.event()
-                yield self._drained
+                self._generators_idle = self.env.event()
+                yield self._generators_idle
             yield self._run_phase("weight_sync", self._times.weight_sync)
             self._version, self._pause_time = step + 1, inf
-            self._submit([self._version + self._max_staleness])
+            self._submit_batches([self._version + self._max_staleness])
 
     def generate(self, index: int) -> _Process:
-        """Run one generator, and put each batch that it is the last to finish into the queue."""
+        """Run one generator, which sleeps until the next weight sync when idle or paused."""
         generator, unfinished_steps = self._generators[index], self._unfinished_steps[index]
         while True:
             now = self.env.now
             if generator.is_idle or (self._has_in_flight_updates and now >= self._pause_time):
                 yield self._new_weights
                 continue
-            elapsed, shares = generator.run(self._time_without_pause(index), self._version)
+            elapsed, shards = generator.run(self._lookahead_time(index), self._version)
             span = GeneratorSpan(index, min(unfinished_steps), now, now + elapsed)
             self.generator_spans.append(span)
             yield self.env.timeout(elapsed)
-            for share in shares:
-                unfinished_steps.remove(share.step)
-                self._collect(share)
+            for shard in shards:
+                unfinished_steps.remove(shard.step)
+                self._collect_shard(shard)
 
-    def _time_without_pause(self, index: int) -> Seconds:
+    def _lookahead_time(self, index: int) -> Seconds:
         """Return how far a generator can be simulated ahead without missing a weight update."""
         if not self._has_in_flight_updates or self._version in self._unfinished_steps[index]:
             return inf
@@ -254,11 +267,13 @@ class _TrainingLoop:
         return self._times.logprob + self._times.update  # the trainer's batch may arrive now
 
     def _run_phase(self, phase: TrainerPhase, time: Seconds) -> simpy.Event:
+        """Record a phase of the trainer that starts now, and return the event of its end."""
         now = self.env.now
         self.trainer_spans.append(TrainerSpan(phase, self._version, now, now + time))
         return self.env.timeout(time)
 
-    def _submit(self, steps: Iterable[int]) -> None:
+    def _submit_batches(self, steps: Iterable[int]) -> None:
+        """Give every generator its shard of each step's batch, and wake the generators."""
         for step in steps:
             for generator, unfinished in zip(self._generators, self._unfinished_steps, strict=True):
                 generator.submit(step)
@@ -266,14 +281,15 @@ class _TrainingLoop:
         self._new_weights.succeed()
         self._new_weights = self.env.event()
 
-    def _collect(self, share: GeneratedShare) -> None:
-        shares = self._shares_by_step[share.step]
-        shares.append(share)
-        if len(shares) < len(self._generators):
+    def _collect_shard(self, shard: GeneratedShard) -> None:
+        """Record a finished shard, and queue its batch for the trainer if it was the last one."""
+        shards = self._shards_by_step[shard.step]
+        shards.append(shard)
+        if len(shards) < len(self._generators):
             return
         versions: Counter[int] = Counter()
-        for part in self._shares_by_step.pop(share.step):
-            versions.update(part.versions)
-        self._queue.put(GeneratedShare(share.step, versions))
-        if not self._drained.triggered and not any(self._unfinished_steps):
-            self._drained.succeed()
+        for batch_shard in self._shards_by_step.pop(shard.step):
+            versions.update(batch_shard.versions)
+        self._finished_batches.put(GeneratedShard(shard.step, versions))
+        if not self._generators_idle.triggered and not any(self._unfinished_steps):
+            self._generators_idle.succeed()
