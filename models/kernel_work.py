@@ -16,6 +16,8 @@ from rehearsal.models.memory_passes import MemoryPasses
 
 KernelKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"]
 Direction = Literal["forward", "input", "weight"]
+PASS_LETTERS: dict[Direction, str] = {"forward": "F", "input": "I", "weight": "W"}
+"""The suffix of a kernel's name, by the direction that it computes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,8 @@ _COMPILED_OUTPUT_COST = ElementwiseCost(6.0, 0.0, 0.0, (1, 0))
 _ADDMM_COST = ElementwiseCost(2.0, 0.0, 0.0, (2, 0))
 _ADDMM_GRADIENT_COST = ElementwiseCost(0.0, 2.0, 0.0, (0, 2))
 
-_ALL_LINEAR_GROUPS = ("all", "all-linear")
+ALL_LINEAR_GROUPS = ("all", "all-linear")
+"""The groups that target every linear layer of a block."""
 _EXPERTS = "experts"
 _EMBEDDING = "embed_tokens"
 
@@ -207,7 +208,7 @@ class _LoraInjector:
             return []
         if kind == "router" and self.is_fused:
             return []
-        groups = set(_ALL_LINEAR_GROUPS)
+        groups = set(ALL_LINEAR_GROUPS)
         if layer.role == "block":
             groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
         fused_names = {MEGATRON_MODULE_NAMES.get(kind, ""), "qkv" * (linear.name == "qkv")} - {""}
@@ -221,7 +222,7 @@ class _LoraInjector:
         return unfused_modules
 
     def _expert_adapters(self, experts: ExpertLinear) -> Iterator[Operator]:
-        groups = () if self.is_fused else (*_ALL_LINEAR_GROUPS, "mlp")
+        groups = () if self.is_fused else (*ALL_LINEAR_GROUPS, "mlp")
         names = get_module_names(experts, self.model)
         num_targeted = sum(self._record_and_match_module(name, *groups) for name in names)
         if num_targeted := max(num_targeted, self._record_and_match_module(_EXPERTS)):

@@ -10,7 +10,6 @@ factor. Lowering adds the load imbalance between GPUs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Literal
 
@@ -18,6 +17,7 @@ from typing_extensions import override
 
 from rehearsal.models.elementwise_costs import ElementwiseCost
 from rehearsal.models.kernel_work import (
+    PASS_LETTERS,
     Direction,
     KernelWork,
     ShardSpec,
@@ -25,8 +25,6 @@ from rehearsal.models.kernel_work import (
     memory_kernel,
 )
 from rehearsal.models.operators.operator import ParameterFree, Split
-
-_PASS_LETTERS: Mapping[Direction, str] = {"forward": "F", "input": "I", "weight": "W"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +77,7 @@ class ExpertLinear:
     ) -> KernelWork:
         rows, columns, inner = dims
         gemm = gemm_kernel(
-            f"{self.name} {_PASS_LETTERS[direction]}",
+            f"{self.name} {PASS_LETTERS[direction]}",
             rows=rows,
             columns=columns,
             inner=inner,

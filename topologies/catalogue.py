@@ -94,12 +94,12 @@ def link_names() -> tuple[str, ...]:
 
 def describe_devices() -> list[dict[str, Any]]:
     """Return one table row per device for `simulate list devices`."""
-    return [_describe_device(_read_catalogue_file("devices", name)) for name in device_names()]
+    return [_describe_device(read_catalogue_file("devices", name)) for name in device_names()]
 
 
 def describe_links() -> list[dict[str, str]]:
     """Return one table row per link for `simulate list links`."""
-    return [_describe_link(_read_catalogue_file("links", name)) for name in link_names()]
+    return [_describe_link(read_catalogue_file("links", name)) for name in link_names()]
 
 
 def _describe_device(device_entry: dict[str, Any]) -> dict[str, Any]:
@@ -155,21 +155,22 @@ _ENTRY_NAMES = {
 
 
 @cache
-def _read_catalogue_file(kind: str, name: str) -> dict[str, Any]:
-    return tomllib.loads((_CATALOGUE_DIR / kind / f"{name}.toml").read_text(encoding="utf-8"))
+def read_catalogue_file(*path: str) -> dict[str, Any]:
+    """Parse a TOML file of the catalogue, given the parts of its path without the suffix."""
+    return tomllib.loads((_CATALOGUE_DIR / f"{'/'.join(path)}.toml").read_text(encoding="utf-8"))
 
 
 def _find_entry(kind: str, name: str) -> dict[str, Any]:
     """Return the parsed catalogue file of a device or link, found by name or else by alias."""
     if name in _ENTRY_NAMES[kind]:
-        return _read_catalogue_file(kind, name)
+        return read_catalogue_file(kind, name)
     aliases = {
         alias: entry
         for entry in _ENTRY_NAMES[kind]
-        for alias in _read_catalogue_file(kind, entry)["aliases"]
+        for alias in read_catalogue_file(kind, entry)["aliases"]
     }
     if name in aliases:
-        return _read_catalogue_file(kind, aliases[name])
+        return read_catalogue_file(kind, aliases[name])
     valid_names = [*_ENTRY_NAMES[kind], *aliases]
     if (canonical_name := match_name(name, valid_names)) is not None:
         return _find_entry(kind, canonical_name)

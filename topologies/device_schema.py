@@ -62,7 +62,7 @@ class DeviceTable(Section):
 
 
 def format_citations(entry: Mapping[str, Any]) -> str:
-    """Format the main and per-field citations of a device or link as one line."""
+    """Format the main and per-field citations of a catalogue entry as one line."""
     field_citations = (
         f"{field}: {_format_citation(citation)}"
         for field, citation in entry.get("source_of", {}).items()

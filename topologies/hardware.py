@@ -12,6 +12,9 @@ from dataclasses import dataclass
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
+FULL_PRECISIONS = frozenset({"fp32", "tf32"})
+"""The precisions whose tensors have 32 bits."""
+
 
 @keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)

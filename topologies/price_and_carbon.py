@@ -6,14 +6,11 @@ plan can override.
 
 from __future__ import annotations
 
-import tomllib
-from functools import cache
-from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.topologies.catalogue import read_catalogue_file
+from rehearsal.topologies.device_schema import format_citations
 from rehearsal.topologies.units import format_quantity, parse_quantity
-
-_CATALOGUE_DIR = Path(__file__).with_name("catalogue")
 
 
 class CitedRate(NamedTuple):
@@ -31,12 +28,10 @@ class CitedRate(NamedTuple):
 
 def hourly_price(device: str) -> CitedRate | None:
     """Return the hourly rental price of a catalogue device, or None if unknown."""
-    price_entry = _load_catalogue_file("prices").get(device)
+    price_entry = read_catalogue_file("prices").get(device)
     if price_entry is None:
         return None
-    return CitedRate(
-        price_entry["price"], price_entry["date"], _format_citation(price_entry["source"])
-    )
+    return CitedRate(price_entry["price"], price_entry["date"], format_citations(price_entry))
 
 
 def carbon_intensity(region: str) -> CitedRate:
@@ -45,17 +40,15 @@ def carbon_intensity(region: str) -> CitedRate:
     Raises:
         KeyError: The region is unknown.
     """
-    regions_file = _load_catalogue_file("regions")
+    regions_file = read_catalogue_file("regions")
     region_entry = regions_file["region"][region]
     kg_per_kwh = parse_quantity(region_entry["carbon"], "kg")
-    return CitedRate(
-        kg_per_kwh, str(region_entry["year"]), _format_citation(regions_file["source"])
-    )
+    return CitedRate(kg_per_kwh, str(region_entry["year"]), format_citations(regions_file))
 
 
 def region_names() -> tuple[str, ...]:
     """Return the sorted names of all regions."""
-    return tuple(sorted(_load_catalogue_file("regions")["region"]))
+    return tuple(sorted(read_catalogue_file("regions")["region"]))
 
 
 def describe_regions() -> list[dict[str, Any]]:
@@ -70,12 +63,3 @@ def describe_regions() -> list[dict[str, Any]]:
         }
         for name, rate in rates.items()
     ]
-
-
-def _format_citation(source: dict[str, str]) -> str:
-    return f"{source['name']}, {source['locator']}"
-
-
-@cache
-def _load_catalogue_file(name: str) -> dict[str, Any]:
-    return tomllib.loads((_CATALOGUE_DIR / f"{name}.toml").read_text(encoding="utf-8"))

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from rehearsal.models.captured.recorded_calls import RecordedCall
+from rehearsal.models.captured.recorded_calls import COPY_OPS, RecordedCall
 from rehearsal.models.captured.symbolic_size import SymbolicSize
 from rehearsal.models.kernel_work import ShardSpec
 
@@ -29,7 +29,6 @@ _FUSIBLE_OPS = re.compile(
     r"_to_copy|copy_|clone|cat|stack|constant_pad_nd|(slice|select)_backward|nll_loss_.*|mse_loss.*"
     r"|.*(softmax|dropout|layer_norm|rms_norm|group_norm|masked_fill|elu|relu|silu|where).*"
 )
-_CAST_OPS = frozenset({"_to_copy", "copy_"})
 _HALF_BYTES, _FP32_BYTES = 2, 4
 
 
@@ -151,7 +150,7 @@ def _is_fusible(call: RecordedCall) -> bool:
 
 def _casts_16_bits(call: RecordedCall) -> bool:
     sizes = {operand.dtype_bytes for operand in (*call.inputs, *call.outputs)}
-    return call.op in _CAST_OPS and sizes == {_HALF_BYTES, _FP32_BYTES}
+    return call.op in COPY_OPS and sizes == {_HALF_BYTES, _FP32_BYTES}
 
 
 def _in_16_bits(operand: Json) -> Json:

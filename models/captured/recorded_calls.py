@@ -44,7 +44,7 @@ _FILL_OPS = re.compile(r"(new_)?(zeros?|ones|full|fill|rand[a-z]*|arange)(_like|
 _LOOKUP_OPS = re.compile(r"embedding|index|index_select|gather|nll_loss(2d)?_forward")
 _FEATURE_MAP_OPS = re.compile(r".*(batch_norm|pool|upsample).*")
 _ACTIVATION_OPS = frozenset({"gelu", "silu", "sigmoid", "tanh"})
-_COPY_OPS = frozenset({"_to_copy", "copy_"})
+COPY_OPS = frozenset({"_to_copy", "copy_"})
 _PATTERN_BY_OPS: tuple[tuple[re.Pattern[str], AccessPattern], ...] = (
     (re.compile(r".*batch_norm.*"), "batch-norm"),
     (re.compile(r"max_pool.*backward"), "pool-backward"),
@@ -143,7 +143,7 @@ class RecordedCall:
     def _casts_or_broadcasts(self) -> bool:
         """Whether a copy or a pointwise call cannot use PyTorch's vectorized kernel."""
         output = self.outputs[0]
-        if self.op in _COPY_OPS:  # only the cast from fp32 to 16 bits is vectorized
+        if self.op in COPY_OPS:  # only the cast from fp32 to 16 bits is vectorized
             return self.inputs[-1].dtype_bytes < output.dtype_bytes
         # Scalars are passed by value, and the operators that take a mask expect its dtype.
         tensors = [operand for operand in self.inputs if operand.shape]

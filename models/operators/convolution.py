@@ -12,10 +12,15 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from rehearsal.models.kernel_work import ConvShape, Direction, KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.kernel_work import (
+    PASS_LETTERS,
+    ConvShape,
+    Direction,
+    KernelWork,
+    ShardSpec,
+    memory_kernel,
+)
 from rehearsal.models.operators.operator import Split
-
-_PASS_LETTERS: dict[Direction, str] = {"forward": "F", "input": "I", "weight": "W"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +90,7 @@ class Convolution:
         rows, columns, inner = dims
         elements = shard.samples * (self.input_elements + self._output_elements) + self.parameters
         return KernelWork(
-            f"{self.name} {_PASS_LETTERS[direction]}",
+            f"{self.name} {PASS_LETTERS[direction]}",
             "matrix",
             2.0 * self.groups * rows * columns * inner,
             shard.dtype_bytes * elements,

@@ -21,7 +21,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.models.kernel_work import (
+    PASS_LETTERS,
+    KernelWork,
+    ShardSpec,
+    gemm_kernel,
+    memory_kernel,
+)
 from rehearsal.models.operators.operator import Split
 
 # Elements accessed per hidden unit and step. Forward reads eight gate pre-activations and the cell
@@ -34,7 +40,7 @@ _BACKWARD_ELEMENTS = 14
 _UNFUSED_FORWARD_ELEMENTS, _UNFUSED_FORWARD_KERNELS = 44, 13
 _UNFUSED_BACKWARD_ELEMENTS, _UNFUSED_BACKWARD_KERNELS = 52, 16
 _NUM_GATES = 4
-_DIRECTION_BY_LETTER = {"F": "forward", "I": "input", "W": "weight"}
+_DIRECTION_BY_LETTER = {letter: direction for direction, letter in PASS_LETTERS.items()}
 # The gates, cell state and output are saved, in addition to the input.
 _SAVED_ELEMENTS = 6
 

@@ -11,12 +11,16 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.primitives.workload import KernelSequence, Message, OpTable, Workload
+from rehearsal.simulator.primitives.workload import (
+    SERVER_PATTERNS,
+    KernelSequence,
+    Message,
+    OpTable,
+    Workload,
+)
 
 T = TypeVar("T")
 _IndexGetter = Callable[[Sequence[Any]], Sequence[Any]]
-
-_COPY_ENGINE_PATTERNS = frozenset({"push", "pull"})
 
 
 class Dependencies(NamedTuple):
@@ -181,5 +185,5 @@ def _copy_engine_sequences(sequences: Sequence[KernelSequence]) -> set[int]:
         sequence_index
         for sequence_index, sequence in enumerate(sequences)
         for item in sequence.items
-        if isinstance(item, Message) and item.pattern in _COPY_ENGINE_PATTERNS
+        if isinstance(item, Message) and item.pattern in SERVER_PATTERNS
     }

@@ -7,6 +7,7 @@ from typing import Any
 
 from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.tables.section_registry import ModelSection, TrainingSection
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 
 def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
@@ -18,7 +19,7 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     # Liger does not replace PEFT's LoRA layer, and Unsloth keeps its weights in fp32 too.
     is_peft = model.kernels in HF_MODULE_KERNELS and not training.traits.casts_parameters
     precision = model.adapter_precision or ("autocast" if is_peft else "base")
-    if training.precision in {"fp32", "tf32"}:  # there is nothing to cast
+    if training.precision in FULL_PRECISIONS:  # there is nothing to cast
         precision = "base"
     if precision != "base":
         unset_keys = {"parameter_precision", "gradient_precision"} - training.model_fields_set

@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _Fusion = Literal[
     "cudnn-lstm", "cudnn-norms", "compiled-norms", "norms-into-convolutions", "library-pooling"
@@ -67,7 +68,7 @@ def build_customized_model(
 
 def _select_trace_precision(training: TrainingSection) -> Precision:
     """Return which of a captured model's traces (fp32, autocast, bf16) the plan needs."""
-    if training.precision in {"fp32", "tf32"}:
+    if training.precision in FULL_PRECISIONS:
         return "fp32"
     return "autocast" if training.autocast else "bf16"
 
@@ -79,7 +80,7 @@ def with_role_head(model: Model, training: TrainingSection, role: Role) -> Model
 
 
 def _select_head(training: TrainingSection, role: Role | None) -> HeadSpec:
-    dtype_bytes = 4.0 if training.precision in {"fp32", "tf32"} else 2.0
+    dtype_bytes = 4.0 if training.precision in FULL_PRECISIONS else 2.0
     logit_bytes = 4.0 if training.traits.upcasts_head_outputs else dtype_bytes
     head = HeadSpec(training.objective, "loss", dtype_bytes, logit_bytes)
     match role:

@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 Change = Mapping[str, Any]
 Ladder = list[Change]
@@ -170,7 +171,7 @@ class MemorySavers:
 
     def _iter_training_changes(self) -> Iterator[Ladder]:
         plan, shape = self._plan, self._resolved.built_model.shape
-        if plan.training.precision in {"fp32", "tf32"}:
+        if plan.training.precision in FULL_PRECISIONS:
             has_bf16 = supports_precision(self._resolved.built_cluster.device, "bf16")
             yield [{"training.precision": "bf16" if has_bf16 else "fp16"}]
         if plan.training.optimizer == "adam" and not plan.model.adapter_rank:

@@ -69,6 +69,8 @@ from rehearsal.simulator.pricing.price import (
 from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
+    LAYER_AXES,
+    SERVER_PATTERNS,
     SMALL_MESSAGE_AXES,
     Axis,
     HostTask,
@@ -87,7 +89,6 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
-_LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # issued by layers
 
 
 class PeakTraffic(NamedTuple):
@@ -300,7 +301,7 @@ class CostModel:
         if message.time is not None or self.comm_group(message).num_ranks <= 1:
             return 0.0
         time = self.profile.host_message
-        if message.axis in _LAYER_AXES:
+        if message.axis in LAYER_AXES:
             time = time + self.profile.host_collective
         elif message.axis == "shard" and message.pattern in _SHARDED_PATTERNS:
             time = time + self.profile.host_sharded
@@ -310,7 +311,7 @@ class CostModel:
         """Return the time of a message on idle links; 0 for a group of one rank."""
         if message.time is not None:
             return message.time
-        if message.pattern in {"push", "pull"}:
+        if message.pattern in SERVER_PATTERNS:
             return self._parameter_server_time(message)
         group = self.comm_group(message)
         if group.num_ranks <= 1:
@@ -413,7 +414,7 @@ class CostModel:
 
     def collective_estimate(self, message: Message) -> CollectiveEstimate:
         """Return the algorithm, protocol and time of a collective on idle links."""
-        if message.pattern in {"push", "pull"}:
+        if message.pattern in SERVER_PATTERNS:
             return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
         message = self._as_executed(message)
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)

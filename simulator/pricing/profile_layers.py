@@ -45,7 +45,6 @@ from rehearsal.topologies.step_components import COMPONENT_PARAMETERS, component
 
 _EAGER_KERNELS = frozenset({"eager", *HF_KERNELS})
 _GRACE_HOST_LINK = "nvlink-c2c"
-_CPU_ARCHS = frozenset({"x86", "arm"})
 
 PROFILE_FIELDS_BY_PARAMETER = {
     "site.compute": ("in_step",),
@@ -136,7 +135,7 @@ def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profi
         profile.takes_layers
         and plan.device_step is None
         and plan.stage_times is None
-        and device.architecture not in _CPU_ARCHS
+        and not device.is_cpu
         and model.attention != "none"
     )
 

@@ -31,6 +31,9 @@ Pattern = Literal[
     "push",
     "pull",
 ]
+SERVER_PATTERNS: frozenset[Pattern] = frozenset({"push", "pull"})
+"""The messages between workers and parameter servers."""
+
 Axis = Literal[
     "tensor",
     "context",
@@ -49,6 +52,8 @@ Axis = Literal[
 ]
 # These groups all-reduce only a few bytes (norms, scales), using a tree.
 SMALL_MESSAGE_AXES: frozenset[Axis] = frozenset({"model", "stage"})
+LAYER_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
+"""The groups whose collectives a layer issues between its kernels."""
 Stream = Literal[
     "compute",
     "tensor",

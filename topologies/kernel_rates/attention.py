@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.hardware import FULL_PRECISIONS, Device
 from rehearsal.topologies.kernel_rates.gemm import sustained_efficiency
 from rehearsal.topologies.kernel_rates.references import (
     KernelRates,
@@ -51,7 +51,6 @@ _BASELINE_BY_KERNEL = {
 """For each kernel that was timed on few GPUs, one with the same instructions that was on many."""
 _HEAD_DIM_PADDING = 32
 """Kernels are compiled for multiples of it (Dao-AILab/flash-attention @0251105, HEADDIM_SWITCH)."""
-_32_BIT_PRECISIONS = frozenset({"fp32", "tf32"})
 
 
 def attention_kernels(device: Device, precision: str = "bf16") -> tuple[str, ...]:
@@ -59,7 +58,7 @@ def attention_kernels(device: Device, precision: str = "bf16") -> tuple[str, ...
     vendor = measured_vendor(device)
     if not vendor:
         return ()
-    if precision in _32_BIT_PRECISIONS:
+    if precision in FULL_PRECISIONS:
         return (FP32_KERNEL,) if vendor == "nvidia" else ("triton",)
     max_rtx_peak = _MAX_RTX_TENSOR_CORE_GAIN * device.peak.get("fp32", 0.0)
     if device.architecture == "blackwell" and peak_16_bit(device) <= max_rtx_peak:
@@ -92,7 +91,7 @@ def attention_fields(
     fields = kernel_coefficients(device, kernel, rates)
     if not fields:  # during a fit
         return {"attention_padding": _HEAD_DIM_PADDING}
-    if precision in _32_BIT_PRECISIONS:
+    if precision in FULL_PRECISIONS:
         # The fields are fractions of the plan's peak, but `allow_tf32` does not reach the kernel.
         # Assumed on AMD GPUs: fp32 reaches the fraction of its peak that bf16 reaches.
         kernel_precision = "tf32" if kernel == FP32_KERNEL else "fp32"

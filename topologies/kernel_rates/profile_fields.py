@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.hardware import FULL_PRECISIONS, Device
 from rehearsal.topologies.kernel_rates.attention import attention_fields
 from rehearsal.topologies.kernel_rates.elementwise import streaming_fields
 from rehearsal.topologies.kernel_rates.gemm import gemm_fields
@@ -18,8 +18,6 @@ from rehearsal.topologies.kernel_rates.references import (
     reference_devices,
 )
 from rehearsal.topologies.profile import LinkFit, Profile
-
-_32_BIT_PRECISIONS = frozenset({"fp32", "tf32"})
 
 
 def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
@@ -57,6 +55,6 @@ def microbenchmark_profile_fields(
         }
     fields |= attention_fields(device, attention, rates, precision)
     fields |= streaming_fields(references, rates)
-    if precision not in _32_BIT_PRECISIONS:
+    if precision not in FULL_PRECISIONS:
         fields |= grouped_fields(device, grouped_gemm, rates)
     return fields | gemm_fields(device, precision, rates)

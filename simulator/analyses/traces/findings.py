@@ -13,7 +13,6 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import Seconds, format_memory, format_quantity
 
-_CPU_ARCHS = frozenset({"x86", "arm"})
 _MIN_SHARE = 0.03  # of the step, for a cause to be worth a note
 _MAX_MEMORY_DIFFERENCE = 0.15  # the driver reports less than the nominal size
 _SLOW_GPU_RATIO = 1.03  # compute time relative to the median rank
@@ -30,11 +29,10 @@ def find_plan_contradictions(trace: TracedStep, plan: ResolvedPlan) -> Iterator[
     traced, planned = trace.device, plan.built_cluster.device
     other_names = filter(None, (nodes.device for nodes in plan.cluster.stragglers or ()))
     devices = [planned, *map(catalogue.get_device, other_names)]
-    is_cpu_plan = planned.architecture in _CPU_ARCHS
-    if traced.is_gpu is False and not is_cpu_plan and not plan.cluster.cores:
+    if traced.is_gpu is False and not planned.is_cpu and not plan.cluster.cores:
         problem = f"the trace has no GPU kernels, but the plan has {planned.name}"
         yield PlanIssue("cluster.device", problem, "record it with ProfilerActivity.CUDA", 1, 1)
-    elif (traced.is_gpu and is_cpu_plan) or all(
+    elif (traced.is_gpu and planned.is_cpu) or all(
         is_other_product(traced, device) for device in devices
     ):
         problem = f"the trace ran on {traced.name or 'a GPU'}, but the plan has {planned.name}"

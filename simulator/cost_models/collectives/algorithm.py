@@ -18,6 +18,7 @@ from rehearsal.simulator.cost_models.collectives.options import (
     resolve_options,
 )
 from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost, collective_time
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ class CollectiveAlgorithm:
 
     def num_participants(self, num_ranks: int, options: CollectiveOptions = DEFAULT_OPTIONS) -> int:
         """Return the number of ranks and dedicated servers; a switch does not count."""
-        if self.pattern not in {"push", "pull"} or options.is_colocated:
+        if self.pattern not in SERVER_PATTERNS or options.is_colocated:
             return num_ranks
         if "num_servers" not in self.schedule_options:
             return num_ranks + 1

@@ -44,7 +44,7 @@ from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, CollectiveEstimate
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
 from rehearsal.simulator.pricing.site_links import count_serial_crossings
-from rehearsal.simulator.primitives.workload import Message, Transfer
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Transfer
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
@@ -203,7 +203,7 @@ class TrafficBuilder:
 
         If `has_switched_nodes`, links within a node count as free of contention.
         """
-        if placed_message.message.pattern in {"push", "pull"}:
+        if placed_message.message.pattern in SERVER_PATTERNS:
             return self.servers is not None and self.servers.cluster.num_nodes > 1
         groups = self.mesh.groups(placed_message.message, placed_message.sim_ranks)
         if len(groups[0]) < 2:

@@ -42,6 +42,7 @@ from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.primitives.workload import (
+    LAYER_AXES,
     Axis,
     KernelSequence,
     Message,
@@ -53,7 +54,6 @@ from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
-_LAYER_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
 _MAX_CACHED_TRAFFIC = 500  # per machine
 
 MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
@@ -233,7 +233,7 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
 
 def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
     """Return the TP, CP and EP axes whose process groups each lie within one node."""
-    layouts = {axis: cost_model.dims.device_layout(axis) for axis in _LAYER_AXES}
+    layouts = {axis: cost_model.dims.device_layout(axis) for axis in LAYER_AXES}
     devices_per_node = cost_model.cluster.devices_per_node
     return tuple(
         axis

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rehearsal.models.lora import ALL_LINEAR_GROUPS
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.exporting import torchtitan
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
@@ -173,7 +174,7 @@ def _lora_settings(job: ExportJob) -> _Settings:
     if shape.experts or shape.latent:
         job.reject("model.adapter_rank", "export LoRA on this model to transformers")
     targets = model.adapter_matrices or "all"
-    if targets in {"all", "all-linear"}:
+    if targets in ALL_LINEAR_GROUPS:
         modules = _LORA_MODULES["attention"] + _LORA_MODULES["mlp"]
     else:
         job.require("model.adapter_matrices", "all", *_LORA_MODULES)

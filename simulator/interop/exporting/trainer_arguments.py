@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterator
 
 from rehearsal.models.linear_module_names import FEED_FORWARD_KINDS, get_module_names, linear_kind
+from rehearsal.models.lora import ALL_LINEAR_GROUPS
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize
@@ -63,7 +64,7 @@ def lora_targets(job: ExportJob) -> list[str]:
     """Return PEFT's `target_modules` for the plan's `adapter_matrices`."""
     targets = job.plan.model.adapter_matrices or "all"
     groups = {targets} if isinstance(targets, str) else set(targets)
-    all_linear = {"all", "all-linear"}
+    all_linear = set(ALL_LINEAR_GROUPS)
     if groups <= all_linear or job.model.shape is None:
         return ["all-linear"]
     if groups & all_linear:  # PEFT takes no other name beside it

@@ -9,6 +9,7 @@ from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
 from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _MIN_NAMED_FRACTION: Ratio = 0.01  # of the bytes between sites
@@ -60,7 +61,7 @@ def _suggest_reduction_within_sites(result: Prediction, traffic: SiteTraffic) ->
         stats.exposed_s
         for stats in result.messages[0]
         if stats.kind.axis in {"data", "shard"}
-        and stats.kind.op not in {"push", "pull"}
+        and stats.kind.op not in SERVER_PATTERNS
         and (stats.kind.op, stats.kind.axis) in traffic.bytes_by_kind
     )
     if not replicas or replicas == 1 or exposed_time < _MIN_EXPOSED_FRACTION * result.step_time_s:

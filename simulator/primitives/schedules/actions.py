@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from typing_extensions import override
 
 PassKind = Literal["F", "B", "I", "W"]
-_PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I", "W": "W"}
+PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I", "W": "W"}
 _ACTION_PATTERN = re.compile(r"(\d+)([FBIW])(\d+)")
 
 
@@ -44,7 +44,7 @@ class Action(NamedTuple):
         if match is None:
             raise ValueError(f"'{text}' is no action; write such as '2F0' or '0B3'")
         stage, kind, microbatch = match.groups()
-        return cls(int(stage), _PASS_KINDS[kind], int(microbatch))
+        return cls(int(stage), PASS_KINDS[kind], int(microbatch))
 
 
 RankSchedule = tuple[Action, ...]

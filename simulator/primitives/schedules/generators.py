@@ -18,7 +18,12 @@ from __future__ import annotations
 from functools import lru_cache
 from itertools import repeat
 
-from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
+from rehearsal.simulator.primitives.schedules.actions import (
+    PASS_KINDS,
+    Action,
+    PassKind,
+    RankSchedule,
+)
 
 
 def gpipe_schedule(rank: int, num_microbatches: int) -> RankSchedule:
@@ -105,9 +110,6 @@ def _alternate_passes(
     return (*forwards[:num_warmup], *steady, *backwards[num_steady:])
 
 
-_PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I"}
-
-
 class _RankScheduleBuilder:
     """Builds the action list of a rank that holds two virtual stages (model chunks)."""
 
@@ -136,7 +138,7 @@ class _RankScheduleBuilder:
                 if word == "W":
                     self.actions.append(self.pending_wgrads.pop(0))
                 else:
-                    self.add(int(word[1]), _PASS_KINDS[word[0]])
+                    self.add(int(word[1]), PASS_KINDS[word[0]])
 
     def finish(self) -> RankSchedule:
         """Return the rank's schedule, with the remaining weight-gradient passes at its end."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import add_legacy_owner, catalogue_name, guess_catalogue_name
 from rehearsal.models.huggingface.hub import fetch_config
+from rehearsal.models.quantization import BLOCKWISE_4_BIT
 from rehearsal.simulator.interop.importing.finetuning.printed_model import (
     guess_lora_from_count,
     read_printed_model,
@@ -196,7 +197,7 @@ def _read_lora(
         *("bnb_4bit_use_double_quant", "double_quantization", "double_quant"),
         *(TRAINER_OPTIONS["model.double_quantization"], "use_nested_quant"),
     )
-    if quantization in {"nf4", "fp4"}:
+    if quantization in BLOCKWISE_4_BIT:
         if double_quant_flag is None:
             double_quant_flag = defaults.has_double_quantization
         builder.set("model.double_quantization", double_quant_flag)

@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _FSDP_STRATEGIES = {
     "1": "full_shard",
@@ -131,7 +132,7 @@ def _read_ddp(
         is_16_bit = True
     elif builder.values.get("training.precision") == "fp16":
         is_16_bit = False  # the gradient scaler needs fp32 weights
-    if builder.values.get("training.precision") in {"fp32", "tf32"}:
+    if builder.values.get("training.precision") in FULL_PRECISIONS:
         is_16_bit = False
     if is_16_bit is None:
         remark = "the script loads fp32 weights; if they are bf16, use hf-ddp-5"
