@@ -78,16 +78,16 @@ def _imported_names(node):
     return [name.removeprefix("rehearsal.") for name in names]
 
 
-def _iter_statements(node, *, at_load_only, include_typing=True):
+def _iter_statements(node, *, at_load_only):
     for child in ast.iter_child_nodes(node):
         test = child.test if isinstance(child, ast.If) else None
         is_typing = isinstance(test, ast.Name) and test.id == "TYPE_CHECKING"
         if isinstance(child, ast.expr) or (at_load_only and isinstance(child, FUNCTION_NODES)):
             continue
-        if is_typing and (at_load_only or not include_typing):
+        if is_typing and at_load_only:
             continue
         yield child
-        yield from _iter_statements(child, at_load_only=at_load_only, include_typing=include_typing)
+        yield from _iter_statements(child, at_load_only=at_load_only)
 
 
 parse = cache(ast.parse)
@@ -114,9 +114,9 @@ def project_modules():
 
 
 def imported_modules(source):
-    """Return the project modules imported at run time, including in functions."""
+    """Return the project modules imported anywhere, also in functions or only for type checkers."""
     imported = set()
-    for node in _iter_statements(parse(source), at_load_only=False, include_typing=False):
+    for node in _iter_statements(parse(source), at_load_only=False):
         names = _imported_names(node)
         if isinstance(node, ast.ImportFrom) and set(names[1:]) <= set(project_modules()):
             names = names[1:]  # `from package import module`
@@ -162,11 +162,11 @@ def test_simulator_layers_import_only_lower_architecture_layers():
         ("from rehearsal.models import mlp", {"models.mlp"}),
         ("from rehearsal.models.mlp import mlp", {"models.mlp"}),
         ("def f():\n    from rehearsal.models.mlp import mlp", {"models.mlp"}),
-        ("if TYPE_CHECKING:\n    from rehearsal.models.mlp import mlp", set()),
+        ("if TYPE_CHECKING:\n    from rehearsal.models.mlp import mlp", {"models.mlp"}),
         ("import numpy", set()),
     ],
 )
-def test_import_graph_includes_only_runtime_imports(source, expected):
+def test_import_graph_counts_every_import(source, expected):
     assert imported_modules(source) == expected
 
 
