@@ -147,11 +147,8 @@ class _RemedySearch:
         changes = changes or [*self._iter_first_fits(sizes[1:], [*sizes[:1], *adjustments])]
         yield [*changes, *self._iter_first_fits([savers.list_offloads()], adjustments)]
         alternatives = _get_memory_options(self._plan, library).alternatives if library else ()
-        yield (
-            []
-            if changes
-            else [c for name in alternatives for c in self._iter_fits_under_library(name)]
-        )
+        switches = (fit for name in alternatives for fit in self._iter_fits_under_library(name))
+        yield [] if changes else list(switches)
         yield [*self._iter_first_fits(savers.list_training_changes(), sharded)]
 
     def _iter_fits_under_library(self, library: str) -> Iterator[Change]:

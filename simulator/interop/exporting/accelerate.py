@@ -147,10 +147,8 @@ def mesh_settings(job: ExportJob) -> dict[str, Any]:
     parallelism = job.plan.parallelism
     # accelerate's shard size does not count the context-parallel ranks.
     dp_shard_size = max(1, parallelism.shard // parallelism.context) if is_sharded(job) else 1
-    is_flat = parallelism.tensor * parallelism.context == 1 and dp_shard_size in {
-        1,
-        parallelism.data,
-    }
+    is_pure_dp = parallelism.tensor * parallelism.context == 1
+    is_flat = is_pure_dp and dp_shard_size in {1, parallelism.data}
     if is_flat or _is_fsdp1_hybrid(job):
         return {}
     mesh: dict[str, Any] = {

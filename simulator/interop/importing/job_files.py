@@ -116,9 +116,8 @@ class JobFiles:
             if first_of_kind is not input_file and input_file.kind not in _REPEATABLE_KINDS:
                 problem = f"has the same format as {first_of_kind.path.name}"
                 raise file_error(input_file.path, problem, "import one job at a time")
-        self.written_files: Mapping[
-            str, str | None
-        ] = {}  # the text of each file that the script writes
+        # The text of each file that the script writes.
+        self.written_files: Mapping[str, str | None] = {}
         outputs = [file for file in self._user_files if file.printed]
         jobs = (file.printed for file in outputs if file.printed)
         self.printed = reduce(PrintedJob.merge, jobs, PrintedJob())

@@ -13,9 +13,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     device_fuses_kernels,
     is_transformer,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    PlanSections,
-)
+from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
 from rehearsal.simulator.planning.libraries.registry import find_backend, resolve_library
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.section_registry import (

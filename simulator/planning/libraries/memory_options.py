@@ -8,9 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    PlanSections,
-)
+from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
 
 Spelling = str | Mapping[Any, str] | Callable[[PlanSections], str]
 """A format string, one for each value, or a function. The fields are those of `format_option`."""

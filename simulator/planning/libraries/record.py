@@ -6,17 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from rehearsal.simulator.planning.libraries.computed_defaults import (
-    LibraryDefaults,
-)
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-    PlanSections,
-)
-from rehearsal.simulator.planning.libraries.memory_options import (
-    LAYOUT_ONLY,
-    MemoryOptions,
-)
+from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.libraries.memory_options import LAYOUT_ONLY, MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.traits import Traits
 

@@ -35,10 +35,9 @@ def find_backend(library: str | None, tool: str | None) -> Backend | None:
 
 def resolve_library(library: str, tool: str | None) -> Library:
     """Return a library's record, with the changes of the tool that runs it."""
-    backend = find_backend(library, tool)
-    return (
-        TOOLS[tool].extend(LIBRARIES[library], backend) if tool and backend else LIBRARIES[library]
-    )
+    if tool and (backend := find_backend(library, tool)):
+        return TOOLS[tool].extend(LIBRARIES[library], backend)
+    return LIBRARIES[library]
 
 
 @cache

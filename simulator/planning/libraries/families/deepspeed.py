@@ -19,20 +19,14 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
 )
 from rehearsal.simulator.planning.libraries.families.huggingface import TRAINER_MEMORY_OPTIONS
 from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    TORCH_DEFAULTS,
-)
-from rehearsal.simulator.planning.libraries.layout_rules import (
-    ZERO_WITH_PIPELINE,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_DEFAULTS
+from rehearsal.simulator.planning.libraries.layout_rules import ZERO_WITH_PIPELINE
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,
     PlanSections,
 )
-from rehearsal.simulator.planning.libraries.memory_options import (
-    MemoryOptions,
-)
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits

@@ -5,15 +5,9 @@ Source: fms-fsdp, `config/training.py`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.computed_defaults import (
-    SectionValues,
-)
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    FSDP_DEFAULTS,
-)
-from rehearsal.simulator.planning.libraries.layout_rules import (
-    checkpoint_interval,
-)
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.families.pytorch import FSDP_DEFAULTS
+from rehearsal.simulator.planning.libraries.layout_rules import checkpoint_interval
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,

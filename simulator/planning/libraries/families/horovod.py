@@ -10,10 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    DDP_SUPPORT,
-    FP32_DEFAULTS,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import DDP_SUPPORT, FP32_DEFAULTS
 from rehearsal.simulator.planning.libraries.record import Library
 
 LIBRARIES = (

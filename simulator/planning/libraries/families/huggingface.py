@@ -30,10 +30,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,
 )
-from rehearsal.simulator.planning.libraries.memory_options import (
-    MemoryOptions,
-    Spelling,
-)
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits

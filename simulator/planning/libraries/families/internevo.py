@@ -5,15 +5,9 @@ Source: InternEvo, `configs/7B_sft.py`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    TORCH_DEFAULTS,
-)
-from rehearsal.simulator.planning.libraries.layout_rules import (
-    checkpointed_blocks_per_stage,
-)
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_DEFAULTS
+from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 

@@ -5,15 +5,9 @@ Source: LLM Foundry, `mpt-7b.yaml`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    FSDP_DEFAULTS,
-)
-from rehearsal.simulator.planning.libraries.layout_rules import (
-    overrides_only_recompute,
-)
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import FSDP_DEFAULTS
+from rehearsal.simulator.planning.libraries.layout_rules import overrides_only_recompute
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 

@@ -5,12 +5,8 @@ Source: MaxText, `configs/base.yml`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    FSDP_DEFAULTS,
-)
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import FSDP_DEFAULTS
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 

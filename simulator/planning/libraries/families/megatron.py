@@ -27,9 +27,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
     LibrarySupport,
     PlanSections,
 )
-from rehearsal.simulator.planning.libraries.memory_options import (
-    MemoryOptions,
-)
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits

@@ -5,13 +5,8 @@ Source: nanotron, `config_tiny_llama.yaml`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.computed_defaults import (
-    SectionValues,
-    compute_dtype,
-)
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-)
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues, compute_dtype
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    DDP_SUPPORT,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import DDP_SUPPORT
 from rehearsal.simulator.planning.libraries.record import Library
 
 LIBRARIES = (

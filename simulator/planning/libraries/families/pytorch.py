@@ -16,13 +16,8 @@ from rehearsal.simulator.planning.libraries.layout_rules import (
     ZERO_2_WITH_OTHER_PARALLELISM,
     overrides_only_recompute,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LibrarySupport,
-)
-from rehearsal.simulator.planning.libraries.memory_options import (
-    MemoryOptions,
-    Spelling,
-)
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 

@@ -14,9 +14,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     SectionValues,
     uses_tensor_parallelism,
 )
-from rehearsal.simulator.planning.libraries.families.pytorch import (
-    FSDP_DEFAULTS,
-)
+from rehearsal.simulator.planning.libraries.families.pytorch import FSDP_DEFAULTS
 from rehearsal.simulator.planning.libraries.layout_rules import (
     SHARD_GROUP_SPLITS_CP,
     ULYSSES_SPLITS_KV_HEADS,
@@ -30,10 +28,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
     LibrarySupport,
     PlanSections,
 )
-from rehearsal.simulator.planning.libraries.memory_options import (
-    MemoryOptions,
-    Spelling,
-)
+from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits

@@ -6,10 +6,7 @@ Source: NVIDIA-NeMo/RL @7ea279ab, `examples/configs/grpo_math_1B.yaml`.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import (
-    Backend,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 
 DTENSOR, MEGATRON, GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")

@@ -5,11 +5,7 @@ Source: OpenRLHF/OpenRLHF @3c3be623, `cli/train_sft.py`, and its earlier flat op
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.tool_record import (
-    Backend,
-    FinetuningDefaults,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 
 OPENRLHF = Tool(
     name="openrlhf",

@@ -5,11 +5,7 @@ Source: torchtune 0.6, `recipes/` and `models/*/_model_builders.py`.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.tool_record import (
-    Backend,
-    FinetuningDefaults,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 
 TORCHTUNE = Tool(
     name="torchtune",

@@ -7,10 +7,7 @@ for changed defaults.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import (
-    TRAINER_BACKENDS,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import TRAINER_BACKENDS, Tool
 
 TRL_OPTIONS = OptionNames(
     "--{name} {value}",

@@ -8,11 +8,7 @@ and `fully_async_policy`.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import (
-    Backend,
-    FinetuningDefaults,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
 
