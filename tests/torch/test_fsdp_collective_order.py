@@ -1,7 +1,8 @@
 """FSDP2 issues the simulator's collectives in the simulator's order."""
 
-import multiprocessing
+from functools import partial
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 
@@ -13,13 +14,9 @@ pytest.importorskip("torch.distributed.fsdp")
 
 import torch
 import torch.distributed as dist
-import torch.multiprocessing as mp
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-
-# Import torch once, and fork all ranks from that process.
-multiprocessing.set_forkserver_preload(["torch.distributed.fsdp"])
 
 WIDTHS = (16, 16, 16, 16, 32)
 NUM_MICROBATCHES, MICROBATCH_SIZE = 2, 4
@@ -57,12 +54,9 @@ def predicted_collectives(world_size, parallelism):
     ]
 
 
-def shard_and_train(rank, world_size, parallelism, path):
-    """Train an MLP for one step, and write rank 0's collectives to a file."""
-    dist.init_process_group(
-        "gloo", init_method=f"file://{path}/store", rank=rank, world_size=world_size
-    )
-    shard_size = parallelism["shard"]
+def shard_and_train(parallelism, rank_context):
+    """Train an MLP for one step, and return the `(pattern, bytes)` of this rank's collectives."""
+    world_size, shard_size = rank_context.world_size, parallelism["shard"]
     mesh_shape = (
         (world_size // shard_size, shard_size) if shard_size < world_size else (world_size,)
     )
@@ -85,14 +79,13 @@ def shard_and_train(rank, world_size, parallelism, path):
         fully_shard(layer, mesh=mesh, mp_policy=policy, reshard_after_forward=not stays_gathered)
     fully_shard(model, mesh=mesh, mp_policy=policy, ignored_params=unsharded)
     calls = []
-    for name in PATTERN_BY_FUNCTION:
-        setattr(dist, name, with_call_logging(name, getattr(dist, name), calls))
-    for _ in range(NUM_MICROBATCHES):
-        model(torch.randn(MICROBATCH_SIZE, WIDTHS[0])).float().sum().backward()
-    if rank == 0:
-        lines = (f"{PATTERN_BY_FUNCTION[name]} {size}" for name, size in calls)
-        (path / "calls").write_text("\n".join(lines), "utf-8")
-    dist.destroy_process_group()
+    logged_functions = {
+        name: with_call_logging(name, getattr(dist, name), calls) for name in PATTERN_BY_FUNCTION
+    }
+    with mock.patch.multiple(dist, **logged_functions):
+        for _ in range(NUM_MICROBATCHES):
+            model(torch.randn(MICROBATCH_SIZE, WIDTHS[0])).float().sum().backward()
+    return [(PATTERN_BY_FUNCTION[name], size) for name, size in calls]
 
 
 def with_call_logging(name, collective, calls):
@@ -119,14 +112,11 @@ def with_call_logging(name, collective, calls):
     ],
 )
 def test_fsdp_issues_the_predicted_collectives_in_order(
-    tmp_path, world_size, shard_size, reshard, rules
+    worlds, world_size, shard_size, reshard, rules
 ):
     """The all-reduces of unsharded layers are not compared, as FSDP leaves them to callers."""
     parallelism = {"shard": shard_size, "reshard": reshard, "layers": rules}
-    arguments = (world_size, parallelism, tmp_path)
-    mp.start_processes(shard_and_train, arguments, nprocs=world_size, start_method="forkserver")
-    lines = (tmp_path / "calls").read_text("utf-8").splitlines()
-    actual = [(name, float(size)) for name, size in map(str.split, lines)]
+    actual, *_ = worlds.run(partial(shard_and_train, parallelism), world_size)
     expected = predicted_collectives(world_size, parallelism)
     is_hsdp = shard_size < world_size
     assert actual == [

@@ -1,7 +1,6 @@
 """Every example plan runs once scaled down to this machine, and obeys NCCL's rules."""
 
 import math
-import os
 from functools import cache
 from pathlib import Path
 
@@ -20,32 +19,44 @@ from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySear
 from tests.torch.nccl_rules import check_nccl_rules
 
 PLANS = sorted((Path(__file__).parents[2] / "plans").glob("*.toml"))
-# Each takes a minute, and shrinks to a layout like that of llama3-70b-64gpu or gpt-175b-512gpu.
+# These shrink to the layouts of llama3-70b-64gpu and gpt-175b-512gpu, so they run one replica.
 SIMILAR_PLANS = {"llama3-405b-2048gpu", "gpt-1t-3072gpu"}
 SHORT_RUN = RunOptions(steps=1, warm_up=2, is_profiled=False)
 
 
 @cache
-def run_and_check(plan):
+def run_and_check(plan, worlds):
     """Run a plan once; return its comparison with the prediction and its NCCL rule violations."""
     if plan.synchronization.has_threads:  # never on GPUs
         return predict_and_run("plan", plan, SHORT_RUN), []
-    result = check_nccl_rules(plan, warm_up=1 if plan.parallelism.pipeline > 1 else 2)
+    result = check_nccl_rules(
+        plan, worlds=worlds, warm_up=1 if plan.parallelism.pipeline > 1 else 2
+    )
     return result.comparison, result.violations
 
 
-@pytest.mark.slow
+def keep_one_replica(plan):
+    dp_size = plan.parallelism.data
+    return plan.replace(
+        {
+            "parallelism.data": 1,
+            "batch.global": plan.batch.global_ // dp_size,
+            "cluster.devices_per_node": plan.world_size // dp_size,
+        }
+    )
+
+
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_scaled_down_example_plan_sends_the_predicted_messages(path):
-    if path.stem in SIMILAR_PLANS and not os.environ.get("REHEARSAL_ALL_PLANS"):
-        pytest.skip("similar to another plan, and slow; set REHEARSAL_ALL_PLANS=1")
+def test_scaled_down_example_plan_sends_the_predicted_messages(path, worlds):
     plan = shrink_plan(load_plan(str(path), ()), Hardware("cpu", 2)).plan
     if isinstance(plan, SimilaritySearchPlan):
         pytest.importorskip("faiss")
     if not isinstance(plan, Plan):
         assert run_benchmark(plan, SHORT_RUN).is_comm_as_predicted
         return
-    comparison, violations = run_and_check(plan.replace(title="", description=""))
+    if path.stem in SIMILAR_PLANS:
+        plan = keep_one_replica(plan)
+    comparison, violations = run_and_check(plan.replace(title="", description=""), worlds)
     assert comparison.comm_mismatches == []
     assert comparison.measured.losses
     assert all(map(math.isfinite, comparison.measured.losses))
