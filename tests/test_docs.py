@@ -83,6 +83,7 @@ def test_catalog_lists_every_collective_algorithm():
     assert listed == set(COLLECTIVE_ALGORITHMS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt-1.3b-leaf-spine", "gpt-small-2cpu"])
 def test_every_json_report_key_is_documented(name):
     report = simulate(Plan.load(ROOT / "plans" / f"{name}.toml")).to_json()
@@ -170,6 +171,7 @@ def tutorial_sections(*, needs_torch: bool) -> str:
     )
 
 
+@pytest.mark.slow
 def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     shutil.copytree(ROOT / "plans", work_dir / "plans")
     (work_dir / "docs").mkdir()

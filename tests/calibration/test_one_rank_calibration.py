@@ -97,6 +97,7 @@ def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration
     assert calibration.notes == ()
 
 
+@pytest.mark.slow
 def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     calibrated = with_profile(PLAN, folder / "site.toml")
 

@@ -38,6 +38,7 @@ def test_median_error_of_each_phase(scored, quantity, bound):
     assert median(errors) < bound
 
 
+@pytest.mark.slow
 def test_speedup_of_one_step_of_staleness(scored):
     runs, predictions = zip(*scored, strict=True)
     errors = find_speedup_errors(runs, [prediction.step_time_s for prediction in predictions])

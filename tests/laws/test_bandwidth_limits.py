@@ -39,6 +39,7 @@ CLUSTERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_config", CLUSTERS)
 @pytest.mark.parametrize(
     "tables",

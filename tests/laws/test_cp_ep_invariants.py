@@ -109,6 +109,7 @@ def test_cp_and_ep_volumes_do_not_depend_on_the_schedule(schedule, chunks):
         assert comm_totals(plan)[key] == no_pipeline[key]
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([{"context": 4}, {"data": 2, "context": 2, "expert": 4}]),
     st.sampled_from(["ring", "all-gather"]),

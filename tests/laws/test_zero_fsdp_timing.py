@@ -77,6 +77,7 @@ def test_zero_op_times_are_equal_in_the_event_and_analytical_engines(plan):
         assert actual.end == pytest.approx(expected.end, rel=RTOL)
 
 
+@pytest.mark.slow
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=25, database=None)
 def test_zero_step_time_matches_the_reference_simulator(plan):

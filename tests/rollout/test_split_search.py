@@ -65,6 +65,7 @@ def test_kept_generators_do_not_change():
     assert {(row["rollout.gpus"], row["rollout.tensor"]) for row in result.rows} == {(8, 2)}
 
 
+@pytest.mark.slow
 def test_every_output_names_the_generators(found):
     rollout = found.best.rollout
     expected = {"rollout.gpus": rollout.gpus, "rollout.tensor": rollout.tensor}

@@ -91,6 +91,7 @@ def test_options_before_the_plan_path_are_accepted(simulate):
     assert "1 problem in" in err
 
 
+@pytest.mark.slow
 def test_malformed_plan_exits_with_code_2_in_a_subprocess():
     path = ROOT / "tests" / "malformed" / "negative.toml"
     completed = run_subprocess(str(path), capture_output=True)

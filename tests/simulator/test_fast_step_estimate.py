@@ -146,6 +146,7 @@ def test_search_output_marks_step_times_that_are_only_estimated(search_result):
         assert sum(row["is_estimate"] for row in result_rows) == len(estimates)
 
 
+@pytest.mark.slow
 def test_first_change_recommended_by_search_is_simulated_instead_of_estimated(search_result):
     change = search_result.first_change
     assert change.measures.step_time_s == simulate(change.plan).step_time_s

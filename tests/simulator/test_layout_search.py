@@ -92,6 +92,7 @@ def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_r
     assert times == sorted(times)
 
 
+@pytest.mark.slow
 def test_search_offers_three_layouts_with_different_parallel_sizes_or_fsdp_use(search_result):
     assert search_result.to_try[0] is search_result.ranked[0]
     assert len({Layout.from_point(point).family for point in search_result.to_try}) == 3

@@ -240,6 +240,7 @@ def test_everyday_keys_and_all_aliases_have_a_short_form():
     assert [(name, key) for name, key in names if expand_key(name) != key] == []
 
 
+@pytest.mark.slow
 def test_tables_show_keys_as_written_and_rows_keep_the_dotted_key():
     sweep = rh.scale(TABLES, {"gpu": ["h100", "b200"], "cluster.devices_per_node": [2]})
     assert "Fastest: gpu = b200, devices_per_node = 2" in sweep.text()

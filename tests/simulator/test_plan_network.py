@@ -349,6 +349,7 @@ def test_background_flow_period_below_10_us_is_rejected_with_a_rate_suggestion()
 # -- orders ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(order=st.integers(1, 40).flatmap(lambda n: st.permutations(range(n))))
 def test_every_permutation_is_a_valid_ring_order(order):
     assert list(check_ring_order(tuple(order), len(order))) == []

@@ -44,6 +44,7 @@ def test_repeated_search_gives_the_same_result_without_searching(options, monkey
     assert repr(repeated.best) == repr(first.best)
 
 
+@pytest.mark.slow
 def test_any_other_request_is_searched_again(monkeypatch):
     search(PLAN)
     forbid_searching(monkeypatch)

@@ -153,6 +153,7 @@ with atomic_write(Path(sys.argv[1])) as file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", ">(cat)"])
 def test_atomic_write_to_stdout_or_a_pipe_appends_to_earlier_output(tmp_path, target):
     # A redirected stdout is a regular file that already holds the report.

@@ -43,6 +43,7 @@ def make_plan(nodes, changes):
     return Plan.from_mapping(plan_sections, changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "changes", "key"),
     [
@@ -165,6 +166,7 @@ def test_asynchronous_run_over_the_cpu_time_limit_raises_too_expensive(monkeypat
     assert exc_info.value.faults[0].key == f"synchronization.{key}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "changes", "options", "message"),
     [
@@ -193,6 +195,7 @@ def test_huge_all_to_all_benchmark_on_an_explicit_topology_raises_too_expensive(
         run_command([str(path)])
 
 
+@pytest.mark.slow
 def test_sweep_skips_a_too_expensive_point_and_predicts_it_once_the_limit_is_raised(monkeypatch):
     def run_sweep():
         base = make_plan(2, SMALL | JITTER | {"batch.global": 1024})

@@ -115,6 +115,7 @@ def test_unwritable_cache_directory_does_not_stop_sweep(cache_dir, monkeypatch):
     assert len(scale(small_plan(), SWEEP_GRID).points) == 8
 
 
+@pytest.mark.slow
 def test_killed_sweep_resumes_from_cache(cache_dir):
     program = subprocess.Popen([sys.executable, "-c", LONG_SWEEP_SCRIPT], env=os.environ)
     while not (files := list(cache_dir.rglob("*.jsonl"))) or files[0].stat().st_size < 1e4:
@@ -184,6 +185,7 @@ def dask(monkeypatch):
     return pytest.importorskip("dask")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_dask_sweep_equals_local_sweep(dask):
     local_result = scale(small_plan(), SWEEP_GRID)

@@ -30,6 +30,7 @@ def dp_all_reduce(plan):
     return collective, builder.traffic_by_collective[collective]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["torus", "mesh"])
 @pytest.mark.parametrize(
     ("shape", "rows"), [((4, 8), 4), ((2, 16), 2), ((3, 5), 3), ((2, 4, 4), 4), ((2, 3, 4), 4)]
@@ -49,6 +50,7 @@ def test_torus_2d_matches_the_closed_form_for_any_dimension_order(family, shape,
             assert time == pytest.approx(expected, rel=RTOL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 8), (2, 3, 4)])
 def test_multi_ring_takes_as_long_as_one_ring_for_any_torus_dimension_order(shape):
     """Two rings carry half of the bytes each and share a link."""

@@ -95,6 +95,7 @@ def test_truncated_horovod_timeline_is_parsed(tmp_path):
     assert step.compute_s is None
 
 
+@pytest.mark.slow
 def test_measured_and_predicted_components_sum_to_the_step(tmp_path, simulate):
     trace = write_json(tmp_path / "a.json", {"traceEvents": GPU_EVENTS})
     comparison = compare_trace(Plan.from_mapping(PLAN), trace)
@@ -139,6 +140,7 @@ def test_trace_above_the_uncompressed_size_limit_is_rejected(tmp_path, monkeypat
     assert read_trace(file).num_steps == 2
 
 
+@pytest.mark.slow
 def test_decompression_stops_at_the_default_limit(tmp_path):
     """The damaged end of the file is never reached."""
     file = tmp_path / "a.json.gz"
@@ -196,6 +198,7 @@ def test_traced_step_ends_with_its_last_gpu_kernel_not_its_host_marker(
     assert (step.step_time_s, step.compute_s) == pytest.approx((0.1, 0.1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world_size", [1, 64])
 def test_world_size_mismatch_gets_a_note(tmp_path, world_size):
     events = list(iter_step_events([(0, 100)], [(0, 90)]))

@@ -6,6 +6,7 @@ from tests.twins.summary import MAX_MEDIAN_ERROR, check_targets, compute_figures
 from tests.twins.twin import run_twin
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "mode"),
     [(3, "own"), (5, "given"), (9, "given"), (2, "trace"), (1, "suggested")],

@@ -86,6 +86,7 @@ def is_supported(algorithm, num_ranks, options):
     return num_ranks > 1 and not algorithm.unsupported_reason(num_ranks, options)
 
 
+@pytest.mark.slow
 @for_each_algorithm("all-reduce")
 @given(case=collective_cases())
 @property_settings
@@ -134,6 +135,7 @@ def test_reduce_gives_the_root_every_contribution_once(row, case):
         assert (buffers[options.root] == 1).all()
 
 
+@pytest.mark.slow
 @for_each_algorithm("gather")
 @given(case=collective_cases())
 @property_settings
@@ -176,6 +178,7 @@ def test_push_sums_every_worker_once_on_every_server(row, case):
         assert all((buffers[first_server + shard, shard] == 1).all() for shard in servers)
 
 
+@pytest.mark.slow
 @for_each_algorithm("pull")
 @given(case=collective_cases())
 @property_settings
