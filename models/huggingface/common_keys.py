@@ -28,7 +28,6 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
     head_dim: int = 0,
     is_tied: bool = False,
     extra_positions: int | None = None,
-    window: int = 0,
 ) -> ParsedConfig:
     """Read the layer count, sizes and weight tying that most config.json files share.
 
@@ -38,7 +37,6 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
         is_tied: Default of `tie_word_embeddings`.
         extra_positions: Rows of the learned position table beyond the maximum sequence length; None
             without a table.
-        window: Sliding-window size; 0 for full attention.
     """
     max_positions = config.get_int("max_position_embeddings", 2048)
     has_learned_positions = extra_positions is not None
@@ -57,7 +55,6 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
         head_width=head_dim,
         # None for the family's own traits, so that equal architectures have equal shapes.
         variant=None if traits == TRAITS_BY_FAMILY[family] else traits,
-        window=window,
     )
     return ParsedConfig(shape, max_positions)
 

@@ -134,6 +134,10 @@ class HfConfig:
         """Return the config with some keys overridden."""
         return HfConfig({**self.content, **values})
 
+    def without_keys(self, *keys: str) -> HfConfig:
+        """Return the config with some keys removed."""
+        return HfConfig({key: value for key, value in self.content.items() if key not in keys})
+
     def with_aliases(self, key_by_alias: Mapping[str, str]) -> HfConfig:
         """Return the config with integers copied from model-specific to standard key names."""
         return self.with_values({alias: self.get_int(key) for alias, key in key_by_alias.items()})

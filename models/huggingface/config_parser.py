@@ -109,7 +109,9 @@ def build_from_config(
         all_overrides["sequence_length"] = parsed.max_positions
     name = _model_name(config)
     shape = override_shape(name, parsed.shape, all_overrides)
-    notes += _iter_length_notes(shape)
+    if shape.has_encoder and not shape.decoder_length:
+        seq_len = shape.sequence_length
+        notes.append(f"each sample has {seq_len} encoder tokens and as many decoder tokens")
     return replace(build_transformer(name, shape), notes=tuple(notes))
 
 
@@ -128,12 +130,6 @@ def _with_head_of_class(shape: TransformerShape, config: HfConfig) -> Transforme
     num_named_labels = len(config.get_subconfig("id2label").content)
     num_labels = num_labels or num_named_labels or config.get_int("num_labels", shape.num_labels)
     return replace(shape, task=task, num_labels=num_labels)
-
-
-def _iter_length_notes(shape: TransformerShape) -> Iterator[str]:
-    if shape.has_encoder and not shape.decoder_length:
-        seq_len = shape.sequence_length
-        yield f"each sample has {seq_len} encoder tokens and as many decoder tokens"
 
 
 def _iter_unmodelled_notes(root_config: HfConfig, config: HfConfig) -> Iterator[str]:

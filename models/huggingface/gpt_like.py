@@ -123,9 +123,7 @@ def parse_falcon(config: HfConfig) -> ParsedConfig:
     legacy_keys = {"n_layer": "num_hidden_layers", "n_head": "num_attention_heads"}
     legacy_keys |= {"n_head_kv": "num_kv_heads"}
     legacy_values = {name: config.content.get(key) for key, name in legacy_keys.items()}
-    config = config.with_defaults(
-        {name: value for name, value in legacy_values.items() if value is not None}
-    )
+    config = config.with_defaults(legacy_values)
     has_groups = "n_head_kv" in config.content
     is_new_architecture = config.get_bool("new_decoder_architecture", default=has_groups)
     is_parallel = is_new_architecture or config.get_bool("parallel_attn", default=True)
@@ -201,9 +199,7 @@ def parse_gpt_variant(model_type: str, config: HfConfig) -> ParsedConfig:
         standard_key: config.content.get(config.resolve_key(*aliases))
         for standard_key, aliases in _LEGACY_KEY_NAMES.items()
     }
-    config = config.with_defaults(
-        {key: value for key, value in legacy_values.items() if value is not None}
-    )
+    config = config.with_defaults(legacy_values)
     heads = num_heads(config)
     is_multi_query = model_type == "gpt_bigcode" and config.get_bool("multi_query", default=True)
     hidden = config.get_int("hidden_size")

@@ -158,12 +158,10 @@ def parse_gemma4(config: HfConfig) -> ParsedConfig:
 
     Its last blocks may reuse the keys and values of earlier ones.
     """
-    config = config.with_defaults({"head_dim": 256, "tie_word_embeddings": True})
     expert_keys = ("num_experts", "top_k_experts", "moe_intermediate_size")
     has_experts = config.get_bool("enable_moe_block", default=False)
     # Hide the expert keys, since `enable_moe_block` decides whether they apply.
-    dense_config = {k: v for k, v in config.content.items() if k not in expert_keys}
-    parsed = parse_llama_variant("gemma4", HfConfig(dense_config))
+    parsed = parse_llama_variant("gemma4", config.without_keys(*expert_keys))
     shape = replace(
         parsed.shape,
         window=0,
@@ -208,8 +206,7 @@ def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
     """Read a DeepSeek-V4 config.json, with compressed attention and hyper-connections."""
     attention_keys = {"index_topk", "index_n_heads", "kv_lora_rank", "layer_types"}
     # Hide the keys that would make the Llama parser build MLA or V3.2's sparse attention.
-    base_config = {k: v for k, v in config.content.items() if k not in attention_keys}
-    parsed = parse_llama_variant("deepseek_v4", HfConfig(base_config))
+    parsed = parse_llama_variant("deepseek_v4", config.without_keys(*attention_keys))
     indexer = IndexerShape(config.get_int("index_n_heads"), config.get_int("index_head_dim"))
     compression = CompressedAttentionShape(
         query_rank=config.get_int("q_lora_rank"),
@@ -269,8 +266,7 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
     latent MoE, attention residuals), public inference engines and the names and shapes of a layer's
     tensors.
     """
-    common_config = {k: v for k, v in config.content.items() if k not in _PER_LAYER_KEYS}
-    parsed = parse_llama_variant("kimi_linear", HfConfig(common_config))
+    parsed = parse_llama_variant("kimi_linear", config.without_keys(*_PER_LAYER_KEYS))
     shape, linear_attn_config = parsed.shape, config.get_subconfig("linear_attn_config")
     heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
     head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))

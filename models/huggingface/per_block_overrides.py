@@ -63,19 +63,14 @@ def parse_moe_layers(config: HfConfig, num_layers: int) -> list[bool]:
 
 
 def dense_block_overrides(
-    shape: TransformerShape, is_moe_layer: Sequence[bool], ffn_hidden: int = 0
+    shape: TransformerShape, is_moe_layer: Sequence[bool]
 ) -> list[BlockOverrides]:
-    """Return overrides that remove the experts from the dense blocks.
-
-    `ffn_hidden` is the size of their MLP; 0 keeps that of the shape.
-    """
-    ffn_override = {"feed_forward": ffn_hidden} if ffn_hidden else {}
-    dense_overrides: BlockOverrides = {**_DENSE_OVERRIDES, **ffn_override}
+    """Return overrides that remove the experts from the dense blocks."""
     if len(is_moe_layer) != shape.layers:
         raise ConfigError(
             f"mlp_layer_types: has {len(is_moe_layer)} entries for {shape.layers} layers"
         )
-    return [{} if is_moe else dense_overrides for is_moe in is_moe_layer]
+    return [{} if is_moe else _DENSE_OVERRIDES for is_moe in is_moe_layer]
 
 
 def apply_block_overrides(
