@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from rehearsal.models.captured.operators import CapturedWithWeights
 from rehearsal.models.elementwise_functions import HeadGains, Normalisation
-from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import (
     Convolution,
@@ -34,13 +33,6 @@ class ParameterShape(NamedTuple):
     def elements(self) -> int:
         """Number of elements in the unsharded tensor."""
         return prod(self.shape)
-
-
-def layer_parameter_shapes(layer: Layer) -> tuple[ParameterShape, ...]:
-    """Return the name and shape of each trainable tensor of a layer, in registration order."""
-    return tuple(
-        tensor for operator in layer.operators for tensor in operator_parameter_shapes(operator)
-    )
 
 
 def operator_parameter_shapes(operator: Operator) -> tuple[ParameterShape, ...]:

@@ -9,7 +9,7 @@ from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
 from rehearsal.models.catalogue import create_model  # noqa: E402
-from rehearsal.models.parameter_shapes import layer_parameter_shapes, operator_parameter_shapes  # noqa: E402
+from rehearsal.models.parameter_shapes import operator_parameter_shapes  # noqa: E402
 
 BATCH_SIZE = 3
 DIMENSIONS = {"layers": 2, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
@@ -73,7 +73,10 @@ def test_torch_parameter_shapes_match_the_simulated_model_in_order(model):
         new_parameters = [p for p in layer.parameters() if id(p) not in seen_ids]
         seen_ids |= {id(p) for p in new_parameters}
         shapes = [tuple(p.shape) for p in new_parameters]
-        assert [tensor.shape for tensor in layer_parameter_shapes(layer_spec)] == shapes
+        tensors = (
+            tensor for op in layer_spec.operators for tensor in operator_parameter_shapes(op)
+        )
+        assert [tensor.shape for tensor in tensors] == shapes
 
 
 def test_tensor_sizes_sum_to_the_operator_parameter_count(model):

@@ -15,7 +15,7 @@ from rehearsal.calibration.modules import (  # noqa: E402
 from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Convolution, Lstm  # noqa: E402
-from rehearsal.models.parameter_shapes import layer_parameter_shapes  # noqa: E402
+from rehearsal.models.parameter_shapes import operator_parameter_shapes  # noqa: E402
 
 BATCH_SIZE = 2
 NETWORKS = (
@@ -89,7 +89,10 @@ def test_published_model_matches_predicted_parameters(name):
         seen_ids |= {id(p) for p in new_parameters}
         assert layer_spec.parameters == sum(p.numel() for p in new_parameters)
         shapes = [tuple(p.shape) for p in new_parameters]
-        assert [tensor.shape for tensor in layer_parameter_shapes(layer_spec)] == shapes
+        tensors = (
+            tensor for op in layer_spec.operators for tensor in operator_parameter_shapes(op)
+        )
+        assert [tensor.shape for tensor in tensors] == shapes
 
 
 @pytest.mark.parametrize("name", ["googlenet", "inception-v3"])
