@@ -67,6 +67,8 @@ def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     split_sizes = qkv_features[: 1 + shape.kv_products]
     gates_per_head = {"none": 0, "head": 1, "feature": shape.v_head_dim}[traits.output_gate]
     split_sizes += (shape.heads * gates_per_head,) * (gates_per_head > 0)
+    # The softmax kernel adds the relative position bias.
+    position_bias = build_parameter("distance scores", shape.buckets * shape.heads, Split.INNER)
     return (
         Linear(
             "qkv",
@@ -82,16 +84,11 @@ def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
         build_qkv_layout(shape, sum(split_sizes)),
         *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
         *((build_parameter("sinks", shape.heads, Split.INNER),) if traits.has_sinks else ()),
-        *(_build_relative_bias(shape) if shape.buckets else ()),
+        *((position_bias,) if shape.buckets else ()),
         *build_core_attention(shape, shape.head_dim, shape.v_head_dim),
         *((build_output_gate(seq_len * shape.heads * shape.v_head_dim),) if gates_per_head else ()),
         *build_output_projection(shape, shape.heads * shape.v_head_dim),
     )
-
-
-def _build_relative_bias(shape: TransformerShape) -> tuple[Elementwise, ...]:
-    """Build the relative position bias, which the softmax kernel adds."""
-    return (build_parameter("distance scores", shape.buckets * shape.heads, Split.INNER),)
 
 
 def build_output_gate(elements: int) -> Elementwise:

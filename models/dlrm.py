@@ -187,12 +187,11 @@ def fuse_interaction(model: Model) -> Model:
     Source: NVIDIA/DeepLearningExamples @729963d, PyTorch/Recommendation/DLRM,
         dlrm/cuda_ext/dot_based_interact.py.
     """
-    interaction_index = [layer.name for layer in model.layers].index("interaction")
-    layer = model.layers[interaction_index]
-    stack, matmul, lower_triangle = layer.operators
+    interaction = next(layer for layer in model.layers if layer.name == "interaction")
+    stack, matmul, lower_triangle = interaction.operators
     assert isinstance(matmul, BatchedMatmul)
     assert isinstance(lower_triangle, Elementwise)
-    input_elements, output_elements = matmul.rows * matmul.inner, layer.output_elements
+    input_elements, output_elements = matmul.rows * matmul.inner, interaction.output_elements
     elements_accessed = (
         input_elements + output_elements,
         2 * input_elements + output_elements + matmul.inner,
@@ -202,13 +201,8 @@ def fuse_interaction(model: Model) -> Model:
         replace(matmul, fused_kernel_elements=elements_accessed),
         replace(lower_triangle, forward_bytes=0.0, backward_bytes=0.0, launches=(0, 0)),
     )
-    fused_layer = replace(layer, operators=operators)
-    layers = (
-        *model.layers[:interaction_index],
-        fused_layer,
-        *model.layers[interaction_index + 1 :],
-    )
-    return replace(model, layers=layers)
+    fused_layer = replace(interaction, operators=operators)
+    return model.map_layers(lambda layer: fused_layer if layer is interaction else layer)
 
 
 def num_dense_features(model: Model) -> int:

@@ -15,10 +15,11 @@ torchtitan's RoPE.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.models.hf_implementation import ActivationKernels, NormKind
 from rehearsal.models.memory_passes import MemoryPass, MemoryPasses, build_passes, scale_passes
+from rehearsal.models.operators import Elementwise
 from rehearsal.models.transformer_shape import UNFUSED_BACKENDS, Kernels
 
 
@@ -46,6 +47,24 @@ class ElementwiseCost(NamedTuple):
         return (
             scale_passes(self.forward_passes, elements),
             scale_passes(self.backward_passes, elements),
+        )
+
+    def to_operator(self, name: str, elements: int, **fields: Any) -> Elementwise:
+        """Build an operator with this cost for each of `elements` per sample.
+
+        Args:
+            fields: Further fields of `Elementwise`, such as `split`.
+        """
+        return Elementwise(
+            name,
+            forward_bytes=self.forward_bytes * elements,
+            backward_bytes=self.backward_bytes * elements,
+            activation_bytes=self.saved_bytes * elements,
+            temporary_bytes=self.temporary_bytes * elements,
+            wgrad_activation_bytes=self.wgrad_saved_bytes * elements,
+            launches=self.launches,
+            passes=self.passes(elements),
+            **fields,
         )
 
     def as_fused(self) -> ElementwiseCost:

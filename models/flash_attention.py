@@ -93,13 +93,13 @@ class FlashAttention(ParameterFree):
         operand_elements = (
             heads * (block.num_queries + block.num_keys) * (self.head_dim + v_head_dim)
         )
-        flop_per_pair = 2.0 * (key_matmuls * self.head_dim + value_matmuls * v_head_dim)
+        executed_features = key_matmuls * self.head_dim + value_matmuls * v_head_dim
         # The windowed blocks are those that pass a mask, so the others have no window.
         computed_fraction = shard.attended_fraction if self.masked_fraction else attended_fraction
         attention = AttentionWork(
             heads,
             block.unmasked_fraction * computed_fraction,
-            flop_per_pair,
+            2.0 * executed_features,
             attention_pass.special_ops,
             heads * block.num_queries * self._exposed_bytes_per_query(shard, attention_pass),
             is_backward=attention_pass is _BACKWARD,
@@ -113,7 +113,7 @@ class FlashAttention(ParameterFree):
             shard.dtype_bytes * operand_elements * num_matmuls / _FORWARD_MATMULS,
             block.num_queries,
             block.num_keys,
-            (key_matmuls * self.head_dim + value_matmuls * v_head_dim) / num_matmuls,
+            executed_features / num_matmuls,
             num_matmuls * heads * block.unmasked_fraction * attended_fraction,
             # The last character of the name is the pass: F or I.
             function=f"flash attention {name[-1]}",

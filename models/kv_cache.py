@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import cycle, islice
 from typing import NamedTuple
 
@@ -43,9 +42,7 @@ def block_shapes(shape: TransformerShape) -> list[tuple[TransformerShape, int]]:
     if not shape.kinds:
         return [(shape, shape.layers)]
     counts = Counter(islice(cycle(shape.kinds), shape.layers))
-    return [
-        (replace(shape, kinds=(), **dict(kind.overrides)), count) for kind, count in counts.items()
-    ]
+    return [(shape.block_shape(kind), count) for kind, count in counts.items()]
 
 
 def list_cached_tokens(shape: TransformerShape, tp_size: int) -> list[CachedTokens]:

@@ -292,14 +292,8 @@ def _build_adapter_adds(
 
     def build(name: str, cost: ElementwiseCost, features: int, sharded_by: Split) -> Elementwise:
         elements = base_linear.rows_per_sample * features
-        return Elementwise(
-            f"{base_linear.name} adapter {name}",
-            forward_bytes=cost.forward_bytes * elements,
-            backward_bytes=cost.backward_bytes * elements,
-            split=Split.INNER if base_linear.split is sharded_by else Split.NONE,
-            launches=cost.launches,
-            passes=cost.passes(elements),
-        )
+        split = Split.INNER if base_linear.split is sharded_by else Split.NONE
+        return cost.to_operator(f"{base_linear.name} adapter {name}", elements, split=split)
 
     yield build("sum", output_cost, base_linear.out_features, Split.COLUMN)
     if input_cost:

@@ -145,7 +145,7 @@ class ExpertLinear:
 
     def wgrad_operand_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the input and the output gradient, which wgrad reads."""
-        columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
+        _, columns, _ = self._local_gemm_dims(shard)
         elements = self.capacity_factor * self.rows_per_sample * columns
         return self.saved_bytes(shard) + shard.dtype_bytes * shard.samples * elements
 
@@ -252,29 +252,23 @@ class TokenExchange(ParameterFree):
     split = Split.NONE
     is_core_attention = False
 
-    def _bytes_accessed(self, shard: ShardSpec) -> float:
-        """Return the bytes of accessing all routed rows and all tokens once."""
-        elements = self.tokens * self.features * (self.top_k * self.capacity_factor + 1)
-        return shard.dtype_bytes * shard.samples * elements / shard.sp_size
+    def _kernel(self, shard: ShardSpec, *, is_backward: bool) -> KernelWork:
+        name, cost = f"{self.name} {'I' if is_backward else 'F'}", self.unfused_cost
+        if cost is None:  # accesses all routed rows and all tokens once
+            elements = self.tokens * self.features * (self.top_k * self.capacity_factor + 1)
+            return memory_kernel(name, shard.dtype_bytes * shard.samples * elements / shard.sp_size)
+        bytes_per_element = cost.backward_bytes if is_backward else cost.forward_bytes
+        # `ElementwiseCost` is per 2-byte element, hence the division by 2.
+        bytes_accessed = bytes_per_element * self.exchanged_bytes(shard) / 2
+        return memory_kernel(name, bytes_accessed, launches=cost.launches[is_backward])
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernel that gathers or sums the rows."""
-        if self.unfused_cost is None:
-            return (memory_kernel(f"{self.name} F", self._bytes_accessed(shard)),)
-        # `ElementwiseCost` is per 2-byte element, hence the division by 2.
-        bytes_accessed = self.unfused_cost.forward_bytes * self.exchanged_bytes(shard) / 2
-        return (
-            memory_kernel(f"{self.name} F", bytes_accessed, launches=self.unfused_cost.launches[0]),
-        )
+        return (self._kernel(shard, is_backward=False),)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the backward kernel, which permutes the token gradients the opposite way."""
-        if self.unfused_cost is None:
-            return (memory_kernel(f"{self.name} I", self._bytes_accessed(shard)),)
-        bytes_accessed = self.unfused_cost.backward_bytes * self.exchanged_bytes(shard) / 2
-        return (
-            memory_kernel(f"{self.name} I", bytes_accessed, launches=self.unfused_cost.launches[1]),
-        )
+        return (self._kernel(shard, is_backward=True),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of routed tokens saved for backward; 0 with a fused kernel."""

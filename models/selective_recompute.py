@@ -93,7 +93,7 @@ def select_recomputed(layer: Layer) -> RecomputeSelection:
 
 def has_recompute_module(model: Model, name: str) -> bool:
     """Return whether any block has the module that a `--recompute-modules` name selects."""
-    blocks = (layer for layer in set(model.layers) if layer.role == "block")
+    blocks = (layer for layer in model.layer_counts if layer.role == "block")
     return any(_SELECTORS[name](layer.operators).recomputed for layer in blocks)
 
 

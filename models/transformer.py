@@ -51,20 +51,20 @@ from rehearsal.models.transformer_elementwise import (
     build_residual,
     build_swiglu,
 )
-from rehearsal.models.transformer_shape import BlockKind, Family, TransformerShape
+from rehearsal.models.transformer_shape import Family, TransformerShape
 
 __all__ = ["Family", "TransformerShape", "build_transformer"]
 
 _BERT_HEAD_INPUTS: OperatorInputs = {"pooler": (FIRST_TOKEN,), "mlm transform": (LAYER_INPUT,)}
 
 
-def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Operator, ...]:
+def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the operators of one pre-norm block, in Megatron's order.
 
-    BERT's post-norm order has the same cost. `is_dense` forces a dense MLP in an MoE model.
+    BERT's post-norm order has the same cost.
     """
     num_norms = shape.traits.norms
-    has_experts = shape.experts is not None and not is_dense
+    has_experts = shape.experts is not None
     mixer_linears = 3 if shape.has_unfused_qkv else 1
     mlp_linears = (
         2 if shape.traits.is_gated and shape.has_unfused_gate_up and not has_experts else 1
@@ -77,7 +77,7 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
         *(_build_output_norm("attention output norm", shape) if num_norms == 4 else ()),
         build_residual("attention residual", shape),
     )
-    if shape.side in {"first target", "target"}:
+    if shape.is_decoder_block:
         attention_half = (*attention_half, *build_cross_attention(shape))
     hf_impl = shape.hf_implementation
     is_parallel = hf_impl is not None and hf_impl.has_parallel_norms
@@ -90,7 +90,7 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
     )
     mlp_half = (
         *((mlp_norm,) if num_norms > 1 else ()),
-        *_build_mlp(shape, is_dense=is_dense),
+        *_build_mlp(shape),
         *(_build_output_norm("mlp output norm", shape) if num_norms == 4 else ()),
         build_residual("mlp residual", shape),
     )
@@ -152,10 +152,10 @@ def _build_token_mixer(shape: TransformerShape) -> tuple[Operator, ...]:
     return build_attention(shape)
 
 
-def block_operator_inputs(shape: TransformerShape, *, is_dense: bool = False) -> OperatorInputs:
+def block_operator_inputs(shape: TransformerShape) -> OperatorInputs:
     """Map each block operator that reads more than the previous output to its inputs."""
     mlp_input = "mlp norm" if shape.traits.norms > 1 else "attention norm"
-    has_experts = shape.experts is not None and not is_dense
+    has_experts = shape.experts is not None
     first_mlp_operator = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
     # Entries for operators that this block lacks are never looked up.
     inputs: dict[str, tuple[str, ...]] = {
@@ -187,10 +187,10 @@ def _build_square_linear(name: str, shape: TransformerShape) -> Linear:
     return Linear(name, shape.sequence_length, shape.hidden, shape.hidden, bias=False)
 
 
-def _build_mlp(shape: TransformerShape, *, is_dense: bool) -> tuple[Operator, ...]:
+def _build_mlp(shape: TransformerShape) -> tuple[Operator, ...]:
     if "feed forward" in shape.matrices:
         return (_build_square_linear("mlp matrix", shape),)
-    if shape.experts and not is_dense:
+    if shape.experts:
         return build_moe(shape, shape.experts)
     return build_dense_mlp(shape, shape.feed_forward, "", saves_input=shape.traits.norms > 1)
 
@@ -214,35 +214,25 @@ def build_transformer(name: str, shape: TransformerShape) -> Model:
 def _build_blocks(shape: TransformerShape) -> tuple[Layer, ...]:
     if shape.kinds:
         layer_by_kind = {
-            kind: _build_block_of_kind(kind, replace(shape, kinds=(), **dict(kind.overrides)))
+            kind: _build_block_layer(kind.name, shape.block_shape(kind))
             # Build each kind once, so that equal blocks are the same object.
             for kind in dict.fromkeys(shape.kinds)
         }
         kinds = islice(cycle(shape.kinds), shape.layers)
         return tuple(layer_by_kind[kind] for kind in kinds)
-    elements = shape.sequence_length * shape.hidden
+    layer = _build_block_layer("block", shape)
     num_dense = shape.experts.dense_layers if shape.experts else 0
-    layer = Layer(
-        "block", build_block(shape), elements, operator_inputs=block_operator_inputs(shape)
-    )
     if not num_dense:
         return (layer,) * shape.layers
-    dense_layer = Layer(
-        "dense block",
-        build_block(shape, is_dense=True),
-        elements,
-        operator_inputs=block_operator_inputs(shape, is_dense=True),
-    )
+    dense_layer = _build_block_layer("dense block", replace(shape, experts=None))
     return (dense_layer,) * num_dense + (layer,) * (shape.layers - num_dense)
 
 
-def _build_block_of_kind(kind: BlockKind, shape: TransformerShape) -> Layer:
+def _build_block_layer(name: str, shape: TransformerShape) -> Layer:
     elements = shape.sequence_length * shape.hidden * shape.streams
-    if shape.side in {"first target", "target"}:
-        return _build_decoder_block(kind.name, shape, elements)
-    return Layer(
-        kind.name, build_block(shape), elements, operator_inputs=block_operator_inputs(shape)
-    )
+    if shape.is_decoder_block:
+        return _build_decoder_block(name, shape, elements)
+    return Layer(name, build_block(shape), elements, operator_inputs=block_operator_inputs(shape))
 
 
 def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: int) -> Layer:

@@ -91,19 +91,13 @@ def build_norm(  # noqa: PLR0913 - dimensions, function and cost
     cast_elements: int = 0,
 ) -> Elementwise:
     """Build a normalisation operator over `elements` per sample, with `cost` bytes each."""
-    return Elementwise(
+    return cost.to_operator(
         name,
-        forward_bytes=cost.forward_bytes * elements,
-        backward_bytes=cost.backward_bytes * elements,
-        activation_bytes=cost.saved_bytes * elements,
-        temporary_bytes=cost.temporary_bytes * elements,
+        elements,
         parameters=parameters,
         split=split,
-        launches=cost.launches,
         cast_elements=cast_elements,
         function=function,
-        passes=cost.passes(elements),
-        wgrad_activation_bytes=cost.wgrad_saved_bytes * elements,
     )
 
 
@@ -125,17 +119,8 @@ def build_activation(
 ) -> Elementwise:
     """Build a fused GELU, or the activation that Hugging Face runs for `shape`."""
     cost = _activation_cost(shape) if shape else ACTIVATION["native"]
-    return Elementwise(
-        name,
-        forward_bytes=cost.forward_bytes * elements,
-        backward_bytes=cost.backward_bytes * elements,
-        activation_bytes=cost.saved_bytes * elements,
-        temporary_bytes=cost.temporary_bytes * elements,
-        split=split,
-        launches=cost.launches,
-        cast_elements=elements,
-        function=Activation("gelu"),
-        passes=cost.passes(elements),
+    return cost.to_operator(
+        name, elements, split=split, cast_elements=elements, function=Activation("gelu")
     )
 
 
@@ -150,16 +135,10 @@ def build_swiglu(name: str, rows: int, out_features: int, shape: TransformerShap
         (is_expert and hf_impl) or not shape.has_unfused_gate_up
     ):
         cost = gate_on_halves(cost)
-    return Elementwise(
-        name,
-        forward_bytes=cost.forward_bytes * elements,
-        backward_bytes=cost.backward_bytes * elements,
-        activation_bytes=cost.saved_bytes * elements,
-        split=Split.INNER,
-        launches=cost.launches,
-        cast_elements=elements,
-        function=Gate(out_features),
-        passes=cost.passes(elements),
+    # The temporaries of a gated activation's backward pass are not counted.
+    cost = cost._replace(temporary_bytes=0.0)
+    return cost.to_operator(
+        name, elements, split=Split.INNER, cast_elements=elements, function=Gate(out_features)
     )
 
 
@@ -196,14 +175,7 @@ def build_residual(name: str, shape: TransformerShape) -> Elementwise:
     """
     elements = shape.sequence_length * shape.hidden
     if not shape.traits.has_dropout:
-        cost = RESIDUAL[shape.kernels]
-        return Elementwise(
-            name,
-            forward_bytes=cost.forward_bytes * elements,
-            backward_bytes=cost.backward_bytes * elements,
-            function=Addition(),
-            passes=cost.passes(elements),
-        )
+        return RESIDUAL[shape.kernels].to_operator(name, elements, function=Addition())
     is_fused = shape.hf_implementation is None
     return Elementwise(
         name,

@@ -308,6 +308,15 @@ class TransformerShape:
         target_length = self.decoder_length or source_length
         return replace(self, sequence_length=target_length, encoder_length=source_length)
 
+    def block_shape(self, kind: BlockKind) -> TransformerShape:
+        """Return the dimensions of the blocks of one of `kinds`."""
+        return replace(self, kinds=(), **dict(kind.overrides))
+
+    @property
+    def is_decoder_block(self) -> bool:
+        """Whether the shape is that of a block with cross-attention to an encoder."""
+        return self.side in {"first target", "target"}
+
     @property
     def is_classifier(self) -> bool:
         """Whether a classification head replaces the logits over the vocabulary."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 from rehearsal.models.captured.operators import UNMODELLED_PREFIX, CapturedCalls
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
@@ -14,7 +14,7 @@ def find_unmodelled_kernels(
 ) -> dict[str, list[tuple[KernelWork, int]]]:
     """Map each PyTorch operator without a cost model to `(kernel, number of layers)` pairs."""
     kernels_by_op = defaultdict(list)
-    for layer, count in Counter(model.layers).items():
+    for layer, count in model.layer_counts.items():
         for calls in (op for op in layer.operators if isinstance(op, CapturedCalls)):
             for kernel in (*calls.forward(shard), *calls.backward_input(shard)):
                 if kernel.function.startswith(UNMODELLED_PREFIX):

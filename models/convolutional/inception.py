@@ -93,23 +93,36 @@ INCEPTION_E_BRANCHES: tuple[Branch, ...] = (
 )
 
 
-def build_googlenet_stem(image: FeatureMapShape) -> tuple[list[Layer], FeatureMapShape]:
-    """Build GoogLeNet's first three convolutions and two poolings, a layer per convolution."""
+# Each convolution of a stem with its name, and the name of the pooling that follows it, if any.
+Stem = tuple[tuple[str, ConvSpec, str], ...]
+
+_GOOGLENET_STEM: Stem = (
+    ("conv1", ConvSpec(64, 7, stride=2, padding=3), "conv1 pool"),
+    ("conv2", ConvSpec(64), ""),
+    ("conv3", ConvSpec(192, 3), "conv3 pool"),
+)
+_V3_STEM: Stem = (
+    ("conv 1a", ConvSpec(32, 3, stride=2), ""),
+    ("conv 2a", ConvSpec(32, 3, padding=0), ""),
+    ("conv 2b", ConvSpec(64, 3), "pool 2b"),
+    ("conv 3b", ConvSpec(80), ""),
+    ("conv 4a", ConvSpec(192, 3, padding=0), "pool 4a"),
+)
+
+
+def _build_stem(
+    image: FeatureMapShape, stem: Stem, *, ceil_mode: bool
+) -> tuple[list[Layer], FeatureMapShape]:
+    """Build the convolutions and poolings before the first module, a layer per convolution."""
     layers: list[Layer] = []
     builder = LayerBuilder(image)
-    # The last column says whether a pooling follows.
-    stem_convs = (
-        ("conv1", ConvSpec(64, 7, stride=2, padding=3), True),
-        ("conv2", ConvSpec(64), False),
-        ("conv3", ConvSpec(192, 3), True),
-    )
-    for name, conv, is_pooled in stem_convs:
+    for name, conv, pool_name in stem:
         is_first = builder.shape == image
         builder = append_conv_norm_relu(
             builder.start_next(), name, conv, needs_input_gradient=not is_first
         )
-        if is_pooled:
-            builder = builder.max_pool(f"{name} pool", 3, stride=2, ceil_mode=True)
+        if pool_name:
+            builder = builder.max_pool(pool_name, 3, stride=2, ceil_mode=ceil_mode)
         layers.append(builder.to_layer(name))
     return layers, builder.shape
 
@@ -251,7 +264,7 @@ _GOOGLENET_MODULES = (
 
 def googlenet(*, has_auxiliary: bool = True) -> Model:
     """Build GoogLeNet. An auxiliary head belongs to the module that it reads."""
-    layers, feature_map = build_googlenet_stem(_IMAGE_SHAPE)
+    layers, feature_map = _build_stem(_IMAGE_SHAPE, _GOOGLENET_STEM, ceil_mode=True)
     for inception in _GOOGLENET_MODULES:
         builder = build_inception_module(feature_map, _googlenet_branches(inception.channels))
         if inception.has_auxiliary and has_auxiliary:
@@ -325,7 +338,7 @@ _BN_INCEPTION_MODULES: tuple[tuple[str, tuple[Branch, ...]], ...] = (
 
 def bn_inception() -> Model:
     """Build BN-Inception without auxiliary classifiers."""
-    layers, feature_map = build_googlenet_stem(_IMAGE_SHAPE)
+    layers, feature_map = _build_stem(_IMAGE_SHAPE, _GOOGLENET_STEM, ceil_mode=True)
     for name, branches in _BN_INCEPTION_MODULES:
         builder = build_inception_module(feature_map, branches)
         layers.append(builder.to_layer(f"inception {name}"))
@@ -354,7 +367,7 @@ _AUXILIARY_INPUT_MODULE = "6e"
 
 def inception_v3(*, has_auxiliary: bool = True) -> Model:
     """Build Inception-v3. The auxiliary head belongs to module 6e, which it reads."""
-    layers, feature_map = _build_v3_stem()
+    layers, feature_map = _build_stem(_V3_IMAGE_SHAPE, _V3_STEM, ceil_mode=False)
     module_cache: dict[object, tuple[Layer, FeatureMapShape]] = {}
     for name, branches in _V3_MODULES:
         module_key = (feature_map, branches)
@@ -371,31 +384,6 @@ def inception_v3(*, has_auxiliary: bool = True) -> Model:
     layers.append(head.to_layer("head"))
     name = "inception-v3" if has_auxiliary else "inception-v3-no-aux"
     return Model(name, tuple(layers), 1)
-
-
-def _build_v3_stem() -> tuple[list[Layer], FeatureMapShape]:
-    """Build Inception-v3's first five convolutions and two poolings as five layers."""
-    layers: list[Layer] = []
-    builder = LayerBuilder(_V3_IMAGE_SHAPE)
-    # The last column says whether a pooling follows.
-    stem_convs = (
-        ("1a", ConvSpec(32, 3, stride=2), False),
-        ("2a", ConvSpec(32, 3, padding=0), False),
-        ("2b", ConvSpec(64, 3), True),
-        ("3b", ConvSpec(80), False),
-        ("4a", ConvSpec(192, 3, padding=0), True),
-    )
-    for name, conv, is_pooled in stem_convs:
-        builder = append_conv_norm_relu(
-            builder.start_next(),
-            f"conv {name}",
-            conv,
-            needs_input_gradient=builder.shape != _V3_IMAGE_SHAPE,
-        )
-        if is_pooled:
-            builder = builder.max_pool(f"pool {name}", 3, stride=2)
-        layers.append(builder.to_layer(f"conv {name}"))
-    return layers, builder.shape
 
 
 def _build_v3_auxiliary_head(feature_map: FeatureMapShape) -> tuple[Operator, ...]:

@@ -37,8 +37,9 @@ def forward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, 
     """Return the kernel that casts a linear layer's input to FP8, plain and transposed."""
     if not shard.has_fused_casts or not linear.casts_input:
         return ()
+    rows, _, inner = linear.local_gemm_dims(shard)
     bytes_per_element = shard.dtype_bytes + 2 * shard.gemm_input_dtype_bytes
-    bytes_accessed = bytes_per_element * _local_input_elements(linear, shard)
+    bytes_accessed = bytes_per_element * (rows * inner)
     return (_fused_kernel(f"{linear.name} cast F", bytes_accessed),)
 
 
@@ -46,10 +47,11 @@ def backward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork,
     """Return the kernel that casts a linear layer's output gradient to FP8."""
     if not shard.has_fused_casts or not linear.casts_gradient:
         return ()
+    rows, columns, _ = linear.local_gemm_dims(shard)
     is_gathered = _is_gathered(linear, shard)
     bytes_per_element = shard.dtype_bytes + (2 - is_gathered) * shard.gemm_input_dtype_bytes
     num_shards = shard.sp_size if linear.split is Split.ROW else 1
-    bytes_accessed = bytes_per_element * _local_output_elements(linear, shard) / num_shards
+    bytes_accessed = bytes_per_element * (rows * columns) / num_shards
     return (_fused_kernel(f"{linear.name} cast I", bytes_accessed),)
 
 
@@ -60,11 +62,12 @@ def transpose_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...
     """
     if not shard.has_fused_casts:
         return ()
+    rows, columns, inner = linear.local_gemm_dims(shard)
     num_elements, launches = 0.0, 0.0
     if not linear.casts_input:
-        num_elements, launches = num_elements + _local_input_elements(linear, shard), launches + 1
+        num_elements, launches = rows * inner, 1.0
     is_gathered = _is_gathered(linear, shard)
-    num_elements = num_elements + is_gathered * _local_output_elements(linear, shard)
+    num_elements = num_elements + is_gathered * (rows * columns)
     bytes_accessed = 2 * shard.gemm_input_dtype_bytes * num_elements
     name = f"{linear.name} transpose W"
     return (_fused_kernel(name, bytes_accessed, launches=launches + is_gathered),)
@@ -73,18 +76,3 @@ def transpose_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...
 def _is_gathered(linear: Linear, shard: ShardSpec) -> float:
     """Return 1 if the output gradient is all-gathered, else 0."""
     return 1.0 * (shard.sp_size > 1) if linear.split is Split.ROW else 0.0
-
-
-def _local_input_elements(linear: Linear, shard: ShardSpec) -> float:
-    divisor = shard.tp_size if linear.split is Split.ROW else 1
-    return _local_rows(linear, shard) * linear.in_features / divisor
-
-
-def _local_output_elements(linear: Linear, shard: ShardSpec) -> float:
-    divisor = shard.tp_size if linear.split is Split.COLUMN else 1
-    return _local_rows(linear, shard) * linear.out_features / divisor
-
-
-def _local_rows(linear: Linear, shard: ShardSpec) -> float:
-    divisor = shard.sp_size if linear.split is Split.NONE else 1
-    return linear.rows_per_sample * shard.samples / divisor

@@ -52,7 +52,8 @@ class Linear:
         weights = self.in_features * self.out_features if self.owns_weight else 0
         return weights + (self.out_features if self.bias else 0)
 
-    def _local_gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+    def local_gemm_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+        """Return `(rows, columns, inner)` of the forward matmul on one GPU."""
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
         # A replicated weight sees only its own rows under sequence parallelism.
@@ -61,7 +62,7 @@ class Linear:
 
     def _gemm_shapes(self, shard: ShardSpec) -> list[tuple[float, float, float]]:
         """Return `(rows, columns, inner)` for each GEMM of the forward pass."""
-        rows, columns, inner = self._local_gemm_dims(shard)
+        rows, columns, inner = self.local_gemm_dims(shard)
         split_sizes = self.split_sizes if self.is_unfused else ()
         widths = [columns * split_size / self.out_features for split_size in split_sizes]
         return [(rows, width, inner) for width in widths or [columns]]
@@ -104,7 +105,7 @@ class Linear:
         gemms = _build_linear_kernels(f"{self.name} W", "weight", shard, gemm_shapes)
         if not self.bias or (shard.has_fused_casts and self.split is not Split.ROW):
             return gemms
-        rows, columns, _ = self._local_gemm_dims(shard)
+        rows, columns, _ = self.local_gemm_dims(shard)
         reduced_bytes = shard.dtype_bytes * rows * columns
         if shard.has_fused_casts:
             reduced_bytes = reduced_bytes / shard.sp_size
