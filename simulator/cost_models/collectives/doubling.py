@@ -15,6 +15,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
     IntArray,
     block_ranges,
     make_step,
+    reverse_steps,
 )
 
 
@@ -78,13 +79,7 @@ def bruck_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
 
 def aggregated_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build NCCL's PAT reduce-scatter, which is Bruck's all-gather in reverse."""
-    return [
-        step._replace(
-            round=step.round._replace(sender=step.round.receiver, receiver=step.round.sender),
-            accumulate=~step.accumulate,
-        )
-        for step in reversed(bruck_all_gather(num_ranks, size))
-    ]
+    return reverse_steps(bruck_all_gather(num_ranks, size), accumulate=True)
 
 
 def _wrapped_blocks(_repetition: int, *, width: int, num_ranks: int) -> IntArray:

@@ -69,6 +69,21 @@ def make_step(  # noqa: PLR0913 - one argument per field
     )
 
 
+def reverse_steps(steps: list[CollectiveStep], *, accumulate: bool = False) -> list[CollectiveStep]:
+    """Return a schedule run backwards, with every send in the opposite direction.
+
+    This turns a scatter into a gather and, with `accumulate`, a broadcast into a reduce. The steps
+    must not repeat.
+    """
+    return [
+        step._replace(
+            round=step.round._replace(sender=step.round.receiver, receiver=step.round.sender),
+            accumulate=np.full_like(step.accumulate, accumulate),
+        )
+        for step in reversed(steps)
+    ]
+
+
 def block_ranges(first_block: IntArray, width: int) -> Callable[[int], IntArray]:
     """Return a function that gives `width` consecutive block indices for each send."""
     return partial(_block_ranges, first_block=first_block, width=width)

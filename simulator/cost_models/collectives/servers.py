@@ -10,9 +10,9 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import (
     CollectiveStep,
-    IntArray,
     block_ranges,
     make_step,
+    reverse_steps,
 )
 
 
@@ -20,7 +20,11 @@ def push(
     num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
 ) -> list[CollectiveStep]:
     """Build a gradient push: all workers send to all servers at once, which reduce."""
-    worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
+    worker, shard = np.divmod(np.arange(num_ranks * num_servers), num_servers)
+    if is_colocated:
+        is_remote = worker != shard
+        worker, shard = worker[is_remote], shard[is_remote]
+    server = shard if is_colocated else shard + num_ranks
     shard_bytes = size / num_servers
     blocks = block_ranges(shard, 1)
     step = make_step(worker, server, shard_bytes, blocks, num_blocks=num_servers, accumulate=True)
@@ -31,11 +35,7 @@ def pull(
     num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
 ) -> list[CollectiveStep]:
     """Build a parameter pull: all servers send to all workers at once."""
-    worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
-    shard_bytes = size / num_servers
-    blocks = block_ranges(shard, 1)
-    step = make_step(server, worker, shard_bytes, blocks, num_blocks=num_servers)
-    return [step] if len(worker) else []
+    return reverse_steps(push(num_ranks, size, num_servers=num_servers, is_colocated=is_colocated))
 
 
 def central_push(num_ranks: int, size: float, *, is_colocated: bool) -> list[CollectiveStep]:
@@ -62,14 +62,3 @@ def sharded_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
         *push(num_ranks, size, num_servers=num_ranks, is_colocated=True),
         *pull(num_ranks, size, num_servers=num_ranks, is_colocated=True),
     ]
-
-
-def _worker_server_pairs(
-    num_ranks: int, num_servers: int, *, is_colocated: bool
-) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the worker, server and shard index of all communicating pairs."""
-    worker, shard = np.divmod(np.arange(num_ranks * num_servers), num_servers)
-    if not is_colocated:
-        return worker, shard + num_ranks, shard
-    is_remote = worker != shard
-    return worker[is_remote], shard[is_remote], shard[is_remote]

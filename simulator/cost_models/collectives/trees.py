@@ -13,6 +13,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
     IntArray,
     block_ranges,
     make_step,
+    reverse_steps,
 )
 
 
@@ -38,33 +39,28 @@ def broadcast(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]
 
 def reduce(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a binomial reduce, which is a broadcast in reverse."""
-    return [
-        make_step(
-            (child + root) % num_ranks,
-            (parent + root) % num_ranks,
-            size,
-            block_ranges(np.zeros_like(parent), 1),
-            num_blocks=1,
-            accumulate=True,
-        )
-        for parent, child, _ in reversed(_tree_edges(num_ranks))
-    ]
+    return reverse_steps(broadcast(num_ranks, size, root=root), accumulate=True)
 
 
 def scatter(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a binomial scatter; rank r ends with block r."""
     return [
-        _subtree_step(parent, child, distance, num_ranks, size, root=root, is_gather=False)
+        make_step(
+            (parent + root) % num_ranks,
+            (child + root) % num_ranks,
+            size * np.minimum(distance, num_ranks - child) / num_ranks,  # the child's subtree
+            partial(
+                _subtree_blocks, child=child, distance=distance, num_ranks=num_ranks, root=root
+            ),
+            num_blocks=num_ranks,
+        )
         for parent, child, distance in _tree_edges(num_ranks)
     ]
 
 
 def gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a binomial gather; rank r starts with block r."""
-    return [
-        _subtree_step(parent, child, distance, num_ranks, size, root=root, is_gather=True)
-        for parent, child, distance in reversed(_tree_edges(num_ranks))
-    ]
+    return reverse_steps(scatter(num_ranks, size, root=root))
 
 
 def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
@@ -86,10 +82,7 @@ def direct_scatter(num_ranks: int, size: float, *, root: int) -> list[Collective
 
 def direct_gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a gather in which all ranks send to the root at once."""
-    peers = np.delete(np.arange(num_ranks), root)
-    receiver, blocks = np.full_like(peers, root), block_ranges(peers, 1)
-    step = make_step(peers, receiver, size / num_ranks, blocks, num_blocks=num_ranks)
-    return [step] if num_ranks > 1 else []
+    return reverse_steps(direct_scatter(num_ranks, size, root=root))
 
 
 def _tree_edges(num_ranks: int) -> list[tuple[IntArray, IntArray, int]]:
@@ -97,27 +90,6 @@ def _tree_edges(num_ranks: int) -> list[tuple[IntArray, IntArray, int]]:
     distances = [1 << bit for bit in reversed(range((num_ranks - 1).bit_length()))]
     parents = {distance: np.arange(0, num_ranks - distance, 2 * distance) for distance in distances}
     return [(parent, parent + distance, distance) for distance, parent in parents.items()]
-
-
-def _subtree_step(  # noqa: PLR0913 - an edge and its payload
-    parent: IntArray,
-    child: IntArray,
-    distance: int,
-    num_ranks: int,
-    size: float,
-    *,
-    root: int,
-    is_gather: bool,
-) -> CollectiveStep:
-    """Build the step that moves the blocks of each child's subtree along its edge."""
-    endpoints = (parent + root) % num_ranks, (child + root) % num_ranks
-    sender, receiver = reversed(endpoints) if is_gather else endpoints
-    blocks = partial(
-        _subtree_blocks, child=child, distance=distance, num_ranks=num_ranks, root=root
-    )
-    subtree_size = np.minimum(distance, num_ranks - child)
-    message_bytes = size * subtree_size / num_ranks
-    return make_step(sender, receiver, message_bytes, blocks, num_blocks=num_ranks)
 
 
 def _subtree_blocks(
