@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
+from functools import cache
 from importlib import import_module
+from inspect import signature
 from typing import TYPE_CHECKING, Literal
 
 from rehearsal.simulator.cost_models.collectives.constraints import check_nothing
@@ -47,9 +49,10 @@ class CollectiveAlgorithm:
     The `size` that the methods take is in bytes, in NCCL's convention for the pattern.
 
     Attributes:
-        formula: Computes the cost from size, rank count and `cost_options`.
+        formula: Computes the cost from size, rank count and options.
         schedule_builder: `module.function` in this package that builds the message schedule from
-            rank count, size and `schedule_options`.
+            rank count, size and options. Both functions get the options that they have as
+            parameters; see `resolve_options`.
         validate: Returns why a rank count or option is unsupported, or "".
         is_in_switch: Whether participant n is a switch that reduces.
         is_explicit_only: Whether a plan must name it, because no library selects it.
@@ -59,18 +62,27 @@ class CollectiveAlgorithm:
     name: str
     formula: Callable[..., CollectiveCost]
     schedule_builder: str
-    schedule_options: tuple[str, ...] = ()
     _: KW_ONLY
-    cost_options: tuple[str, ...] = ()
     validate: Callable[[int, CollectiveOptions], str] = check_nothing
     is_in_switch: bool = False
     is_explicit_only: bool = False
+
+    @property
+    def schedule_options(self) -> tuple[str, ...]:
+        """The names of the options that the message schedule depends on."""
+        return _option_names(self._import_builder())
+
+    def _import_builder(self) -> Callable[..., list[CollectiveStep]]:
+        module_name, _, function_name = self.schedule_builder.partition(".")
+        module = import_module(f"rehearsal.simulator.cost_models.collectives.{module_name}")
+        builder: Callable[..., list[CollectiveStep]] = getattr(module, function_name)
+        return builder
 
     def cost(
         self, size: Bytes, num_ranks: Count, options: CollectiveOptions = DEFAULT_OPTIONS
     ) -> CollectiveCost:
         """Return the collective's rounds and bytes sent; `size` and ranks may be arrays."""
-        kwargs = resolve_options(self.cost_options, num_ranks, options)
+        kwargs = resolve_options(_option_names(self.formula), num_ranks, options)
         return self.formula(size, num_ranks, **kwargs)
 
     def time(
@@ -110,11 +122,9 @@ class CollectiveAlgorithm:
         reason = self.unsupported_reason(num_ranks, options)
         if reason:
             raise ValueError(f"{self.pattern} by {self.name}: {reason}")
-        module_name, _, function_name = self.schedule_builder.partition(".")
-        module = import_module(f"rehearsal.simulator.cost_models.collectives.{module_name}")
-        kwargs = resolve_options(self.schedule_options, num_ranks, options)
-        steps: list[CollectiveStep] = getattr(module, function_name)(num_ranks, size, **kwargs)
-        return steps
+        builder = self._import_builder()
+        kwargs = resolve_options(_option_names(builder), num_ranks, options)
+        return builder(num_ranks, size, **kwargs)
 
     def build_rounds(
         self, num_ranks: int, size: Bytes, options: CollectiveOptions = DEFAULT_OPTIONS
@@ -134,6 +144,13 @@ class CollectiveAlgorithm:
         """Return the number of ranks and dedicated servers; a switch does not count."""
         if self.pattern not in SERVER_PATTERNS or options.is_colocated:
             return num_ranks
-        if "num_servers" not in self.schedule_options:
+        if "num_servers" not in _option_names(self.formula):
             return num_ranks + 1
         return num_ranks + int(resolve_options(["num_servers"], num_ranks, options)["num_servers"])
+
+
+@cache
+def _option_names(function: Callable[..., object]) -> tuple[str, ...]:
+    """Return the required parameters of a formula or builder after the size and the rank count."""
+    _, _, *options = signature(function).parameters.values()
+    return tuple(option.name for option in options if option.default is option.empty)

@@ -34,7 +34,6 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "multi-ring",
             all_reduces.ring_all_reduce,
             "rings.multi_ring_all_reduce",
-            ("num_rings", "orders"),
             validate=constraints.check_rings,
         ),
         all_reduce("tree", all_reduces.tree_all_reduce, "trees.all_reduce"),
@@ -42,8 +41,6 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "double-binary-tree",
             all_reduces.double_tree_all_reduce,
             "pipelines.double_tree_all_reduce",
-            ("grain",),
-            cost_options=("grain",),
         ),
         all_reduce(
             "recursive-doubling", all_reduces.doubling_all_reduce, "doubling.doubling_all_reduce"
@@ -57,32 +54,24 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "hierarchical",
             all_reduces.two_level_all_reduce,
             "hierarchical.all_reduce",
-            ("per_node",),
-            cost_options=("per_node",),
             validate=constraints.check_full_nodes,
         ),
         all_reduce(
             "torus-2d",
             all_reduces.torus_all_reduce,
             "hierarchical.torus_all_reduce",
-            ("columns",),
-            cost_options=("columns",),
             validate=constraints.check_torus,
         ),
         all_reduce(
             "in-network",
             all_reduces.in_network_all_reduce,
             "pipelines.in_network_all_reduce",
-            ("grain",),
-            cost_options=("grain",),
             is_in_switch=True,
         ),
         all_reduce(
             "nvls-tree",
             all_reduces.nvls_tree_all_reduce,
             "pipelines.nvls_tree_all_reduce",
-            ("per_node", "grain"),
-            cost_options=("per_node", "grain"),
             validate=constraints.check_full_nodes,
             is_explicit_only=True,
         ),
@@ -131,16 +120,12 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
 
 
 def _rooted_algorithms() -> list[CollectiveAlgorithm]:
-    with_root_check = partial(CollectiveAlgorithm, validate=constraints.check_root)
-    rooted_algorithm = partial(with_root_check, schedule_options=("root",))
-    chain_algorithm = partial(
-        with_root_check, schedule_options=("root", "grain"), cost_options=("grain",)
-    )
+    rooted_algorithm = partial(CollectiveAlgorithm, validate=constraints.check_root)
     return [
         rooted_algorithm(
             "broadcast", "binomial", gather_scatter_broadcast.binomial_tree, "trees.broadcast"
         ),
-        chain_algorithm(
+        rooted_algorithm(
             "broadcast",
             "chain",
             gather_scatter_broadcast.pipelined_chain,
@@ -155,7 +140,7 @@ def _rooted_algorithms() -> list[CollectiveAlgorithm]:
         rooted_algorithm(
             "reduce", "binomial", gather_scatter_broadcast.binomial_tree, "trees.reduce"
         ),
-        chain_algorithm(
+        rooted_algorithm(
             "reduce", "chain", gather_scatter_broadcast.pipelined_chain, "pipelines.chain_reduce"
         ),
         rooted_algorithm(
@@ -183,8 +168,6 @@ def _exchange_algorithms() -> list[CollectiveAlgorithm]:
             "hierarchical",
             exchanges.two_level_all_to_all,
             "hierarchical.all_to_all",
-            ("per_node",),
-            cost_options=("per_node",),
             validate=constraints.check_full_nodes,
         ),
         CollectiveAlgorithm(
@@ -192,8 +175,6 @@ def _exchange_algorithms() -> list[CollectiveAlgorithm]:
             "direct",
             exchanges.neighbour_exchange,
             "exchange.neighbour_exchange",
-            ("pairs",),
-            cost_options=("mean_sends", "max_sends"),
             validate=constraints.check_pairs,
         ),
         CollectiveAlgorithm(
@@ -203,24 +184,12 @@ def _exchange_algorithms() -> list[CollectiveAlgorithm]:
 
 
 def _parameter_server_algorithms() -> list[CollectiveAlgorithm]:
-    central_options, sharded_options = ("is_colocated",), ("num_servers", "is_colocated")
-    central_algorithm = partial(CollectiveAlgorithm, cost_options=central_options)
-    sharded_algorithm = partial(
-        CollectiveAlgorithm, cost_options=sharded_options, validate=constraints.check_servers
-    )
+    sharded_algorithm = partial(CollectiveAlgorithm, validate=constraints.check_servers)
     return [
-        central_algorithm(
-            "push", "central", _CENTRAL_SERVER_COST, "servers.central_push", central_options
-        ),
-        central_algorithm(
-            "pull", "central", _CENTRAL_SERVER_COST, "servers.central_pull", central_options
-        ),
-        sharded_algorithm(
-            "push", "sharded", exchanges.server_exchange, "servers.push", sharded_options
-        ),
-        sharded_algorithm(
-            "pull", "sharded", exchanges.server_exchange, "servers.pull", sharded_options
-        ),
+        CollectiveAlgorithm("push", "central", _CENTRAL_SERVER_COST, "servers.central_push"),
+        CollectiveAlgorithm("pull", "central", _CENTRAL_SERVER_COST, "servers.central_pull"),
+        sharded_algorithm("push", "sharded", exchanges.server_exchange, "servers.push"),
+        sharded_algorithm("pull", "sharded", exchanges.server_exchange, "servers.pull"),
     ]
 
 

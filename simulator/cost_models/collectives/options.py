@@ -13,7 +13,7 @@ from rehearsal.topologies.units import Bytes, Count
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveOptions:
-    """Options of collective algorithms; each algorithm lists those that it uses.
+    """Options of collective algorithms; each algorithm uses only some.
 
     Attributes:
         root: Source or destination rank of a rooted collective.
