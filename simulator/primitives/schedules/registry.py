@@ -69,6 +69,15 @@ StagePlacement = tuple[tuple[int, ...], ...]
 """The ranks that hold each stage, in the order of the stages."""
 
 
+@lru_cache(maxsize=64)
+def _loop_placement(pp_size: int, num_chunks: int) -> StagePlacement:
+    return tuple((stage % pp_size,) for stage in range(pp_size * num_chunks))
+
+
+def _accept_any(_: ScheduleConfig) -> str:
+    return ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleSpec:
     """The generator and the properties of one pipeline schedule.
@@ -86,8 +95,8 @@ class ScheduleSpec:
     """
 
     build: Callable[[ScheduleConfig], Schedule]
-    validate: Callable[[ScheduleConfig], str]
-    placement: Callable[[int, int], StagePlacement]
+    validate: Callable[[ScheduleConfig], str] = _accept_any
+    placement: Callable[[int, int], StagePlacement] = _loop_placement
     num_chunks: int | None = 1
     splits_backward: bool = True
     find_pairs: Callable[[Schedule], OverlapPairs] | None = None
@@ -119,11 +128,6 @@ def can_overlap_passes(name: str, pp_size: int) -> bool:
     return find_pairs is not None and (find_pairs is not single_rank_pairs or pp_size == 1)
 
 
-@lru_cache(maxsize=64)
-def _loop_placement(pp_size: int, num_chunks: int) -> StagePlacement:
-    return tuple((stage % pp_size,) for stage in range(pp_size * num_chunks))
-
-
 def _v_placement(pp_size: int, _: int) -> StagePlacement:
     descending = [(rank,) for rank in range(pp_size)]
     return (*descending, *reversed(descending))
@@ -138,10 +142,6 @@ def _for_each_rank(
 ) -> Callable[[ScheduleConfig], Schedule]:
     """Wrap a function that builds one rank's schedule so that it builds those of all ranks."""
     return lambda config: tuple(build_rank_schedule(rank, config) for rank in range(config.pp_size))
-
-
-def _accept_any(_: ScheduleConfig) -> str:
-    return ""
 
 
 def _validate_interleaved(config: ScheduleConfig) -> str:
@@ -170,8 +170,6 @@ def _validate_dualpipe(config: ScheduleConfig) -> str:
 SCHEDULES: dict[str, ScheduleSpec] = {
     "gpipe": ScheduleSpec(
         build=_for_each_rank(lambda rank, config: gpipe_schedule(rank, config.num_microbatches)),
-        validate=_accept_any,
-        placement=_loop_placement,
         splits_backward=False,
     ),
     "1f1b": ScheduleSpec(
@@ -180,8 +178,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
                 rank, config.pp_size, config.num_microbatches, is_overlapped=config.is_overlapped
             )
         ),
-        validate=_accept_any,
-        placement=_loop_placement,
         splits_backward=False,
         find_pairs=single_rank_pairs,
         steady_state=lambda pp_size: SteadyStatePattern(1, pp_size),
@@ -198,7 +194,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
             )
         ),
         validate=_validate_interleaved,
-        placement=_loop_placement,
         num_chunks=None,
         splits_backward=False,
         find_pairs=interleaved_pairs,
@@ -211,8 +206,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
                 rank, config.pp_size, config.num_microbatches, 1
             )
         ),
-        validate=_accept_any,
-        placement=_loop_placement,
         steady_state=lambda pp_size: SteadyStatePattern(1, pp_size + _WGRAD_LAG),
     ),
     "zb-h2": ScheduleSpec(
@@ -221,8 +214,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
                 rank, config.pp_size, config.num_microbatches, 2
             )
         ),
-        validate=_accept_any,
-        placement=_loop_placement,
         steady_state=lambda pp_size: SteadyStatePattern(1, 2 * pp_size + _WGRAD_LAG),
     ),
     "zb-auto": ScheduleSpec(
@@ -232,8 +223,6 @@ SCHEDULES: dict[str, ScheduleSpec] = {
             config.times,
             config.memory_limit * config.pp_size,
         ),
-        validate=_accept_any,
-        placement=_loop_placement,
     ),
     "zb-v": ScheduleSpec(
         build=_for_each_rank(
