@@ -80,8 +80,7 @@ def walk_routes(
         else:
             if spread == "one":
                 latency = graph.latency[edge] + distances.latency[successor]
-                # Rounding makes sums of the same latencies in a different order tie.
-                chosen = choose_lowest_latency(group_index, np.round(latency, 15), graph.link[edge])
+                chosen = choose_lowest_latency(group_index, latency, graph.link[edge])
             else:
                 hash_inputs = (seed, sender[pair], receiver[pair], graph.node[state])
                 chosen = choose_by_hash(
@@ -104,9 +103,8 @@ def _shortest_path_edges(
     Only a few of a spine's many links lead to a given leaf, so edges are filtered in batches.
     """
     degree = graph.out_offsets[state + 1] - graph.out_offsets[state]
-    batch_index = np.cumsum(degree) // MAX_EDGES_PER_BATCH
     batch_results = []
-    for batch in np.split(np.arange(len(state)), np.flatnonzero(np.diff(batch_index)) + 1):
+    for batch in np.split(np.arange(len(state)), _batch_boundaries(degree, MAX_EDGES_PER_BATCH)):
         group_index, position = expand_groups(graph.out_offsets, state[batch])
         group_index, edge = batch[group_index], graph.out_edges[position]
         remaining_hops = distances.hops[destination_index[group_index], graph.target[edge]]
@@ -120,7 +118,8 @@ def _shortest_path_edges(
 
 def choose_lowest_latency(group_index: IntArray, latency: FloatArray, link: IntArray) -> IntArray:
     """Return the index of each group's lowest-latency edge, breaking ties by link index."""
-    order = np.lexsort((link, latency, group_index))
+    # Rounding makes sums of the same latencies in a different order tie.
+    order = np.lexsort((link, np.round(latency, 15), group_index))
     is_first = np.diff(group_index[order], prepend=-1) != 0
     chosen: IntArray = order[is_first]
     return chosen
@@ -185,16 +184,16 @@ def route_short_pairs(
     steps = _last_hop_steps(graph, pair, edge, selection)
     remaining = np.flatnonzero(~is_short)
     out_degrees = np.diff(graph.out_offsets)[start[remaining]]
-    for batch in np.split(remaining, _batch_boundaries(out_degrees)):
+    for batch in np.split(remaining, _batch_boundaries(out_degrees, _MAX_PATHS)):
         paths = _list_two_hop_paths(graph, start, end, batch)
         is_short[paths.pair] = True
         steps += _two_hop_steps(graph, paths, selection)
     return is_short, steps
 
 
-def _batch_boundaries(out_degrees: IntArray) -> IntArray:
-    """Return where to split host pairs so that a batch has about `_MAX_PATHS` first hops."""
-    batch_index = np.cumsum(out_degrees) // _MAX_PATHS
+def _batch_boundaries(out_degrees: IntArray, max_edges: int) -> IntArray:
+    """Return where to split host pairs so that a batch has about `max_edges` next hops."""
+    batch_index = np.cumsum(out_degrees) // max_edges
     return np.flatnonzero(np.diff(batch_index)) + 1
 
 
@@ -266,8 +265,7 @@ def _choose_candidates(
     if selection.spread == "one":
         latency = graph.latency[candidates.edge] + candidates.remaining_latency
         link = graph.link[candidates.edge]
-        # Round exactly as `walk_routes` does, so that both break ties alike.
-        return choose_lowest_latency(group_index, np.round(latency, 15), link)
+        return choose_lowest_latency(group_index, latency, link)
     pair = candidates.pair[is_group_start]
     endpoints = selection.sender[pair], selection.receiver[pair]
     node = graph.node[candidates.state[is_group_start]]
