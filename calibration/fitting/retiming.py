@@ -17,7 +17,6 @@ from typing_extensions import override
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.engines.longest_path import compute_longest_path
-from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph, build_overlap_model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import (
@@ -74,9 +73,7 @@ class StepGraph:
         """Return the step's critical-path length, given each kernel sequence's timing [s]."""
         workload = self.job.workload
         sequence_timings = [timings[index] for index in self.sequence_indices]
-        op_timings = [
-            sequence_timings[index] for index in get_workload_order(workload).sequence_indices
-        ]
+        op_timings = [sequence_timings[index] for index in workload.op_table.sequence_indices]
         graph = replace(
             self.graph,
             device_time=[timing.device_time for timing in op_timings],
@@ -163,7 +160,7 @@ def lower_for_retiming(plan: ResolvedPlan) -> LoweredPlan:
     step_graphs = []
     for job in jobs:
         indices = []
-        for sequence in get_workload_order(job.workload).sequences:
+        for sequence in job.workload.sequences:
             index = index_by_content.setdefault((sequence.phase, sequence.items), len(sequences))
             if index == len(sequences):
                 sequences.append(sequence)

@@ -66,10 +66,8 @@ class _SequenceLookups(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WorkloadOrder:
-    """The dependencies of a workload's ops, and the kernel sequence that each op runs."""
+    """The dependencies of a workload's ops, and lookups from its kernel sequences to its ops."""
 
-    sequences: tuple[KernelSequence, ...]
-    sequence_indices: Sequence[int]
     is_message: list[bool]
     dependencies: Dependencies
     lookups: _SequenceLookups
@@ -90,7 +88,7 @@ _OP_TABLE_CACHE: WeakKeyDictionary[OpTable, tuple[Dependencies, _SequenceLookups
 
 
 def get_workload_order(workload: Workload) -> WorkloadOrder:
-    """Return the dependencies and kernel sequences of a workload's ops, cached."""
+    """Return the dependencies of a workload's ops, cached."""
     order = _ORDER_CACHE.get(workload)
     if order is None:
         order = _ORDER_CACHE[workload] = _build_order(workload)
@@ -115,9 +113,7 @@ def _build_order(workload: Workload) -> WorkloadOrder:
         is_message = [
             is_comm_op and index not in copy_sequences for is_comm_op, index in flagged_ops
         ]
-    return WorkloadOrder(
-        workload.sequences, op_table.sequence_indices, is_message, dependencies, lookups
-    )
+    return WorkloadOrder(is_message, dependencies, lookups)
 
 
 def _make_lookup(indices: Sequence[int]) -> _IndexGetter:

@@ -118,7 +118,7 @@ def build_op_graph(
     """
     workload_order = get_workload_order(workload)
     dependencies = workload_order.dependencies
-    sequence_timings = [timings[sequence] for sequence in workload_order.sequences]
+    sequence_timings = [timings[sequence] for sequence in workload.sequences]
     return OpGraph(
         workload_order.by_op([float(timing.device_time) for timing in sequence_timings]),
         workload_order.by_op([float(timing.end_if_idle) for timing in sequence_timings]),

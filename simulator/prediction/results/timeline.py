@@ -133,15 +133,15 @@ def build_timeline(job: Job, times: OpTimes) -> Timeline:
 
 def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     """Return each rank's compute and communication intervals for a step without contention."""
-    order = get_workload_order(job.workload)
-    ready, end, sequence_index = times.ready, times.end, order.sequence_indices
-    is_compute = order.dependencies.is_compute
-    timings = [job.timings[sequence] for sequence in order.sequences]
+    dependencies = get_workload_order(job.workload).dependencies
+    ready, end, sequence_index = times.ready, times.end, job.workload.op_table.sequence_indices
+    is_compute = dependencies.is_compute
+    timings = [job.timings[sequence] for sequence in job.workload.sequences]
     compute_times = [float(timing.compute_time) for timing in timings]
     comm_times = [float(timing.comm_time) for timing in timings]
     delays = times.overlap_delay
-    activities = [RankActivity([], [], []) for _ in order.dependencies.ops_by_rank]
-    for activity, program in zip(activities, order.dependencies.ops_by_rank, strict=True):
+    activities = [RankActivity([], [], []) for _ in dependencies.ops_by_rank]
+    for activity, program in zip(activities, dependencies.ops_by_rank, strict=True):
         for i in program:
             compute, communication = compute_times[sequence_index[i]], comm_times[sequence_index[i]]
             if i in delays:

@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.primitives.workload import (
@@ -98,7 +97,7 @@ _TIMING_CACHE: WeakKeyDictionary[Workload, _CacheEntry] = WeakKeyDictionary()
 
 def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSequence, OpTiming]:
     """Return the timing of every kernel sequence in a workload."""
-    sequences = get_workload_order(workload).sequences
+    sequences = workload.sequences
     cache_entry = _TIMING_CACHE.get(workload)
     if cache_entry is None or not _differ_only_in_network(cache_entry.cost_model, cost_model):
         _TIMING_CACHE[workload] = _CacheEntry(cost_model, frozenset())
