@@ -46,6 +46,7 @@ def test_speedup_of_one_step_of_staleness(scored):
     assert median(map(abs, errors.values())) < 0.15
 
 
+@pytest.mark.slow
 def test_interval_covers_the_runs_that_the_report_counts(scored):
     timed = [(run, prediction) for run, prediction in scored if STEP in run.measured]
     assert len(timed) == rollout.NUM_RUNS

@@ -128,6 +128,7 @@ def test_plot_matches_its_reference_image(draw, tmp_path):
     assert_matches_reference(render_thumbnail(draw, tmp_path), draw.__name__)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no chromium or google-chrome on the path")
 def test_html_report_matches_its_reference_image(tmp_path):
     assert_matches_reference(render_thumbnail(page, tmp_path), "page")

@@ -99,6 +99,7 @@ def test_search_offers_three_layouts_with_different_parallel_sizes_or_fsdp_use(s
     assert sum(entry["is_to_try"] for entry in search_result.to_json()["plans"]) == 3
 
 
+@pytest.mark.slow
 def test_notebooks_show_a_table_and_a_plot_with_short_labels(search_result):
     assert search_result._repr_html_().count("<tr>") == 1 + len(search_result.points)
     labels = [label.get_text() for label in search_result.plot().axes[0].get_yticklabels()]

@@ -145,6 +145,7 @@ def test_few_quick_tasks_run_without_starting_worker_processes(monkeypatch):
         assert list(sweep_executor.map_unordered(double, range(3))) == [(0, 0), (1, 2), (2, 4)]
 
 
+@pytest.mark.slow
 def test_parallel_sweep_equals_serial_sweep(monkeypatch):
     pytest.importorskip("joblib")
     serial = scale(small_plan(), SWEEP_GRID)
@@ -198,6 +199,7 @@ def test_dask_sweep_equals_local_sweep(dask):
     assert dask_result.points == local_result.points
 
 
+@pytest.mark.slow
 def test_unreachable_dask_scheduler_is_reported(dask, simulate):
     with socket.socket() as unlistening_socket:  # bound but not listening
         unlistening_socket.bind(("127.0.0.1", 0))
