@@ -142,10 +142,8 @@ class ContinuousBatchingGenerator:
         num_running = len(self._running)
         used_bytes = token_bytes * self._context_tokens + window_token_bytes * self._window_tokens
         used_bytes += num_running * (self._costs.state_bytes - self._saved_prefix_bytes)
-        added_bytes = token_bytes * num_running + window_token_bytes * len(
-            self._shorter_than_window
-        )
-        return used_bytes, added_bytes
+        num_below_window = len(self._shorter_than_window)
+        return used_bytes, token_bytes * num_running + window_token_bytes * num_below_window
 
     def _schedule(self, version: int) -> Seconds:
         """Preempt or admit responses so that the next iteration fits; return the prefill time."""
@@ -219,9 +217,8 @@ class ContinuousBatchingGenerator:
         # The GPU time of iteration i is `first_time` + i · `time_increment`.
         first_time = base_time.device + token_time * self._context_tokens
         first_time += window_token_time * self._window_tokens
-        time_increment = token_time * batch_size + window_token_time * len(
-            self._shorter_than_window
-        )
+        num_below_window = len(self._shorter_than_window)
+        time_increment = token_time * batch_size + window_token_time * num_below_window
         host_time = costs.host_time + batch_size * costs.sequence_host_time
         if duration < inf:
             max_iteration_time = (
