@@ -46,6 +46,7 @@ SLOW_PATHS = (
     "capture",
     "calibration/emulation",
     "calibration/test_emulated_study.py",
+    "calibration/test_rl_accuracy.py",
     "models/test_against_peft.py",
     "runs/test_published_system_claims.py",
     "simulator/network/test_fair_rates.py",

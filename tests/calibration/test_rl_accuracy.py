@@ -18,7 +18,6 @@ def scored():
     return [(run, predict_training(run.plan)) for run in read_rl_runs()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("quantity", "bound"),
     [
@@ -38,7 +37,6 @@ def test_median_error_of_each_phase(scored, quantity, bound):
     assert median(errors) < bound
 
 
-@pytest.mark.slow
 def test_speedup_of_one_step_of_staleness(scored):
     runs, predictions = zip(*scored, strict=True)
     errors = find_speedup_errors(runs, [prediction.step_time_s for prediction in predictions])
@@ -46,7 +44,6 @@ def test_speedup_of_one_step_of_staleness(scored):
     assert median(map(abs, errors.values())) < 0.15
 
 
-@pytest.mark.slow
 def test_interval_covers_the_runs_that_the_report_counts(scored):
     timed = [(run, prediction) for run, prediction in scored if STEP in run.measured]
     assert len(timed) == rollout.NUM_RUNS
