@@ -1,7 +1,8 @@
 """Compute, read and write the whole JSON reports of the plans in `small_plans.toml`.
 
 A report is stored as lines of text, so that a diff shows which numbers moved. Zeros are left out
-of tables, and the rows of a list have values only.
+of tables, and the rows of a list have values only. A last line adds totals of what the
+report hides.
 """
 
 import tomllib
@@ -9,7 +10,8 @@ from contextlib import chdir
 from functools import cache
 from pathlib import Path
 
-from rehearsal import simulate
+from rehearsal import Result, simulate
+from tests.golden.hidden_totals import sum_hidden_quantities
 
 FOLDER = Path(__file__).parent
 REPORTS_FILE = FOLDER / "small_plans.txt"
@@ -21,7 +23,10 @@ def predict_report(plan):
     """Return the lines of a plan's report. Its `options` are arguments of `simulate`."""
     tables = {name: table for name, table in plan.items() if name != "options"}
     with chdir(FOLDER):
-        report = simulate(tables, **plan.get("options", {})).to_json()
+        result = simulate(tables, **plan.get("options", {}))
+        report = result.to_json()
+        if isinstance(result, Result):
+            report["totals"] = sum_hidden_quantities(result)
     pinned = {key: value for key, value in report.items() if key not in UNPINNED_KEYS}
     return list(_format_table("report", pinned))
 
