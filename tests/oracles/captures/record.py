@@ -1,4 +1,4 @@
-"""Regenerate the stored Llama and U-Net captures that the random plans use.
+"""Regenerate the stored captures that the random plans and the golden reports use.
 
 Run `python -m tests.oracles.captures.record`. Storing them lets the checker run without torch.
 """
@@ -22,7 +22,8 @@ LLAMA = {
 
 if __name__ == "__main__":
     captures_dir = Path(__file__).parent
-    capture(modules.unet).save(captures_dir / "unet.json")
+    for name in ("unet", "lstm", "encoder_decoder", "recommender", "preference"):
+        capture(getattr(modules, name)).save(captures_dir / f"{name}.json")
     with TemporaryDirectory() as folder:
         config = Path(folder, "llama.json")
         config.write_text(json.dumps(LLAMA))
