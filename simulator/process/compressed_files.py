@@ -6,7 +6,7 @@ import gzip
 from pathlib import Path
 
 _GZIP_MAGIC = b"\x1f\x8b"
-_CHUNK_BYTES = 1_000_000  # a single `read` would allocate the whole limit
+_MAX_CHUNK_BYTES = 1_000_000  # a single `read` would allocate the whole limit
 
 
 def read_decompressed(path: Path, max_bytes: int) -> bytearray:
@@ -18,6 +18,6 @@ def read_decompressed(path: Path, max_bytes: int) -> bytearray:
     content = bytearray()
     with path.open("rb") as file:
         stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
-        while chunk := stream.read(min(_CHUNK_BYTES, max_bytes - len(content))):
+        while chunk := stream.read(min(_MAX_CHUNK_BYTES, max_bytes - len(content))):
             content += chunk
     return content

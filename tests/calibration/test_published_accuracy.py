@@ -28,7 +28,7 @@ from tests.calibration.measurements_page import MEASUREMENTS_PAGE
 
 # The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
 # many times longer on a busy machine.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("published")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 MAPE_LIMITS = {  # of the median table, and of every table
     "transformers": (0.10, 0.40),

@@ -33,8 +33,7 @@ from rehearsal.calibration.torch_engine.rl.task import RolloutTask
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 
-_CLIP_RANGE, _KL_WEIGHT = 0.2, 0.04
-_STD_EPSILON = 1e-6  # for groups whose rewards are all equal
+_CLIP_RANGE, _KL_WEIGHT, _STD_EPSILON = 0.2, 0.04, 1e-6
 # Torch's pipeline runtime takes one target tensor, so these are its last dimension. The last three
 # are log-probabilities: from the generator, the policy before its update, and the reference model.
 _TOKEN, _MASK, _ADVANTAGE, _SAMPLED, _OLD, _REFERENCE = _COLUMNS = range(6)
