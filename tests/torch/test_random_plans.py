@@ -14,8 +14,9 @@ from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
-# Twice the usual tolerance, because some plans have more reductions.
-TOLERANCE = 4e-5
+# Wider than usual, because some plans have more reductions. On a bias that starts at zero and whose
+# updates cancel, this allows an absolute error of 1e-7, one fp32 rounding of a value near 1.
+TOLERANCE = 1e-4
 REGRESSION_SEEDS = {
     (random_plan, 118): "a TP mesh that the next plan reused",
     (random_plan, 132): "EP, CP and FSDP on the same four ranks",
