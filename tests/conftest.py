@@ -49,8 +49,6 @@ SLOW_PATHS = (
     "calibration/test_rl_accuracy.py",
     "models/test_against_peft.py",
     "runs/test_published_system_claims.py",
-    "simulator/network/test_fair_rates.py",
-    "simulator/network/test_fluid_network.py",
     "simulator/test_plan_fuzz.py",
 )
 # Importing one of these takes seconds in each worker.

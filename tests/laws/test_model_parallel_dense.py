@@ -143,6 +143,12 @@ def test_all_at_once_scheme_needs_the_most_activation_memory():
     )
 
 
+def test_all_at_once_peak_holds_own_inputs_and_the_dense_activations_of_all_replicas():
+    job = build_job(freeze_plan(make_plan("all-at-once", data=4, micro=8)))
+    memory_breakdown, _ = peak_breakdown_and_rank(job)
+    assert memory_breakdown.activations == DTYPE_BYTES * 8 * (WIDTHS[0] + 4 * sum(SHARDED_WIDTHS))
+
+
 def test_updating_dense_weights_after_every_chunk_adds_optimizer_time():
     gpu_times = {}
     for updates in ("once", "each-portion"):

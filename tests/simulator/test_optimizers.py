@@ -13,6 +13,7 @@ from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
+from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import make_small_plan
@@ -37,6 +38,12 @@ def test_optimizer_state_is_fp32_plus_a_master_copy(optimizer, states, zero, sha
     gpu_memory = peak_breakdown_and_rank(schedule_plan(freeze_plan(plan)))[0]
     num_params = gpu_memory.weights / 2
     assert gpu_memory.optimizer == 4 * (states + 1) * num_params / shards
+
+
+@pytest.mark.parametrize("optimizer", ["adam", "lbfgs", "sgd"])
+def test_history_is_reported_as_unused_except_with_lbfgs(optimizer):
+    plan = make_small_plan().replace({"training.optimizer": optimizer, "training.history": 3})
+    assert ("training.history" in find_unused_keys(freeze_plan(plan))) == (optimizer != "lbfgs")
 
 
 def test_lbfgs_memory_traffic_and_state_grow_with_its_history_length():

@@ -103,6 +103,12 @@ def test_without_failures_only_checkpoint_pauses_lengthen_the_run():
     assert simulate_failures(5400.0, 540.0, FailureModel(checkpoint_pause=60.0), seed=0) == 6000.0
 
 
+def test_a_run_with_more_failures_than_are_sampled_is_extrapolated_to_the_closed_form():
+    failure_model = FailureModel(job_mtbf=HOUR, checkpoint_pause=30.0, restart_time=5 * MINUTE)
+    sampled = sampled_wall_time_factor(10 * MINUTE, failure_model, num_runs=1, num_failures=50_000)
+    assert sampled == pytest.approx(wall_time_factor(10 * MINUTE, failure_model), rel=0.02)
+
+
 @pytest.mark.parametrize(
     ("workers", "chips", "goodput"),
     [

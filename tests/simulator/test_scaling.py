@@ -4,6 +4,7 @@ import csv
 import io
 import json
 import sys
+from dataclasses import astuple
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
+from tests.laws.small_plans import make_small_plan
 
 ROOT = Path(__file__).parents[2]
 NODES_KEY = "cluster.nodes"
@@ -437,6 +439,20 @@ def test_a_wide_scaling_report_keeps_the_column_of_a_swept_dp_size(resnet):
     over = {(NODES_KEY, "parallelism.data"): [(2, 8), (4, 16)], "cluster.network.link": LINKS}
     headings = scale(resnet, over).text().split("\n\n")[1].split()
     assert headings[:3] == ["nodes", "data", "link"]
+
+
+def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates():
+    plan = make_small_plan(data=2)
+    metrics = scale(plan, {"batch.micro": [1]}).points[0].measures
+    scaled = metrics.scale_times(3.0)
+    times = (metrics.step_time_s, *metrics.interval_s, *astuple(metrics.breakdown))
+    assert (scaled.step_time_s, *scaled.interval_s, *astuple(scaled.breakdown)) == pytest.approx(
+        [3 * time for time in times]
+    )
+    rates = (metrics.samples_per_s, metrics.tokens_per_s, metrics.mfu)
+    assert (scaled.samples_per_s, scaled.tokens_per_s, scaled.mfu) == pytest.approx(
+        [rate / 3 for rate in rates]
+    )
 
 
 def test_rows_are_sorted_by_device_count_then_throughput(resnet):

@@ -43,7 +43,6 @@ def make_plan(nodes, changes):
     return Plan.from_mapping(plan_sections, changes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "changes", "key"),
     [
@@ -52,7 +51,7 @@ def make_plan(nodes, changes):
         (2**24, JITTER, "cluster.nodes"),
         (2**22, LOCAL_SGD, "cluster.nodes"),
         (64, LOCAL_SGD | JITTER | {"synchronization.period": 2**20}, "synchronization.period"),
-        (2**14, RANDOM_GRAPH, "cluster.network.topology"),
+        pytest.param(2**14, RANDOM_GRAPH, "cluster.network.topology", marks=pytest.mark.slow),
         (8, {"model.layers": 2**19, "synchronization.scheme": "parameter-server"}, "model.layers"),
         (
             2**16,

@@ -55,3 +55,9 @@ def test_timing_a_collective_from_the_registry_does_not_import_numpy():
 def test_neighbour_exchange_accepts_two_different_ranks_in_either_order(pair):
     algorithm = COLLECTIVE_ALGORITHMS["neighbour-exchange", "direct"]
     assert algorithm.unsupported_reason(6, CollectiveOptions(pairs=(pair,))) == ""
+
+
+def test_neighbour_exchange_without_pairs_sends_to_both_ring_neighbours():
+    (only_round,) = COLLECTIVE_ALGORITHMS["neighbour-exchange", "direct"].build_rounds(4, 1e6)
+    sends = sorted(zip(only_round.sender.tolist(), only_round.receiver.tolist(), strict=True))
+    assert sends == [(0, 1), (0, 3), (1, 0), (1, 2), (2, 1), (2, 3), (3, 0), (3, 2)]

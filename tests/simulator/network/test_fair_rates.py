@@ -79,6 +79,7 @@ def assert_max_min_fair(flows, rates, bandwidth):
         assert is_bottleneck[flows.offsets[flow] : flows.offsets[flow + 1]].any()
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flow_rates_satisfy_the_max_min_fairness_conditions(scenario):
@@ -94,6 +95,7 @@ def test_flow_rates_satisfy_the_max_min_fairness_conditions(scenario):
     assert_max_min_fair(linked_flows, rates[with_links], bandwidth)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_fair_rates_match_progressive_filling_in_exact_arithmetic(scenario):
@@ -102,6 +104,7 @@ def test_fair_rates_match_progressive_filling_in_exact_arithmetic(scenario):
     assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.sampled_from([0.25, 3.0, 1e6]))
 @property_settings
 def test_fair_rates_scale_with_bandwidth_but_not_with_a_common_weight_factor(scenario, factor):
@@ -114,6 +117,7 @@ def test_fair_rates_scale_with_bandwidth_but_not_with_a_common_weight_factor(sce
     assert fair_rates(reweighted, bandwidth) == pytest.approx(rates, rel=RTOL)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.randoms(use_true_random=False))
 @property_settings
 def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
@@ -134,6 +138,7 @@ def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
     assert permuted_rates == pytest.approx(rates[flows], rel=RTOL)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.integers(0, 6))
 @property_settings
 def test_disconnected_flows_do_not_affect_each_other(scenario, link):
@@ -165,6 +170,7 @@ def equal_weight_flows_and_links(draw):
     return fractions, [draw(weight_strategy)] * len(weights), bandwidth
 
 
+@pytest.mark.slow
 @given(equal_weight_flows_and_links())
 @property_settings
 def test_rates_of_equal_weight_flows_match_exact_progressive_filling(scenario):
@@ -179,6 +185,7 @@ def count_distinct_rate_levels(rates, weights):
     return len(np.unique(np.round(np.log(level[np.isfinite(level)]), 9)))
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_progressive_filling_takes_at_most_one_round_per_distinct_rate(scenario):
@@ -196,6 +203,7 @@ def random_flows(rng, hops, num_links):
     return Flows(offsets, link, fraction, rng.uniform(0.1, 10.0, len(hops)))
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1))
 @settings(property_settings, max_examples=50)
 def test_flows_with_very_different_hop_counts_are_max_min_fair(seed):

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from itertools import pairwise
+from random import Random
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network import fluid, vector_solver
 from rehearsal.simulator.engines.network.background_traffic import ConstantStream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from tests.simulator.network.test_fair_rates import make_flows, reference_rates
@@ -83,6 +85,7 @@ def random_flows_and_links(draw):
     return draw(st.lists(flow, min_size=1, max_size=8)), bandwidth
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flow_end_times_match_a_naive_event_loop(scenario):
@@ -91,6 +94,30 @@ def test_flow_end_times_match_a_naive_event_loop(scenario):
     assert ends == pytest.approx(reference_end_times(flows, bandwidth), rel=1e-9)
 
 
+@pytest.mark.parametrize("solver", ["scalar", "vector"])
+@pytest.mark.parametrize("seed", range(20))
+def test_both_solvers_match_a_naive_event_loop_on_weighted_flows(monkeypatch, solver, seed):
+    if solver == "vector":
+        monkeypatch.setattr(fluid, "MAX_SCALAR_LINKS", 0)
+        monkeypatch.setattr(vector_solver, "MAX_SCALAR_SOLVER_HOPS", 0)
+    rng = Random(seed)
+    bandwidth = [rng.uniform(0.2, 8.0) for _ in range(6)]
+    flows = [
+        (
+            rng.choice([0.0, rng.uniform(0, 20)]),
+            {link: rng.uniform(1, 30) for link in rng.sample(range(6), rng.randint(1, 3))},
+            rng.choice([0.5, 1.0, 5.0]),
+            rng.choice([0.0, 0.5]),
+        )
+        for _ in range(14)
+    ]
+    ends, network = simulate_flows(flows, bandwidth, pass_uncontended_time=seed % 2 == 0)
+    assert ends == pytest.approx(reference_end_times(flows, bandwidth), rel=1e-9)
+    link_bytes = [sum(sizes.get(link, 0.0) for _, sizes, _, _ in flows) for link in range(6)]
+    assert network.bytes_carried() == pytest.approx(link_bytes)
+
+
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_uncontended_fast_path_gives_the_same_result_with_fewer_solves(scenario):
@@ -107,6 +134,7 @@ def test_single_uncontended_flow_ends_without_any_rate_computation():
     assert (ends, network.num_solved) == ([2.0], 0)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time):
@@ -120,6 +148,7 @@ def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time)
     assert network.rates() == []
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.sampled_from([0.5, 4.0]))
 @property_settings
 def test_scaling_up_bandwidth_and_down_delays_divides_end_times_by_that_factor(scenario, factor):
@@ -133,6 +162,7 @@ def test_scaling_up_bandwidth_and_down_delays_divides_end_times_by_that_factor(s
     assert [end * factor for end in scaled_ends] == pytest.approx(ends, rel=1e-12)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_end_times_are_deterministic(scenario):
@@ -198,6 +228,7 @@ def test_rate_limited_flow_leaves_bandwidth_to_others():
     assert clock.now == pytest.approx(2.0, rel=1e-12)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_uncontended_time):
@@ -229,6 +260,7 @@ def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_u
     assert demand_log[-1][1] == pytest.approx(0.0, abs=1e-9)
 
 
+@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flows_started_as_a_batch_end_as_if_started_one_by_one(scenario):
@@ -301,6 +333,7 @@ def test_zero_bandwidth_links_are_rejected():
         FluidNetwork(Clock(), [1.0, 0.0])
 
 
+@pytest.mark.slow
 def test_network_engine_does_not_import_matplotlib_networkx_or_scipy():
     code = (
         "import sys, rehearsal.simulator.engines.network, rehearsal.topologies.graphs\n"
