@@ -146,7 +146,6 @@ def predict_time_us(size, pattern="all-reduce", **cluster):
     return predict_collective(plan).time_s * 1e6
 
 
-@pytest.mark.slow
 def test_two_node_fit_reproduces_logged_times_on_non_blocking_and_star_networks(tmp_path):
     times = linear_times(60, 10.66)
     profile_path, messages = fit_log_text(tmp_path, make_log(times, nodes=2))

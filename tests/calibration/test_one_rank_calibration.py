@@ -63,7 +63,6 @@ def read_edited(folder, tmp_path, edit, plan=PLAN):
     return read_measurement(tmp_path / "edited.json", resolve_plan(plan))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

@@ -154,7 +154,6 @@ def test_a_peak_far_above_the_prediction_is_kept_and_reported(tmp_path):
     assert predict(plan.replace({"model.sequence_length": 6144})).fits != "yes"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shares", "reason"), [([0.5], "tensors alone need more"), ([1.0, 1.4], "no one allocator")]
 )
@@ -183,7 +182,6 @@ def test_a_profile_that_would_not_open_again_is_not_written(monkeypatch):
         calibrate([(ONE_NODE_PLAN, step_time(ONE_NODE_PLAN))])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("time", ["1 us", "1 d"])
 def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_path, time):
     calibration = calibrate([(ONE_NODE_PLAN, time)], trust_runs=True)

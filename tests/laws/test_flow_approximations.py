@@ -117,7 +117,6 @@ def test_collectives_are_not_reduced_to_one_flow_below_the_event_limit(monkeypat
     assert "whole" not in forms
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -177,7 +176,6 @@ def test_closed_form_for_staggered_messages_matches_simulation(multipath):
     assert 10 < num_closed_form < 60
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "network", [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}], ids=str
 )

@@ -159,7 +159,6 @@ def test_extrapolation_is_exact_near_the_bandwidth_where_all_reduces_start_to_qu
     assert outcomes == {True, False}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("link", ["ethernet-10", "roce-100"])
 def test_extrapolated_step_time_is_exact_when_all_reduces_queue_up(engine, link, monkeypatch):

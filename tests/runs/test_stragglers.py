@@ -84,7 +84,6 @@ def test_waiting_due_to_jitter_falls_with_square_root_of_averaging_period(simula
     assert waits[0] / waits[1] == pytest.approx(4, rel=0.1)
 
 
-@pytest.mark.slow
 def test_pauses_slow_a_single_worker_by_their_duty_cycle(simulate_scheme):
     pauses = {"cluster__pauses__every": "10 s", "cluster__pauses__lasts": "1 s"}
     single_node = {"cluster__nodes": 1, "batch__global": 32}

@@ -132,7 +132,6 @@ def test_partitioned_network_is_infeasible(simulate_scheme, scheme):
         simulate_scheme(scheme, **{NETWORK + "topology": "ring", NETWORK + "failed": failed_cables})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["d-psgd", "sgp", "ad-psgd"])
 def test_ring_gossip_on_ring_network_has_no_contention(simulate_scheme, exchange):
     overrides = {SYNC + "exchange": exchange, NETWORK + "bandwidth": "1 Gbit/s"}

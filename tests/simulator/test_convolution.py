@@ -100,7 +100,6 @@ DEVICE_CONV_RATES = [
 ]
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from(DEVICE_CONV_RATES),
     shapes,

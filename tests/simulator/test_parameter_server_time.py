@@ -195,7 +195,6 @@ def test_grpc_reaches_a_quarter_of_25_gbit_ethernet_but_nearly_all_of_1_gbit():
     assert link_efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["switch", "star"])
 def test_grpc_does_not_slow_the_all_reduce_inside_a_worker(topology):
     def all_reduce_time(*, has_grpc):

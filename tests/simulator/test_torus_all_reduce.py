@@ -50,7 +50,6 @@ def test_torus_2d_matches_the_closed_form_for_any_dimension_order(family, shape,
             assert time == pytest.approx(expected, rel=RTOL)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 8), (2, 3, 4)])
 def test_multi_ring_takes_as_long_as_one_ring_for_any_torus_dimension_order(shape):
     """Two rings carry half of the bytes each and share a link."""

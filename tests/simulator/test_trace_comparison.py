@@ -95,7 +95,6 @@ def test_truncated_horovod_timeline_is_parsed(tmp_path):
     assert step.compute_s is None
 
 
-@pytest.mark.slow
 def test_measured_and_predicted_components_sum_to_the_step(tmp_path, simulate):
     trace = write_json(tmp_path / "a.json", {"traceEvents": GPU_EVENTS})
     comparison = compare_trace(Plan.from_mapping(PLAN), trace)

@@ -149,7 +149,6 @@ def test_context_parallelism_of_linear_attention_needs_whole_heads_and_a_library
     assert "linear-attention" in issue.problem
 
 
-@pytest.mark.slow
 def test_compiling_a_capture_saves_time_and_activations():
     file = Path(__file__).parents[1] / "oracles" / "captures" / "llama.json"
     plan = make_plan("fsdp", {"file": str(file), "sequence_length": 2048}, nodes=1)
