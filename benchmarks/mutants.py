@@ -22,6 +22,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 LAYERS = ("primitives", "cost_models", "lowering", "pricing", "engines", "memory", "prediction")
 PREDICTION_PATH = ("models", *(f"simulator/{layer}" for layer in LAYERS))
@@ -141,8 +143,10 @@ def select_tests(log: Path, count: int) -> list[list[str]]:
     golden = {test for test in durations if test.startswith("tests/golden/")}
     selections = []
     for index in range(count):
-        # An operator that only runs at import time has no test of its own.
-        tests = tests_by_mutant[index] & durations.keys() or golden
+        tests = tests_by_mutant[index] & durations.keys()
+        # An operator that runs during collection affects tests that do not evaluate it again.
+        if not tests or "" in tests_by_mutant[index]:
+            tests |= golden
         time_by_file, time_up_to = Counter(), {}
         for test in sorted(tests, key=lambda test: (durations[test], test)):
             time_by_file[test.partition("::")[0]] += durations[test]
@@ -170,8 +174,10 @@ def is_killed(tree: Path, mutant: Mutant, tests: list[str]) -> bool:
             code = run_pytest(copy, "-x", f"@{arguments}", timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired:
             return True
-    # 1 is a failed test, and 2 a failed import. A usage error must not count as a kill.
-    return code in {1, 2}
+        # A failed import is reported as a usage error. It counts only if the mutant caused it.
+        if code == pytest.ExitCode.USAGE_ERROR:
+            return run_pytest(tree, "--collect-only", f"@{arguments}") == pytest.ExitCode.OK
+    return code in {pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.INTERRUPTED}
 
 
 def main() -> None:
