@@ -23,6 +23,7 @@ _MAX_TABLE_ELEMENTS = 1 << 22  # routes times links of the dense table
 _TOLERANCE = 2.0**-40  # relative to the current time or to a link's bandwidth
 _LOAD_QUANTIZATION_STEPS = 2.0**36  # keeps sums over 2 ** 17 flows exact
 _MAX_CACHED_RATES = 1 << 12
+_MIN_DIVISOR = 1e-100  # replaces the zero of a full or idle link
 _LOAD_DIGITS = 10  # links whose loads agree to this many digits are merged
 
 
@@ -35,15 +36,12 @@ class RouteTableSolver:
 
     def __init__(self, clock: Clock, routes: Flows, bandwidth: FloatArray) -> None:
         self.clock = clock
-        self._routes, self._num_links = routes, len(bandwidth)
         self._rate_table = FairRateTable(routes, bandwidth)
         num_routes = len(routes.weight)
         self._num_hops = np.diff(routes.offsets).tolist()  # 0: both ends are one host
-        self._num_flows = np.zeros(num_routes)
         self._rate = np.zeros(num_routes)
         self._virtual_bytes = np.zeros(num_routes)
         self._next_end = np.full(num_routes, np.inf)  # in virtual bytes
-        self._total_bytes = np.zeros(num_routes)
         self._end_heaps: list[list[tuple[Bytes, int, Any]]] = [[] for _ in range(num_routes)]
         self._tie_breaker = count()
         self._last_update: Seconds = clock.now
@@ -61,32 +59,22 @@ class RouteTableSolver:
         end = float(self._virtual_bytes[route]) + size
         heapq.heappush(end_heap, (end, next(self._tie_breaker), done))
         self._next_end[route] = end_heap[0][0]
-        self._num_flows[route] += 1
         self._rate_table.add_flows(route, 1)
         self._schedule_solve()
         return done
-
-    def bytes_carried(self) -> FloatArray:
-        """Return the bytes that each link has carried so far."""
-        self._advance()
-        offsets, link, fraction, _ = self._routes
-        hop_bytes = np.repeat(self._total_bytes, np.diff(offsets)) * fraction
-        return segment_sum(link, hop_bytes, self._num_links)
 
     def _advance(self) -> None:
         """Add the bytes that a flow on each route has sent since the last update."""
         elapsed = self.clock.now - self._last_update
         if elapsed > 0:
             self._last_update = self.clock.now
-            bytes_per_flow = elapsed * self._rate
-            self._virtual_bytes += bytes_per_flow
-            self._total_bytes += bytes_per_flow * self._num_flows
+            self._virtual_bytes += elapsed * self._rate
 
     def _schedule_solve(self) -> None:
         """Recompute the rates after all other events of this instant."""
         if not self._is_solve_pending:
             self._is_solve_pending = True
-            self.clock.timeout(0.0).callbacks.append(self._solve)
+            self.clock.call(0.0, self._solve, None)
 
     def _solve(self, _: Any) -> None:
         self._is_solve_pending = False
@@ -95,19 +83,16 @@ class RouteTableSolver:
 
     def _set_timer(self) -> None:
         """Set the timer for the first message to end, unless an earlier one is pending."""
-        active_routes = self._num_flows.nonzero()[0]
-        if not len(active_routes):
-            return
-        bytes_left = self._next_end[active_routes] - self._virtual_bytes[active_routes]
-        time_left = bytes_left / self._rate[active_routes]
-        time_to_next_end = max(float(time_left.min()), 0.0)
-        if self.clock.now + time_to_next_end < self._timer_time:
-            self._timer_time = self.clock.now + time_to_next_end
-            self.clock.timeout(time_to_next_end, self._timer_time).callbacks.append(self._on_timer)
+        time_left = (self._next_end - self._virtual_bytes) / self._rate  # infinite if idle
+        # On short arrays, `argmin` is several times as fast as `min`.
+        end = self.clock.now + max(time_left.item(time_left.argmin()), 0.0)
+        if end < self._timer_time:
+            self._timer_time = end
+            self.clock.call_at(end, self._on_timer, end)
 
-    def _on_timer(self, timer: Any) -> None:
+    def _on_timer(self, timer_time: Seconds) -> None:
         """End the messages whose last byte has arrived."""
-        if timer.value != self._timer_time:
+        if timer_time != self._timer_time:
             return
         self._timer_time = np.inf
         self._advance()
@@ -116,7 +101,6 @@ class RouteTableSolver:
         for route in finished_routes:
             end_heap = self._end_heaps[route]
             while end_heap and end_heap[0][0] <= virtual_bytes[route]:
-                self._num_flows[route] -= 1
                 self._rate_table.add_flows(route, -1)
                 heapq.heappop(end_heap)[2].succeed()
             self._next_end[route] = end_heap[0][0] if end_heap else np.inf
@@ -155,14 +139,17 @@ class FairRateTable:
             np.round(load_matrix / self._scale * _LOAD_QUANTIZATION_STEPS)
             / _LOAD_QUANTIZATION_STEPS
         )
+        self._is_on_link = np.ascontiguousarray(self._load_per_rate.T > 0, float)
         self._max_rate = max_rate * self._scale
         self._num_flows = np.zeros(num_routes)
+        self._caps = np.full(num_routes, np.inf)  # on the rate of one flow of each route
         self._demand = np.zeros(load_matrix.shape[1])  # per link
         self._cache: dict[bytes, FloatArray] = {}  # a few workers produce few flow sets
 
     def add_flows(self, route: int, count: int) -> None:
         """Add flows to a route, or remove them if `count` is negative."""
-        self._num_flows[route] += count
+        self._num_flows[route] = num_flows = self._num_flows[route] + count
+        self._caps[route] = self._max_rate[route] / num_flows if num_flows else np.inf
         self._demand += count * self._load_per_rate[route]
 
     def rates(self) -> FloatArray:
@@ -176,40 +163,41 @@ class FairRateTable:
         return rates
 
     def _progressive_fill(self) -> FloatArray:
-        load_per_rate, num_flows = self._load_per_rate, self._num_flows
-        rates = np.zeros(len(num_flows))
-        spare_capacity, demand = np.ones(load_per_rate.shape[1]), self._demand
-        unsettled = num_flows.nonzero()[0]
-        while len(unsettled):
-            used_links = demand.nonzero()[0]
-            levels = np.maximum(spare_capacity[used_links], 0.0) / demand[used_links]
-            level = float(levels.min(initial=np.inf))
-            capped_rates = self._max_rate[unsettled] / num_flows[unsettled]
-            # Routes that reach their cap first keep it, which lowers no other rate.
-            is_settled = capped_rates <= level
-            if is_settled.any():
-                rates[unsettled[is_settled]] = capped_rates[is_settled]
+        """Solve for the rates. The time goes into the number of NumPy calls, not their size."""
+        unsettled_flows, demand = self._num_flows.copy(), self._demand.copy()
+        rates, spare_capacity = np.zeros(len(unsettled_flows)), np.ones(len(demand))
+        num_unsettled = np.count_nonzero(unsettled_flows)
+        caps = self._caps.copy()
+        while num_unsettled:
+            inverse_levels = demand / np.maximum(spare_capacity, _MIN_DIVISOR)
+            link = inverse_levels.argmax()
+            level = 1 / max(inverse_levels.item(link), _MIN_DIVISOR)
+            if caps.item(caps.argmin()) <= level:
+                # Routes that reach their cap first keep it, which lowers no other rate.
+                settled = (unsettled_flows * (caps <= level)).nonzero()[0]
+                rates[settled] = caps[settled]
             else:
-                is_settled = load_per_rate[unsettled, used_links[levels.argmin()]] > 0
-                rates[unsettled[is_settled]] = level
-            settled, unsettled = unsettled[is_settled], unsettled[~is_settled]
-            if len(unsettled):
-                settled_loads = load_per_rate[settled]
-                spare_capacity = (
-                    spare_capacity - (rates[settled] * num_flows[settled]) @ settled_loads
-                )
-                # Not in place: at first `demand` is `self._demand`. Quantization keeps it exact.
-                demand = demand - num_flows[settled] @ settled_loads
+                settled = (unsettled_flows * self._is_on_link[link]).nonzero()[0]
+                rates[settled] = level
+            num_unsettled -= len(settled)
+            if num_unsettled:
+                flows, loads = unsettled_flows[settled], self._load_per_rate.take(settled, axis=0)
+                spare_capacity -= (rates[settled] * flows).dot(loads)
+                demand -= flows.dot(loads)  # quantization keeps this exact
+                unsettled_flows[settled], caps[settled] = 0.0, np.inf
         return rates / self._scale
 
 
 def _build_load_table(
     route: IntArray, link: IntArray, load_per_rate: FloatArray, is_kept: BoolArray, num_routes: int
 ) -> FloatArray:
-    """Return the matrix of each route's load on the kept links, merging equal links."""
+    """Return the matrix of each route's load on the kept links, merging equal links.
+
+    One more link carries nothing, so that the matrix is never empty.
+    """
     kept_link_index = np.cumsum(is_kept) - 1
     keep = is_kept[link]
-    load_matrix = np.zeros((int(is_kept.sum()), num_routes))
+    load_matrix = np.zeros((int(is_kept.sum()) + 1, num_routes))
     load_matrix[kept_link_index[link[keep]], route[keep]] = load_per_rate[keep]
     scale = load_matrix.max(initial=0.0) or 1.0
     _, distinct_links = np.unique(
