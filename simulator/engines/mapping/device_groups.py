@@ -25,10 +25,13 @@ class PlacedMesh:
         """Return the global device index for a PP rank and a rank within that stage."""
         return self.first_device + self.dims.device_index(pp_rank, stage_rank)
 
-    def groups(self, message: Message, sim_ranks: Sequence[SimulatedRank]) -> list[DeviceGroup]:
+    def groups(
+        self, message: Message, sim_ranks: Sequence[SimulatedRank], *, whole_stage: bool = False
+    ) -> list[DeviceGroup]:
         """Return the device groups that send a message at once, each in rank order.
 
-        A simulated rank that represents many ranks yields the groups of all of them.
+        A simulated rank that represents many ranks yields the groups of all of them. With
+        `whole_stage`, so does one that represents only itself.
         """
         sim_rank = sim_ranks[0]
         stages: tuple[int, ...] = (sim_rank.pipeline,)
@@ -38,7 +41,7 @@ class PlacedMesh:
             stages = (0, int(self.dims.pipeline) - 1)
         elif message.axis == "pipeline":
             stages = message.pair
-        represents_many_ranks = sim_rank.multiplicity > 1
+        represents_many_ranks = whole_stage or sim_rank.multiplicity > 1
         stage_rank = None if represents_many_ranks else self.dims.index_in_stage(sim_rank)
         return list(_device_groups(self, self.dims.group_layout(message.axis), stages, stage_rank))
 

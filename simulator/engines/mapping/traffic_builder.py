@@ -205,7 +205,10 @@ class TrafficBuilder:
         """
         if placed_message.message.pattern in SERVER_PATTERNS:
             return self.servers is not None and self.servers.cluster.num_nodes > 1
-        groups = self.mesh.groups(placed_message.message, placed_message.sim_ranks)
+        # Without a route, a group within a node would take the time of its axis's worst group.
+        groups = self.mesh.groups(
+            placed_message.message, placed_message.sim_ranks, whole_stage=True
+        )
         if len(groups[0]) < 2:
             return False
         return not has_switched_nodes or any(map(self.endpoint_costs.is_multi_node, groups))
