@@ -21,10 +21,10 @@ from rehearsal.simulator.memory.resident import rank_state_bytes
 from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
-from rehearsal.simulator.prediction.results.timed_step import run_ops, time_step
-from rehearsal.simulator.prediction.step.job import lower_and_time, partition_plan
+from rehearsal.simulator.prediction.results.timed_step import TimedStep, run_ops, time_step
+from rehearsal.simulator.prediction.step.job import Job, lower_and_time, partition_plan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
 def scoring_roles(plan: ResolvedPlan) -> tuple[Role, ...]:
@@ -39,33 +39,36 @@ def trained_roles(plan: ResolvedPlan) -> tuple[Role, ...]:
 
 
 def time_scoring_pass(plan: ResolvedPlan, role: Role, num_sequences: Count) -> Seconds:
-    """Return the time of one model's forward pass over `num_sequences`, across all replicas.
+    """Return the time of one model's forward pass over `num_sequences`, across all replicas."""
+    passes = lower_scoring_pass(plan, role, num_sequences)
+    return sum(weight * max(run_ops(job).times.end) for job, weight in passes)
 
-    The policy also computes the entropy. Two short passes are simulated, and a longer one is
-    extrapolated from them.
+
+def lower_scoring_pass(
+    plan: ResolvedPlan, role: Role, num_sequences: Count
+) -> list[tuple[Job, Ratio]]:
+    """Return two short scoring passes, with the weights that extrapolate to `num_sequences`.
+
+    The policy also computes the entropy.
     """
     job, pp_size = _partition_role(plan, role), plan.parallelism.pipeline
     per_microbatch = plan.batch.micro * plan.parallelism.data * sequences_per_sample(plan.training)
-    num_microbatches = max(num_sequences / per_microbatch, 1.0)
     # Every schedule accepts a multiple of twice the pipeline's depth.
     round_size = 2 * pp_size if pp_size > 1 else 1
-    short_time = _time_forward_passes(job, round_size)
-    if num_microbatches == round_size:
-        return short_time
-    round_time = _time_forward_passes(job, 2 * round_size) - short_time
-    return short_time + (num_microbatches / round_size - 1) * round_time
+    num_rounds = max(num_sequences / per_microbatch, 1.0) / round_size
+    weights = {round_size: 2 - num_rounds, 2 * round_size: num_rounds - 1}
+    return [(_lower_forwards(job, size), weight) for size, weight in weights.items() if weight]
 
 
-def _time_forward_passes(job: ScheduledPlan, num_microbatches: int) -> Seconds:
+def _lower_forwards(job: ScheduledPlan, num_microbatches: int) -> Job:
     schedule = build_plan_schedule(job.resolved, num_microbatches=num_microbatches)
     forwards = tuple(tuple(action for action in rank if action.kind == "F") for rank in schedule)
-    return max(run_ops(lower_and_time(job.with_schedule(forwards))).times.end)
+    return lower_and_time(job.with_schedule(forwards))
 
 
-def time_update(plan: ResolvedPlan, role: Role) -> Seconds:
-    """Return the time of one optimizer step of the policy or the critic."""
-    job = partition_plan(plan) if role == "policy" else _partition_role(plan, role)
-    return time_step(job).step_time
+def simulate_update(plan: ResolvedPlan, role: Role) -> TimedStep:
+    """Simulate one optimizer step of the policy or the critic."""
+    return time_step(partition_plan(plan) if role == "policy" else _partition_role(plan, role))
 
 
 def scoring_peak(plan: ResolvedPlan, role: Role) -> PeakMemory:

@@ -8,14 +8,28 @@ Limits: different messages do not contend, and pushes to parameter servers are n
 
 from __future__ import annotations
 
+from collections import defaultdict
 from math import ceil, log2
 
 from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
-from rehearsal.simulator.primitives.workload import Axis, Message
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
+from rehearsal.topologies.units import Bytes, Count, Seconds
 
 _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
+
+MessageKind = tuple[Pattern, str]
+"""A pattern, and a mesh axis or `weight-sync`."""
+SiteBytes = dict[tuple[MessageKind, int], Bytes]
+"""Bytes by kind of message and by the index of a directed link between two sites."""
+
+
+def busiest_link_time(site_bytes: SiteBytes, sites: Sites) -> Seconds:
+    """Return the time that the busiest link between sites needs for its bytes."""
+    bytes_by_link: dict[int, Bytes] = defaultdict(float)
+    for (_, link), num_bytes in site_bytes.items():
+        bytes_by_link[link] += num_bytes
+    return max(bytes_by_link.values(), default=0.0) / sites.bandwidth
 
 
 def count_spanned_sites(sites: Sites, dims: ParallelDims, axis: Axis, pair: tuple[int, int]) -> int:

@@ -152,7 +152,7 @@ def test_oversubscribed_topology_slows_the_broadcast():
 def test_generators_at_another_site_get_their_weights_over_its_link(results):
     sites = {"count": 2, "bandwidth": "10 Gbit/s", "latency": "20 ms"}
     phases, nearby = predict_phases({"cluster.sites": sites}, SEPARATE), results["lockstep"]
-    assert phases.weight_sync_s > 2 * 8_030_261_248 / (10e9 / 8)
+    assert 1 < phases.weight_sync_s / (2 * 8_030_261_248 / (10e9 / 8)) < 1.1
     assert phases.update_s == pytest.approx(nearby.rollout.phases.update_s)
 
 

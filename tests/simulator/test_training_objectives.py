@@ -185,8 +185,9 @@ def test_a_scoring_pass_takes_about_a_third_of_an_update_and_less_memory(layout)
         passes.time_scoring_pass(plan, role, 64) for role in passes.scoring_roles(plan)
     )
     assert critic < reference < policy  # logits, and then their entropy
-    assert 0.2 < reference / passes.time_update(plan, "policy") < 0.5
-    assert passes.time_update(plan, "critic") < passes.time_update(plan, "policy")
+    policy_update = passes.simulate_update(plan, "policy").step_time
+    assert 0.2 < reference / policy_update < 0.5
+    assert passes.simulate_update(plan, "critic").step_time < policy_update
     # A longer pass fills its pipeline only once.
     assert 8 < passes.time_scoring_pass(plan, "reference", 640) / reference < 10.01
     peaks = passes.scoring_peak(plan, "policy"), passes.update_peak(plan, "policy")

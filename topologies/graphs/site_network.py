@@ -57,7 +57,7 @@ class SiteNetwork(RoutedNetwork):
 
     @property
     def between_sites(self) -> slice:
-        """The indices of the wide-area links."""
+        """The indices of the wide-area links; those among the first k sites come first."""
         return slice(self.num_sites * self.site.network.num_links, self.network.num_links)
 
     @property
@@ -156,7 +156,7 @@ def connect_sites(  # noqa: PLR0913 - the sites, their cable and the order of th
     hosts = (host // block_size * num_sites + sites) * block_size + host % block_size
     switches = hosts.size + sites * inner.num_switches + np.arange(inner.num_switches)
     vertices = np.hstack([hosts, switches])
-    first, second = np.triu_indices(num_sites, 1)
+    second, first = np.tril_indices(num_sites, -1)
     cables = [
         CableArray(
             vertices[:, inner.source[::2]],

@@ -50,6 +50,7 @@ GROUP_LABELS = {
     "shard": "DP shard",
     "replicate": "DP replicate",
     "model": "TP x PP",
+    "weight-sync": "weight sync",
 }
 """The label of each process group by mesh axis. Other axes are printed unchanged."""
 

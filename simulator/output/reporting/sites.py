@@ -30,7 +30,8 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     total = format_quantity(traffic.total_bytes, "B")
     names = ", ".join(_name_crossing_messages(traffic)) or "between workers"
     yield "", f"{total} cross per step ({names}); busiest link {traffic.utilization:.0%} utilized"
-    if advice := _suggest_reduction_within_sites(result, traffic):
+    update = result.rollout.update if result.rollout else result
+    if advice := _suggest_reduction_within_sites(update, traffic):
         yield "", advice
 
 

@@ -13,6 +13,7 @@ from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, peak_in
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
@@ -22,7 +23,11 @@ from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
 )
-from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic, measure_site_traffic
+from rehearsal.simulator.prediction.results.site_traffic import (
+    SiteTraffic,
+    measure_site_traffic,
+    summarize_site_bytes,
+)
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
@@ -232,7 +237,7 @@ class Prediction:
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **network,
-            **({"sites": sites.to_json()} if (sites := get_site_traffic(step)) else {}),
+            **({"sites": sites.to_json()} if (sites := get_site_traffic(self)) else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **rollout,
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
@@ -296,7 +301,11 @@ def get_link_load(result: Prediction) -> LinkLoad:
 
 def get_site_traffic(result: Prediction) -> SiteTraffic | None:
     """Return a prediction's traffic between sites; None for one site, or if it was not routed."""
-    return measure_site_traffic(result.plan, result.known_from, result.run, result.step_time_s)
+    if (sites := locate_sites(result.plan)) is None:
+        return None
+    if result.rollout:
+        return summarize_site_bytes(sites, result.rollout.site_bytes, result.step_time_s)
+    return measure_site_traffic(sites, result.known_from, result.run, result.step_time_s)
 
 
 def count_cross_site_bytes(result: Prediction) -> Bytes | None:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.planning.sites import Sites, locate_sites
-from rehearsal.simulator.primitives.workload import Axis, Pattern
+from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes, busiest_link_time
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.results.timeline import Timeline
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.simulator.prediction.step.job import Job
-    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class SiteTraffic(NamedTuple):
@@ -29,7 +28,7 @@ class SiteTraffic(NamedTuple):
     sites: Sites
     total_bytes: Bytes
     utilization: Ratio
-    bytes_by_kind: dict[tuple[Pattern, Axis], Bytes]
+    bytes_by_kind: dict[MessageKind, Bytes]
 
     def to_json(self) -> dict[str, Any]:
         """Return the `sites` object of a result's JSON, in SI base units."""
@@ -44,38 +43,42 @@ class SiteTraffic(NamedTuple):
         }
 
 
-def _count_site_bytes(job: Job, _: Timeline) -> dict[tuple[Pattern, Axis], FloatArray]:
-    from rehearsal.simulator.prediction.step.site_bytes import site_bytes_by_kind  # noqa: PLC0415 - NumPy
+def _count_site_bytes(job: Job, _: Timeline) -> SiteBytes:
+    from rehearsal.simulator.prediction.step.site_bytes import count_job_site_bytes  # noqa: PLC0415 - NumPy
 
-    return site_bytes_by_kind(job)
+    return count_job_site_bytes(job)
+
+
+def count_step_site_bytes(step: StepExtrapolation) -> SiteBytes:
+    """Return the bytes that a routed step puts on the links between sites."""
+    return step.extrapolate_totals(_count_site_bytes)
+
+
+def summarize_site_bytes(sites: Sites, site_bytes: SiteBytes, step_time: Seconds) -> SiteTraffic:
+    """Return the traffic of a step with these bytes, with the largest kind of message first."""
+    by_kind: dict[MessageKind, Bytes] = defaultdict(float)
+    for (kind, _), num_bytes in site_bytes.items():
+        by_kind[kind] += num_bytes
+    return SiteTraffic(
+        sites,
+        sum(by_kind.values(), 0.0),
+        busiest_link_time(site_bytes, sites) / step_time,
+        dict(sorted(by_kind.items(), key=lambda item: -item[1])),
+    )
 
 
 def measure_site_traffic(
-    plan: Plan, step: StepExtrapolation, run: RunRecord | None, step_time: Seconds
+    sites: Sites, step: StepExtrapolation, run: RunRecord | None, step_time: Seconds
 ) -> SiteTraffic | None:
-    """Return a step's traffic between sites; None for one site, or if the step was not routed."""
-    sites = locate_sites(plan)
-    if sites is None:
-        return None
+    """Return a training step's traffic between sites, or None if the step was not routed."""
     from rehearsal.topologies.graphs.site_network import SiteNetwork  # noqa: PLC0415 - NumPy
 
-    by_kind = {}
     if run is not None and (usage := run.link_usage) is not None:
         network = usage.links.routed_network
         assert isinstance(network, SiteNetwork)
-        link_bytes = [usage.rates[network.between_sites] * step_time]
-    elif step.longer[0].routed is not None:
-        by_kind = step.extrapolate_totals(_count_site_bytes)
-        link_bytes = list(by_kind.values())
-    else:
+        rates = usage.rates[network.between_sites]
+        utilization = float(rates.max()) / sites.bandwidth
+        return SiteTraffic(sites, float(rates.sum()) * step_time, utilization, {})
+    if step.longer[0].routed is None:
         return None
-    if not link_bytes:
-        return SiteTraffic(sites, 0.0, 0.0, {})
-    totals = sum(link_bytes[1:], link_bytes[0])
-    kinds = sorted(by_kind, key=lambda kind: -by_kind[kind].sum())
-    return SiteTraffic(
-        sites,
-        float(totals.sum()),
-        float(totals.max()) / (sites.bandwidth * step_time),
-        {kind: float(by_kind[kind].sum()) for kind in kinds},
-    )
+    return summarize_site_bytes(sites, count_step_site_bytes(step), step_time)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
     from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches
     from rehearsal.simulator.prediction.rollout.weight_sync import WeightSync
+    from rehearsal.simulator.pricing.site_links import SiteBytes
 
 
 class Phases(NamedTuple):
@@ -55,6 +56,7 @@ class RolloutRecord:
     Fields:
         resolved: The whole job's plan.
         generator_totals: Sums over the simulated generators; `peak_cache_bytes` is their maximum.
+        site_bytes: What one RL step sends between sites, in all phases.
         sample_length: Mean tokens of a trained sample, with its prompt.
         sample_flop: Model FLOP of all phases per trained sample.
     """
@@ -69,6 +71,7 @@ class RolloutRecord:
     micro_batches: MicroBatches
     trainer: TrainerPhases
     weight_sync: WeightSync
+    site_bytes: SiteBytes
     sample_length: float
     sample_flop: Flop
 

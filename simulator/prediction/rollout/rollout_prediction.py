@@ -39,6 +39,7 @@ from rehearsal.simulator.prediction.rollout.record import (
     Phases,
     TrainerPhases,
 )
+from rehearsal.simulator.prediction.rollout.site_bytes import count_rl_site_bytes
 from rehearsal.simulator.prediction.rollout.trainer import (
     build_update_plan,
     list_sample_lengths,
@@ -83,6 +84,7 @@ def predict_rollout(
         update=update,
         trainer=trainer,
         weight_sync=sync,
+        site_bytes=count_rl_site_bytes(plan, update, sync),
         sample_length=fmean(sample_lengths),
         sample_flop=_count_sample_flop(plan, sample_lengths),
     )
@@ -102,7 +104,7 @@ def predict_trainer(
     memory = find_rollout_memory(plan, layout)
     num_updates = get_rollout(plan).num_samples // plan.batch.global_
     trainer = time_trainer_phases(update, num_updates, memory.offloaded_reference)
-    sync = estimate_weight_sync(plan, memory.offloaded_states, seed)
+    sync = estimate_weight_sync(plan, update.job.resolved, memory.offloaded_states, seed)
     times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
     return TrainerStep(micro_batches, update, memory, trainer, sync, times)
 

@@ -13,8 +13,8 @@ from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
+    simulate_update,
     time_scoring_pass,
-    time_update,
     trained_roles,
 )
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -77,7 +77,7 @@ def time_trainer_phases(
     host_time = profile.components.host * get_parameter(profile, "software.rl_update_host")
     step_times = {"policy": update.step_time_s}
     if "critic" in trained_roles(plan):
-        step_times["critic"] = time_update(plan, "critic")
+        step_times["critic"] = simulate_update(plan, "critic").step_time
     updates = {role: num_updates * (slowdown * t + host_time) for role, t in step_times.items()}
     return TrainerPhases(scoring, updates)
 

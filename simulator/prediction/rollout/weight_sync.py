@@ -9,8 +9,10 @@ Only trainable weights are sent, so LoRA sends its adapters.
 If the trainer's model states and a colocated generator do not fit on the GPU together, the states
 are offloaded during generation. The copies to and from the host both count as weight sync.
 
-Limits: the parts do not overlap. On a topology graph, an inter-node collective gets the slowdown
-of a single collective over all GPUs from its first rank to its last.
+The gathers run on the trainer's GPUs. Across sites, the broadcast starts at the trainer's last
+site, since the others have the weights already.
+
+Limits: the parts do not overlap, and background traffic does not slow them.
 
 Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/grpo.py` (`refit_policy_generation`) and
 `utils/packed_tensor.py` (buckets of 2 % of GPU memory).
@@ -18,6 +20,7 @@ Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/grpo.py` (`refit_policy_generation`) 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from math import ceil
@@ -26,14 +29,16 @@ from typing import NamedTuple
 from rehearsal.models.model import Model
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
+from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import one_site
 from rehearsal.simulator.prediction.rollout.generators import generator_dtype_bytes, get_rollout
-from rehearsal.simulator.prediction.step.job import build_cost_model
-from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.prediction.step.job import build_cost_model, place_on_network
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.pricing.site_links import SiteBytes
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
-from rehearsal.simulator.primitives.workload import Message, Pattern
+from rehearsal.simulator.primitives.workload import Message, Pattern, SimulatedRank
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
@@ -61,12 +66,14 @@ class WeightSync:
     """The parts of one weight synchronization.
 
     Fields:
+        site_bytes: What the collectives send between sites.
         copy_time: Copies within GPU memory.
         host_time: Python overhead per tensor, plus wake-up and loading of a colocated generator.
         offloaded_bytes, offload_time: For offloading the trainer's states during generation.
     """
 
     collectives: tuple[WeightCollective, ...]
+    site_bytes: SiteBytes
     copy_time: Seconds
     host_time: Seconds
     offloaded_bytes: Bytes
@@ -83,19 +90,30 @@ class WeightSync:
         return self.communication_time + self.copy_time + self.host_time + self.offload_time
 
 
-def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) -> WeightSync:
-    """Estimate one synchronization, in which each GPU offloads and reloads `offloaded_bytes`."""
+def estimate_weight_sync(
+    plan: ResolvedPlan, trainer: ResolvedPlan, offloaded_bytes: Bytes, seed: int
+) -> WeightSync:
+    """Estimate one synchronization, in which each GPU offloads and reloads `offloaded_bytes`.
+
+    Args:
+        trainer: The plan of one update, whose cluster has only the trainer's GPUs.
+    """
     cost_model, profile = build_cost_model(plan), plan.profile
     total_bytes = generator_dtype_bytes(plan) * plan.built_model.parameters
     num_buckets = ceil(total_bytes / (_BUCKET_FRACTION * plan.built_cluster.device.memory))
     collectives = []
-    for op, group, layout, num_bytes in _iter_collectives(plan):
+    site_bytes: SiteBytes = defaultdict(float)
+    for op, group, layout, num_bytes in _iter_collectives(plan, trainer):
         if layout.ranks > 1 and num_bytes:
-            message = Message("weights", op, "data", num_bytes / num_buckets)
-            time = num_buckets * _time_collective(plan, cost_model, message, layout, seed)
+            message = Message("weights", op, "shard", num_bytes / num_buckets)
+            senders = _with_sites_in_order(plan) if op == "broadcast" else trainer
+            bucket_time, bucket_site_bytes = _price_collective(senders, message, layout, seed)
+            time = num_buckets * bucket_time
             collectives.append(
                 WeightCollective(op, group, int(layout.ranks), num_bytes, num_buckets, time)
             )
+            for key, crossing_bytes in bucket_site_bytes.items():
+                site_bytes[key] += num_buckets * crossing_bytes
     num_tensors = count_checkpoint_tensors(plan.built_model)
     host_time = num_tensors * get_parameter(profile, "software.weight_sync_host")
     if not get_rollout(plan).gpus:
@@ -105,6 +123,7 @@ def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) 
     copy_bandwidth = estimate_host_rates(plan.built_cluster, profile).copy_bandwidth
     return WeightSync(
         collectives=tuple(collectives),
+        site_bytes=site_bytes,
         copy_time=_COPY_PASSES * total_bytes / cost_model.copy_bandwidth,
         host_time=profile.components.host * host_time,
         offloaded_bytes=offloaded_bytes,
@@ -112,7 +131,9 @@ def estimate_weight_sync(plan: ResolvedPlan, offloaded_bytes: Bytes, seed: int) 
     )
 
 
-def _iter_collectives(plan: ResolvedPlan) -> Iterator[tuple[Pattern, str, GroupLayout, Bytes]]:
+def _iter_collectives(
+    plan: ResolvedPlan, trainer: ResolvedPlan
+) -> Iterator[tuple[Pattern, str, GroupLayout, Bytes]]:
     """Yield each collective's pattern, group and bytes, in the order in which they run."""
     model, dims = plan.built_model, plan.parallelism.parallel_dims
     dtype_bytes = generator_dtype_bytes(plan)
@@ -130,45 +151,42 @@ def _iter_collectives(plan: ResolvedPlan) -> Iterator[tuple[Pattern, str, GroupL
     yield "all-gather", "expert", expert_layout, expert_bytes / expert_tp_size
     tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
     yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
-    if get_rollout(plan).gpus:
-        yield "broadcast", "generators", GroupLayout(plan.cluster.num_devices, 1), total_bytes
+    if generator_gpus := get_rollout(plan).gpus:
+        num_ranks = one_site(trainer.cluster).num_devices + generator_gpus
+        yield "broadcast", "generators", GroupLayout(num_ranks, 1), total_bytes
 
 
-def _time_collective(
-    plan: ResolvedPlan, cost_model: CostModel, message: Message, layout: GroupLayout, seed: int
-) -> Seconds:
-    """Return the time of a collective that all groups of one layout run at once."""
-    # Build a mesh whose data-parallel groups have the size and stride of `layout`.
-    group_model = replace(cost_model, dims=ParallelDims(layout.stride, layout.ranks, 1))
-    time = float(group_model.message_time(message))
-    if not plan.cluster.has_graph or (
-        plan.cluster.node is None and group_model.comm_group(message).num_nodes == 1
-    ):
-        return time
-    span = int(layout.ranks * layout.stride)
-    return time * _measure_topology_slowdown(plan, message, span, seed)
+def _with_sites_in_order(plan: ResolvedPlan) -> ResolvedPlan:
+    """Return the plan with consecutive ranks at each site; `site_axis` orders only the trainer."""
+    parallelism = plan.parallelism.with_derived(site_axis=None)
+    return replace(plan, source=plan.source.model_copy(update={"parallelism": parallelism}))
 
 
-def _measure_topology_slowdown(plan: ResolvedPlan, message: Message, span: int, seed: int) -> Ratio:
-    """Return a collective's time on the first `span` GPUs of the topology, relative to a switch."""
-    # ruff: noqa: PLC0415 - only a topology graph needs these
-    from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
-    from rehearsal.simulator.planning.tables.section_registry import CollectiveSection
-    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+def _price_collective(
+    plan: ResolvedPlan, message: Message, layout: GroupLayout, seed: int
+) -> tuple[Seconds, SiteBytes]:
+    """Return the time and the bytes between sites of a collective that all groups run at once.
 
-    size = f"{ceil(message.num_bytes)} B"
-    section = CollectiveSection.model_validate(
-        {"pattern": message.pattern, "size": size, "ranks": span}
-    )
-    on_topology, on_switch = (
-        predict_collective(CollectivePlan(collective=section, cluster=cluster), seed=seed).time_s
-        for cluster in (
-            plan.cluster.with_derived(background=()),
-            with_ideal_switch(plan.source).cluster,
-        )
-    )
-    return on_topology / on_switch
+    A broadcast has one group, of the plan's last GPUs.
+    """
+    num_devices = plan.cluster.num_devices
+    num_ranks = int(layout.ranks) if message.pattern == "broadcast" else num_devices
+    # The shard groups of this mesh have the size and stride of `layout`.
+    dims = ParallelDims(layout.stride, num_ranks // layout.stride, 1, shard=layout.ranks)
+    cost_model = replace(build_cost_model(plan), dims=dims, sites=None)
+    if plan.cluster.has_graph:
+        from rehearsal.simulator.engines.mapping.workload_routing import make_traffic_builder  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.step.site_bytes import count_crossing_bytes  # noqa: PLC0415 - NumPy
+
+        placement = place_on_network(plan, seed)._replace(first_device=num_devices - num_ranks)
+        builder = make_traffic_builder(plan, cost_model, placement)
+        sent = SentMessage(message, (SimulatedRank(0, 0, 0, num_ranks),))
+        if builder.shares_links(sent, has_switched_nodes=plan.cluster.node is None):
+            traffic = builder.build_traffic(sent)
+            kind = message.pattern, "weight-sync"
+            site_bytes = count_crossing_bytes(builder.router, kind, [(traffic, 1)])
+            return traffic.isolated_time(), site_bytes
+    return float(cost_model.message_time(message)), {}
 
 
 def count_checkpoint_tensors(model: Model) -> int:

@@ -125,30 +125,14 @@ def lower_and_time(
         workload, may_merge = unfold_workload(workload, plan.parallelism.parallel_dims), False
     routed_workload = None
     if placement is not None or plan.cluster.has_graph:
-        from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
-            build_network_placement,
-            route_workload,
-        )
-        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.mapping.workload_routing import route_workload  # noqa: PLC0415 - NumPy
 
-        job_placement = placement or build_network_placement(
-            plan.cluster,
-            plan.built_cluster,
-            plan.profile,
-            seed,
-            NodePlacement.from_plan(plan),
-        )
-        if placement is None:
-            job_placement = with_nvlink_domains(
-                job_placement, plan.cluster, plan.built_cluster, plan.profile
-            )
         num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
         routed_workload = route_workload(
             plan,
             cost_model,
             workload,
-            job_placement,
+            placement or place_on_network(plan, seed),
             num_microbatches,
             may_merge=may_merge,
         )
@@ -165,6 +149,17 @@ def lower_and_time(
         timings,
         routed_workload,
     )
+
+
+def place_on_network(plan: ResolvedPlan, seed: int) -> NetworkPlacement:
+    """Build the topology graph of a plan that has one, and place the plan's ranks on it."""
+    from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+
+    hardware = plan.cluster, plan.built_cluster, plan.profile
+    placement = build_network_placement(*hardware, seed, NodePlacement.from_plan(plan))
+    return with_nvlink_domains(placement, *hardware)
 
 
 def schedule_plan(plan: ResolvedPlan) -> ScheduledPlan:

@@ -18,6 +18,7 @@ from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits, large_message_bandwidth
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.pricing.site_links import busiest_link_time
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,
@@ -72,9 +73,9 @@ def _site_link_time(job: Job) -> Seconds:
     """Return the time that the busiest link between sites needs for a routed job's bytes."""
     if job.cost_model.sites is None:
         return 0.0
-    from rehearsal.simulator.prediction.step.site_bytes import site_link_bytes  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.prediction.step.site_bytes import count_job_site_bytes  # noqa: PLC0415 - NumPy
 
-    return float(site_link_bytes(job).max()) / job.cost_model.sites.bandwidth
+    return busiest_link_time(count_job_site_bytes(job), job.cost_model.sites)
 
 
 def _max_serial_message_time(job: Job) -> Seconds:
