@@ -106,6 +106,11 @@ class ResolvedPlan:
         return training.parameter_precision or ("fp32" if stores_master else training.precision)
 
     @cached_property
+    def param_dtype_bytes(self) -> int:
+        """The size of a stored parameter, which is also its size between workers and servers."""
+        return get_dtype_bytes(self.param_precision)
+
+    @cached_property
     def optimizer(self) -> OptimizerSpec:
         """The optimizer's state, memory traffic and temporaries per parameter."""
         return build_optimizer_spec(self.source, self.param_precision)

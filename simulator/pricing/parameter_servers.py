@@ -233,7 +233,7 @@ def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterSe
         effective_reducers=replicas_per_node
         if synchronization.sum_on == "devices"
         else effective_num_servers(variable_numels, int(replicas_per_node)),
-        parameter_dtype_bytes=plan.dtype_bytes,
+        parameter_dtype_bytes=plan.param_dtype_bytes,
         compression_ratio=gradient_bytes / compressed_bytes(synchronization, gradients),
         compression_traffic=sum(kernel.bytes_accessed for kernel in kernels) / gradient_bytes,
         is_dedicated=synchronization.dedicated_servers,

@@ -88,7 +88,7 @@ def test_sites_equal_a_hand_made_graph(tmp_path, changes, site_of_node):
         (PIPELINE | RING | {"parallelism.site_axis": "data"}, 2 * 3 / 4 * PARAMETER_BYTES),
         ({"parallelism.pipeline": 4, "parallelism.site_axis": "data"}, PARAMETER_BYTES),
         (DILOCO, PARAMETER_BYTES / 4),
-        (DILOCO | {"parallelism.zero": 3}, PARAMETER_BYTES / 4),
+        (DILOCO | {"parallelism.zero": 3}, 2 * PARAMETER_BYTES / 4),  # fp32 shards
         (DILOCO | {"parallelism.tensor": 2}, PARAMETER_BYTES / 4),
     ],
     ids=str,

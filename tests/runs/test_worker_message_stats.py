@@ -44,11 +44,11 @@ def simulate_two_sites(**overrides):
 def test_diloco_report_lists_size_period_and_time_of_inter_site_all_reduce():
     result = simulate_two_sites()
     (row,) = worker_message_rows(result)
-    model_bytes = 2 * result.job.model.parameters
+    model_bytes = 4 * result.job.model.parameters  # FSDP stores fp32 shards
     assert (row["op"], row["ranks"], row["bytes"]) == ("all-reduce", 2, model_bytes)
     assert row["every_steps"] == pytest.approx(100)
     assert model_bytes / 1.25e9 < row["each_s"] < 1.2 * model_bytes / 1.25e9
-    assert "16.1 GB" in format_communication_table(result)
+    assert "32.1 GB" in format_communication_table(result)
     assert "s every 100 steps" in format_communication_table(result)
     message_rows, slowdown_time = result.messages
     exposed = sum(stats.exposed_s for stats in message_rows) + slowdown_time

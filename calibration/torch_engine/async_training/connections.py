@@ -134,10 +134,12 @@ def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> Peer
 
 
 def connect_workers_and_servers(
-    global_plan: ResolvedPlan, groups: ProcessGroups
+    global_plan: ResolvedPlan, local_plan: ResolvedPlan, groups: ProcessGroups
 ) -> ServerConnections:
     """Connect each worker's first device to every server; all processes call this."""
-    world_size, training = global_plan.world_size, global_plan.training
+    world_size = global_plan.world_size
+    param_dtype = TORCH_DTYPES[local_plan.param_precision]
+    grad_dtype = TORCH_DTYPES[global_plan.training.gradient_precision]
     server_ranks = range(world_size, world_size + build_process_layout(global_plan).num_hosts)
     worker_ranks = range(0, world_size, devices_per_worker(global_plan))
     connections = [
@@ -147,6 +149,6 @@ def connect_workers_and_servers(
         tuple(connection for connection in connections if connection is not None),
         max(groups.rank - world_size, 0),
         build_server_sharding(global_plan, len(server_ranks)),
-        TORCH_DTYPES[training.gradient_precision],
-        TORCH_DTYPES[training.precision],
+        param_dtype if global_plan.synchronization.spec.pushes_deltas else grad_dtype,
+        param_dtype,
     )

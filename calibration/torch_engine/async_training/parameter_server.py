@@ -186,7 +186,7 @@ class AsyncParameterServer:
             server_group: Group of all servers, if they shard L-BFGS.
         """
         self.on_update: Callable[[torch.Tensor], None] | None = None
-        dtype = TORCH_DTYPES[global_plan.param_precision]
+        dtype = TORCH_DTYPES[task.plan.param_precision]
         full_module = build_module(global_plan.built_model, dtype=dtype, seed=task.seed)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, dict(full_module.named_parameters()))

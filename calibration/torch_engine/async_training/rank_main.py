@@ -66,7 +66,7 @@ def build_worker_or_server(
     )
     if not sync.has_central_servers:
         return build_worker(task, global_plan, (groups, local_groups), None)
-    connections = connect_workers_and_servers(global_plan, groups)
+    connections = connect_workers_and_servers(global_plan, task.plan, groups)
     replication = connect_server_replicas(global_plan, groups)
     is_multi_device = devices_per_worker(global_plan) > 1
     control_group = create_intra_worker_group(global_plan, groups) if is_multi_device else None

@@ -98,7 +98,7 @@ def build_push_pull_layout(plan: ResolvedPlan, chunk: StageModule) -> PushPullLa
         if pulls_before_forward(plan)
         else (),
         push_dtype=TORCH_DTYPES[training.gradient_precision],
-        pull_dtype=TORCH_DTYPES[training.precision],
+        pull_dtype=TORCH_DTYPES[plan.param_precision],
     )
 
 

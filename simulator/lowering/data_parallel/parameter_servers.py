@@ -37,7 +37,6 @@ from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_layer_params
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -227,7 +226,7 @@ class PullingPassEmitter(NamedTuple):
         step = self.base_emitter.step
         plan, lowered = step.plan, step.stages[action.stage]
         pulls_per_bucket = plan.synchronization.pull == "before-use"
-        dtype_bytes = plan.dtype_bytes
+        dtype_bytes = plan.param_dtype_bytes
         tp_size, has_tied_copy = plan.parallelism.tensor, plan.has_tied_embedding_copy
         segments: list[tuple[list[SequenceItem], Bytes]] = [([*lowered.forward_prologue], 0.0)]
         for (passes, count), (layer, _) in zip(
@@ -247,10 +246,8 @@ class PullingPassEmitter(NamedTuple):
 
 
 def _pull_for_gradients(plan: ResolvedPlan, grad_bytes: Bytes, rank: int) -> Message:
-    """Return the pull, in the compute dtype, that answers a push of `grad_bytes`."""
-    training = plan.training
-    grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
-    return _pull_message(get_dtype_bytes(training.precision) * grad_bytes / grad_dtype_bytes, rank)
+    """Return the pull, in the parameters' dtype, that answers a push of `grad_bytes`."""
+    return _pull_message(plan.param_dtype_bytes * grad_bytes / plan.grad_dtype_bytes, rank)
 
 
 def _pull_message(size: Bytes, rank: int) -> Message:

@@ -17,14 +17,14 @@ _SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
 
 def format_workers(run: RunRecord) -> str:
     """Format the number of workers, their speed and their gradient staleness."""
-    workers, scheme = run.workers, run.plan.synchronization.scheme
+    workers, sync = run.workers, run.plan.synchronization
     devices_text = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
-    is_threaded = run.plan.synchronization.spec.shares_memory
+    is_threaded = sync.spec.shares_memory
     worker_description = "threads" if is_threaded else f"workers of {devices_text} each"
     steps_per_second = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
     single_worker_rate = 1 / run.step_time_s
     lines = [
-        f"  {workers.num_workers} {worker_description}, scheme {scheme}",
+        f"  {workers.num_workers} {worker_description}, scheme {sync.scheme}",
         f"    local step time          {format_quantity(run.step_time_s, 's')}",
         f"    speedup over one worker  {run.steps_per_s / single_worker_rate:.1f}x",
         f"    time in local steps      {run.compute_fraction:.1%}",
@@ -35,6 +35,14 @@ def format_workers(run: RunRecord) -> str:
         lines.append(f"    step time with sync      {fastest_time} … {slowest_time}")
     if num_idle := workers.num_workers - len(steps_per_second):
         lines.append(f"    idle workers             {num_idle}")
+    worker_plan = run.resolved_memory_plan
+    sends_parameters = sync.spec.has_independent_workers and not (is_threaded or sync.payload)
+    if sends_parameters and worker_plan.param_dtype_bytes != run.resolved.grad_dtype_bytes:
+        # The bytes then differ from an all-reduce's for a reason other than the scheme.
+        lines.append(
+            f"    data types               parameters {worker_plan.param_precision},"
+            f" gradients {run.plan.training.gradient_precision}"
+        )
     if run.lost_fraction:
         lines.append(f"    discarded steps          {run.lost_fraction:.1%}")
     staleness = run.all_staleness

@@ -158,7 +158,7 @@ class SynchronizationSection(Section):
     payload: PayloadDtype | None = Field(
         default=None,
         description="Data type in which parameter deltas are sent. Default: that of the"
-        " parameters.",
+        " stored parameters (`training.parameter_precision`), not the compute precision.",
     )
     fragments: PositiveCount = Field(
         default=1,

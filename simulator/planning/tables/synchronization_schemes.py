@@ -95,6 +95,7 @@ class SchemeSpec:
         has_independent_workers: Whether workers proceed without a barrier in each step.
         shares_memory: Whether workers are threads that write the same weights.
         has_outer_step: Whether DiLoCo's outer optimizer applies the workers' parameter deltas.
+        pushes_deltas: Whether workers push parameter differences to the servers, not gradients.
         averages_updates: Whether each update is divided by the number of workers.
         servers_run_gemms: Whether parameter servers compute the gradients of dense layers.
         supports_multi_device_workers: Whether a real PyTorch run supports several devices per
@@ -110,6 +111,7 @@ class SchemeSpec:
     has_independent_workers: bool = True
     shares_memory: bool = False
     has_outer_step: bool = False
+    pushes_deltas: bool = False
     averages_updates: bool = False
     servers_run_gemms: bool = False
     supports_multi_device_workers: bool = True
@@ -180,6 +182,7 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     ),
     "elastic-averaging": SchemeSpec(
         keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "centre", "prefetch", "neighbors"),
+        pushes_deltas=True,
         survives_restart=lambda settings: settings.has_central_servers,
         never_waits=_always,
     ),
@@ -192,6 +195,7 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     "asynchronous-diloco": SchemeSpec(
         keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "quorum", "grace", "dynamic_steps"),
         has_outer_step=True,
+        pushes_deltas=True,
         survives_restart=_always,
     ),
     "gossip": SchemeSpec(

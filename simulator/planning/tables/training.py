@@ -171,9 +171,10 @@ class TrainingSection(Section):
     )
     parameter_precision: GradientPrecision | None = Field(
         default=None,
-        description="Data type in which parameters are stored. Default: the compute"
-        " precision, plus fp32 master weights. With zero = 3, only fp32 shards are"
-        " stored, and they are cast when all-gathered.",
+        description="Data type in which parameters are stored, and in which workers and parameter"
+        " servers exchange them. Default: the compute precision, plus fp32 master weights that are"
+        " not sent; fp32 for libraries that use autocast, and for PEFT's LoRA adapters. With"
+        " zero = 3, only fp32 shards are stored, and they are cast when all-gathered.",
     )
     master_weights: bool = Field(
         default=True,

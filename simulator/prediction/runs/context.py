@@ -9,13 +9,14 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from rehearsal.models.kernel_work import memory_kernel
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
     compression_kernels,
     error_buffer_ratio,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
@@ -30,7 +31,7 @@ from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 
-_FP32_BYTES = 4  # workers keep exchanged parameters in fp32
+_FP32_BYTES = 4  # workers apply an exchange to fp32 parameters or master weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -176,12 +177,13 @@ class RunContext:
     @cached_property
     def gradients(self) -> GradBuffer:
         """The element count and element size of one worker's unsharded gradients."""
-        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
-        return GradBuffer(self.num_parameters, dtype_bytes)
+        return GradBuffer(self.num_parameters, self.plan.grad_dtype_bytes)
 
     @cached_property
-    def gradient_bytes(self) -> Bytes:
-        """The size of all gradients as sent, after any compression."""
+    def push_bytes(self) -> Bytes:
+        """The size of a push of all parameter deltas, or of all gradients after any compression."""
+        if self.sync.spec.pushes_deltas:
+            return self.parameter_bytes
         return compressed_bytes(self.sync, self.gradients)
 
     @cached_property
@@ -201,8 +203,9 @@ class RunContext:
 
     @cached_property
     def parameter_bytes(self) -> Bytes:
-        """The bytes of all parameters in the training precision, as workers exchange them."""
-        return self.num_parameters * get_dtype_bytes(self.plan.training.precision)
+        """The bytes of all parameters as workers store and exchange them."""
+        # The worker's plan decides, because its own ZeRO stage can leave only fp32 shards.
+        return self.num_parameters * self.median_step.job.resolved.param_dtype_bytes
 
     @property
     def device_parameter_bytes(self) -> Bytes:
@@ -217,6 +220,15 @@ class RunContext:
     @cached_property
     def shard_fraction(self) -> Count:
         """The fraction of the parameters on a worker's peak-memory device."""
-        dtype_bytes = get_dtype_bytes(self.plan.training.precision)
-        local_parameters = self.median_step.memory.weights / dtype_bytes
-        return min(local_parameters / self.num_parameters, 1.0)
+        job = self.median_step.job
+        sharding = job.resolved.sharding
+        stages = get_rank_stages(job.stages, self.median_step.memory_rank)
+        table_bytes, _, _ = embedding_table_state_bytes(job.resolved, (s.stage for s in stages))
+        num_local = table_bytes / _FP32_BYTES
+        for zero_stage, (num_params, num_experts) in count_params_by_zero_stage(stages).items():
+            if sharding and zero_stage == 3:
+                num_local += (num_params - num_experts) / sharding.num_shards
+                num_local += num_experts / sharding.num_expert_shards
+            else:
+                num_local += num_params
+        return min(num_local / self.num_parameters, 1.0)

@@ -81,17 +81,17 @@ class ParameterServers:
         Args:
             pushes_per_update: Gradients that are accumulated for one update.
             has_optimizer: Whether an update runs the plan's optimizer, or only adds.
-            payload: What workers push. Defaults to all gradients.
+            payload: What workers push. Defaults to all gradients or parameter deltas.
         """
         self.version = 0
         self._flows, self._routes = _build_flow_network(env, context)
-        self._payload = payload or PushPayload(context.gradient_bytes)
+        self._payload = payload or PushPayload(context.push_bytes)
         self.update_time = self._payload.gemm_time + server_update_time(
             context, has_optimizer=has_optimizer
         )
         self._env = env
         self._context = context
-        self._push_latency = message_overhead(context, context.gradient_bytes)
+        self._push_latency = message_overhead(context, context.push_bytes)
         self._pull_latency = message_overhead(context, context.parameter_bytes)
         self._pushes_per_update = pushes_per_update
         self._num_accumulated = 0

@@ -33,7 +33,6 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     """Asynchronous DiLoCo: the servers take an outer step once a quorum of workers has pushed."""
 
     has_optimizer: ClassVar[bool] = True
-    push_payload_name: ClassVar[str] = "update"
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)

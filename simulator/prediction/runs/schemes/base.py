@@ -73,12 +73,10 @@ class SchemeTiming(ABC):
 class ParameterServerScheme(SchemeTiming):
     """A scheme with parameter servers."""
 
-    push_payload_name: ClassVar[str] = "gradient"  # for reports
-
     @property
     def push_bytes(self) -> Bytes:
         """The size of one push."""
-        return self._context.gradient_bytes
+        return self._context.push_bytes
 
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
@@ -103,7 +101,7 @@ class ParameterServerScheme(SchemeTiming):
         )
         push_rate = mean_send_rate(worker_rates, push_bytes)
         pull_rate = mean_receive_rate(worker_rates, pull_bytes)
-        name = self.push_payload_name
+        name = "update" if context.sync.spec.pushes_deltas else "gradient"
         return (
             WorkerTransfer(name, "push", num_workers, push_bytes, push_rate, push_time),
             WorkerTransfer("parameter", "pull", num_workers, pull_bytes, pull_rate, pull_time),

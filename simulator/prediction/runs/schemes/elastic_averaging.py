@@ -45,7 +45,6 @@ class ElasticAveragingScheme(ParameterServerScheme):
     """Elastic averaging SGD: workers move towards central parameters or their neighbours'."""
 
     has_optimizer: ClassVar[bool] = True
-    push_payload_name: ClassVar[str] = "update"
 
     def __init__(self, context: RunContext) -> None:
         sync = context.sync

@@ -26,7 +26,6 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
@@ -148,7 +147,7 @@ def contended_lines_per_step(context: RunContext) -> Count:
     and b samples per step, each touching a fraction s (`support`) of the weights.
     """
     num_threads = context.num_workers
-    weights_per_line = _CACHE_LINE_BYTES / get_dtype_bytes(context.plan.training.precision)
+    weights_per_line = _CACHE_LINE_BYTES / context.plan.param_dtype_bytes
     samples_per_thread = context.plan.batch.global_ / num_threads
     accesses_per_line = weights_per_line * samples_per_thread
     touched_fraction: float = 1 - (1 - context.sync.support) ** accesses_per_line

@@ -24,7 +24,6 @@ from typing_extensions import override
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Linear
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,
@@ -160,8 +159,7 @@ def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
     elements_per_image = sum(
         layer.rows_per_sample * (layer.in_features + layer.out_features) for layer in layers
     )
-    dtype_bytes = get_dtype_bytes(context.plan.training.gradient_precision)
-    return dtype_bytes * (num_gradients + num_images * elements_per_image)
+    return context.plan.grad_dtype_bytes * (num_gradients + num_images * elements_per_image)
 
 
 def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
