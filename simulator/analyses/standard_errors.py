@@ -23,18 +23,18 @@ def add_standard_errors(
     is_fresh: bool = False,
 ) -> list[SweepPoint]:
     """Return the points, with `standard_error_s` in those that are simulated runs."""
-    plans = {
-        index: point.plan
+    runs = {
+        index: (point.plan, point.measures.step_time_s)
         for index, point in enumerate(points)
         if point.plan and point.plan.is_run and point.measures
     }
-    if not plans:
+    if not runs:
         return list(points)
-    hashes = {index: plan.content_hash for index, plan in plans.items()}
+    hashes = {index: plan.content_hash for index, (plan, _) in runs.items()}
     cache = SweepCache(f"standard errors {engine} {hashes[min(hashes)]}", is_fresh=is_fresh)
     errors = {index: cache.get(plan_hash) for index, plan_hash in hashes.items()}
     pending = [index for index, error in errors.items() if error is None]
-    tasks = [(plans[index], engine) for index in pending]
+    tasks = [(*runs[index], engine) for index in pending]
     with Progress("standard errors", len(tasks)) as progress:
         for num_done, (position, error) in enumerate(executor.map_unordered(_estimate, tasks), 1):
             errors[pending[position]] = error
@@ -48,8 +48,8 @@ def add_standard_errors(
     ]
 
 
-def _estimate(task: tuple[Plan, Engine]) -> Seconds:
+def _estimate(task: tuple[Plan, Seconds, Engine]) -> Seconds:
     from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
 
-    plan, engine = task
-    return estimate_standard_error(resolve_plan(plan), engine)
+    plan, step_time, engine = task
+    return estimate_standard_error(resolve_plan(plan), step_time, engine)

@@ -251,7 +251,8 @@ class _SubsetEvaluator:
         if plan.is_run:
             from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
 
-            metrics = replace(metrics, standard_error_s=estimate_standard_error(plan, self._engine))
+            error = estimate_standard_error(plan, metrics.step_time_s, self._engine)
+            metrics = replace(metrics, standard_error_s=error)
         return SweepPoint(
             settings={},
             devices=metrics.devices,

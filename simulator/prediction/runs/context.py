@@ -42,6 +42,7 @@ class RunContext:
         worker_steps: Prediction of each worker's local step. Identical workers share one.
         node_slowdowns: Compute time of each node relative to a default node.
         history: Log of parameter reads and updates, or None to keep no log.
+        random_start: The time per step, with exchanges, if workers start at random phases.
     """
 
     plan: ResolvedPlan
@@ -51,6 +52,7 @@ class RunContext:
     seed: int
     node_slowdowns: tuple[Ratio, ...]
     history: RunHistory | None = None
+    random_start: Seconds | None = None
 
     @cached_property
     def median_step(self) -> Prediction:

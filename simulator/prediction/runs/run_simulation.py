@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
+from random import Random
 from time import process_time
 from typing import Any
 
@@ -10,6 +11,7 @@ import simpy
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.cycle_log import CycleLog
 from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates, combine_phases
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
@@ -20,6 +22,7 @@ _WARMUP_PERIODS = 2
 _MIN_STEPS_WITH_NOISE = 20_000  # over all workers, if step times are random
 _MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
 _MIN_STEPS = 2000  # over all workers, after warm-up
+_MIN_DRIFT = 1e-5  # in steps; breaks the ties between workers that start together
 _EVENTS_PER_CPU_CHECK = 64
 _PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
 _CPU_LIMIT_MARGIN = 2  # simulation speed is not quite constant
@@ -28,7 +31,12 @@ _PERIOD_KEYS = ("n_push", "n_fetch", "bound", "period", "portions")
 
 
 class RunSimulation:
-    """A SimPy simulation of all workers under one synchronization scheme."""
+    """A SimPy simulation of all workers under one synchronization scheme.
+
+    Fields:
+        cycles: The workers' progress after their warm-up.
+        num_periods: Periods measured so far, over all workers.
+    """
 
     def __init__(self, context: RunContext, period: int, *, is_lockstep: bool = False) -> None:
         """Create idle workers.
@@ -45,6 +53,9 @@ class RunSimulation:
             SimulatedWorker(self.env, index, context.iter_step_times(index), warmup_steps)
             for index in range(context.num_workers)
         ]
+        self.cycles = CycleLog(len(self.workers))
+        self.num_periods = 0
+        self._is_steady = False
         self._period = period
         self._num_unmeasured = len(self.workers)
         min_steps = _MIN_STEPS_WITH_NOISE if context.has_noise else _MIN_STEPS
@@ -82,14 +93,24 @@ class RunSimulation:
             worker_loop: The endless SimPy process of one worker.
             stagger: Whether to spread the workers' start times over one step.
             cycle_steps: Steps after which `worker_loop` repeats, if it has no randomness or timers.
-                The log of parameter events can then be extrapolated.
+                The run then ends once it is periodic, and its log of parameter events can be
+                extrapolated.
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
-        start_offset = self.context.step_time / len(self.workers) if stagger else 0.0
-        for worker in self.workers:
-            delay = worker.index * start_offset
+        for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
             self.env.process(_start_after(self.env, delay, worker_loop(worker)))
         self._run_within_limit()
+
+    def _start_delays(self, *, stagger: bool) -> list[Seconds]:
+        """Return when each worker starts: in order, or as far apart as noise could move them."""
+        context = self.context
+        if context.random_start is None:
+            start_offset = context.step_time / len(self.workers) if stagger else 0.0
+            return [worker.index * start_offset for worker in self.workers]
+        # Workers that start together wait for each other in the last step of a period.
+        drift = self._period if stagger else max(self._period - 1, _MIN_DRIFT)
+        rng = Random(context.seed)  # noqa: S311 - not cryptographic
+        return [rng.uniform(0, drift * context.random_start) for _ in self.workers]
 
     def _run_within_limit(self) -> None:
         """Run the simulation to its end, unless its projected CPU time far exceeds the limit.
@@ -179,15 +200,35 @@ class RunSimulation:
             if history.is_complete and not self._finished.triggered:
                 self._finished.succeed()
             return
+        ends_cycle = worker.steps % (self._cycle_steps or 1) == 0
+        if self._is_steady and not ends_cycle:
+            return
         was_measured = worker.is_measured
         worker.end_period()
+        if ends_cycle and worker.is_warm:
+            self.cycles.add(worker.index, self.env.now, worker.useful_steps)
         if not worker.is_measured:
             return
         self._num_unmeasured -= not was_measured
         self._periods_left -= 1
+        self.num_periods += 1
         # Wait for the slowest worker too: its rates need two snapshots.
         if self._periods_left <= 0 and not self._num_unmeasured and not self._finished.triggered:
             self._finished.succeed()
+        elif worker.index == 0 and ends_cycle:
+            self._check_steady_state()
+
+    def _check_steady_state(self) -> None:
+        """Once the run is periodic, discard its transient and measure only a few more cycles."""
+        if self._is_steady or self._finished.triggered or not self._cycle_steps:
+            return
+        if self.cycles.is_periodic:
+            self._is_steady = True
+            self.cycles = CycleLog(len(self.workers))
+            self._num_unmeasured = len(self.workers)
+            self._periods_left = _MIN_PERIODS_PER_WORKER * len(self.workers)
+            for worker in self.workers:
+                worker.restart_measurement()
 
 
 def _start_after(env: Clock, delay: Seconds, process: SimProcess) -> SimProcess:

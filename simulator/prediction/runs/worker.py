@@ -56,6 +56,7 @@ class SimulatedWorker:
         self._mean_step_time = 1.0  # of the last `compute`
         self._first_snapshot: WorkerSnapshot | None = None
         self._last_snapshot: WorkerSnapshot | None = None
+        self._period_staleness: list[int] = []  # since the last snapshot
 
     def compute(self, steps: int = 1) -> simpy.Event:
         """Start `steps` local steps and return the event of their completion."""
@@ -117,10 +118,24 @@ class SimulatedWorker:
         """Whether the worker has completed a cycle of steps and exchanges after its warm-up."""
         return self._last_snapshot is not None
 
+    @property
+    def is_warm(self) -> bool:
+        """Whether the worker's warm-up is over."""
+        return self._first_snapshot is not None
+
+    @property
+    def useful_steps(self) -> int:
+        """The steps started so far whose gradients were not discarded."""
+        return self.steps - self._lost_steps
+
+    def restart_measurement(self) -> None:
+        """Count everything up to the end of the current period as warm-up."""
+        self._first_snapshot = self._last_snapshot = None
+        self.staleness.clear()
+
     def record_staleness(self, staleness: int) -> None:
         """Record that a gradient was applied `staleness` updates late."""
-        if self._first_snapshot is not None:
-            self.staleness[staleness] += 1
+        self._period_staleness.append(staleness)
 
     def record_lost_step(self) -> None:
         """Record that the last gradient was discarded."""
@@ -142,8 +157,10 @@ class SimulatedWorker:
         self._steps_at_last_period = self.steps
         if self._first_snapshot is not None:
             self._last_snapshot = snapshot
+            self.staleness.update(self._period_staleness)
         elif self.steps >= self._warmup_steps or self._idle_periods >= _MAX_IDLE_PERIODS:
             self._first_snapshot = snapshot
+        self._period_staleness.clear()
 
     def measure_rates(self) -> WorkerRates:
         """Return the worker's step rate, utilization and traffic since the end of its warm-up."""

@@ -59,7 +59,8 @@ class ElasticAveragingScheme(ParameterServerScheme):
         simulation = RunSimulation(self._context, self._period)
         is_central = self._context.sync.centre == "servers"
         centre = ServerCentre(simulation) if is_central else NeighborCentre(simulation)
-        simulation.run_workers(partial(self._worker_loop, simulation, centre), stagger=True)
+        worker_loop = partial(self._worker_loop, simulation, centre)
+        simulation.run_workers(worker_loop, stagger=True, cycle_steps=self._period)
         return simulation
 
     @override

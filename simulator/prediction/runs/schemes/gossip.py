@@ -85,9 +85,8 @@ class GossipScheme(SchemeTiming):
         rounds = gossip_rounds(self._algorithm, self._graph)
         step_counter = StepCounter(simulation.env, self._context.num_workers)
         exchanges = GossipExchanges(simulation.env, self._context, rounds)
-        simulation.run_workers(
-            partial(self._worker_loop, simulation, step_counter, exchanges), stagger=False
-        )
+        worker_loop = partial(self._worker_loop, simulation, step_counter, exchanges)
+        simulation.run_workers(worker_loop, stagger=False, cycle_steps=len(rounds))
         return simulation
 
     @override
