@@ -66,6 +66,22 @@ def test_each_all_reduce_algorithm_on_three_ranks_sends_four_times_the_gradient_
     assert num_buffers * GRADIENT_BYTES == expected_wire_bytes(job)
 
 
+@pytest.mark.parametrize(("servers", "order"), [(1, (0, 1, 2, 3)), (2, (0, 2, 1, 3))])
+def test_pushes_and_pulls_go_to_the_hosts_of_the_predicted_servers(servers, order):
+    sync = {"scheme": "parameter-server", "servers": servers}
+    job = make_all_ranks_job(hosts=4, synchronization=sync)
+    calls = [op.call for op in build_rank_programs(job)[0].ops if op.call is not None]
+    assert {call.group_ranks for call in calls} == {order}
+    # Every shard goes to and from three other hosts.
+    assert expected_wire_bytes(job) == approx_bytes(2 * 3 * GRADIENT_BYTES)
+
+
+def test_servers_with_unequal_shards_are_not_replayed():
+    sync = {"scheme": "parameter-server", "whole_variables": True}
+    with pytest.raises(UnrunnableError, match="equal parameter servers"):
+        build_rank_programs(make_all_ranks_job(synchronization=sync))
+
+
 def test_pipeline_sends_activations_and_their_gradients():
     """Four micro-batches cross two stage boundaries both ways; the norm is all-reduced."""
     job = make_all_ranks_job(**PIPELINE)

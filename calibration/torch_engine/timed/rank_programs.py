@@ -1,7 +1,7 @@
 """List the kernels and messages that each rank replays under `--compute timed`.
 
 Limits: one device per node. Messages with a fixed time from a calibration profile have no size, and
-are rejected.
+are rejected. Parameter servers run on the workers and hold equal shards.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.primitives.workload import Axis, Op, Pattern, Stream
+from rehearsal.simulator.pricing.parameter_servers import place_servers
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Axis, Op, Pattern, Stream
 from rehearsal.topologies.units import Bytes, Seconds
 
 OpIndices = tuple[int, ...]
@@ -150,7 +152,25 @@ def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
             f"{op.name}: an operation over {len(message_layout.groups)}"
             " process groups cannot be run"
         )
+    if message_layout.pattern in SERVER_PATTERNS:
+        return _place_on_servers(job, message_layout)
     return message_layout if len(message_layout.groups[0]) > 1 else None
+
+
+def _place_on_servers(job: Job, layout: MessageLayout) -> MessageLayout:
+    """Return the layout of a push or pull with the plan's servers as its first participants."""
+    sync, (ranks,) = job.resolved.synchronization, layout.groups
+    num_nodes = job.cluster.num_nodes
+    num_servers = sync.servers or num_nodes
+    if sync.dedicated_servers or sync.whole_variables or not num_servers <= len(ranks) == num_nodes:
+        raise UnrunnableError(
+            "--compute timed requires equal parameter servers on the workers, at most one on each,"
+            " and no model parallelism; use --compute real"
+        )
+    servers = place_servers(num_servers, num_nodes)
+    order = (*servers, *(rank for rank in ranks if rank not in servers))
+    options = CollectiveOptions(num_servers=num_servers, is_colocated=True)
+    return layout._replace(algorithm="sharded", groups=(order,), options=options)
 
 
 def _iter_rank_ops(
