@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from rehearsal.simulator.analyses.ratio_range import Range, error_range
 from rehearsal.simulator.prediction.sweeping.points import (
-    PointMetrics,
     SweepPoint,
     get_non_size_settings,
     group_by_curve_label,
@@ -19,30 +19,42 @@ class Baselines:
 
     def __init__(self, points: Sequence[SweepPoint]) -> None:
         self._points, self._has_several_curves = points, False
+        self._ranges: dict[int, tuple[Range, Range]] = {}  # by the id of a point
         if len({point.measures.devices for point in points if point.measures}) > 1:
             self._points = sorted(points, key=lambda point: point.devices or 0)
             self._has_several_curves = len(group_by_curve_label(points)) > 1
 
     def compare(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
-        metrics, settings = point.measures, get_non_size_settings(point)
-        if metrics is None:
+        baseline = self._find_baseline(point)
+        if not (baseline and baseline.measures and point.measures):
             return None, None
-        baseline = find_reference(
+        speedup = point.measures.samples_per_s / baseline.measures.samples_per_s
+        return speedup, speedup * baseline.measures.devices / point.measures.devices
+
+    def estimate_ranges(self, point: SweepPoint) -> tuple[Range | None, Range | None]:
+        """Return the 90 % ranges of the two ratios of `compare`."""
+        if id(point) not in self._ranges:
+            baseline, (speedup, efficiency) = self._find_baseline(point), self.compare(point)
+            if not (baseline and speedup and efficiency):
+                return None, None
+            error = error_range(baseline, point)
+            self._ranges[id(point)] = error.times(speedup), error.times(efficiency)
+        return self._ranges[id(point)]
+
+    def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
+        metrics, settings = point.measures, get_non_size_settings(point)
+        return metrics and find_reference(
             other
             for other in self._points
             if other.measures
             and have_same_sample_flop(other.measures, metrics)
             and (not self._has_several_curves or get_non_size_settings(other) == settings)
         )
-        if baseline is None:
-            return None, None
-        speedup = metrics.samples_per_s / baseline.samples_per_s
-        return speedup, speedup * baseline.devices / metrics.devices
 
 
-def find_reference(points: Iterable[SweepPoint]) -> PointMetrics | None:
-    """Return the first feasible point's metrics, or the first metrics if none is feasible."""
+def find_reference(points: Iterable[SweepPoint]) -> SweepPoint | None:
+    """Return the first feasible point, or the first predicted one if none is feasible."""
     predicted = [point for point in points if point.measures]
     feasible = [point for point in predicted if point.is_feasible]
-    return next((point.measures for point in feasible or predicted), None)
+    return next(iter(feasible or predicted), None)

@@ -9,9 +9,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
+from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.output.plot.style import COMPONENT_STYLES, MUTED_COLOUR
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, convert_to_unit
 
 REFERENCE_LINE_STYLE: dict[str, Any] = {
@@ -19,6 +20,7 @@ REFERENCE_LINE_STYLE: dict[str, Any] = {
     "linestyle": (0, (4, 3)),
     "linewidth": 1,
 }
+BAND_STYLE: dict[str, Any] = {"alpha": 0.13, "linewidth": 0}
 
 
 def draw_grid(axes: Axes) -> None:
@@ -33,6 +35,19 @@ def set_device_ticks(axes: Axes, device_counts: Sequence[int]) -> None:
     axes.set_xticks([], minor=True)
     draw_grid(axes)
     axes.set_axisbelow(True)
+
+
+def draw_efficiency_band(
+    axes: Axes, points: Sequence[SweepPoint], baselines: Baselines, colour: str
+) -> None:
+    """Shade the 90 % range of the scaling efficiency along a curve, in percent."""
+    band = sorted(
+        (point.devices, *(convert_to_unit(end, "%") for end in ends))
+        for point in points
+        if (ends := baselines.estimate_ranges(point)[1])
+    )
+    if band:
+        axes.fill_between(*zip(*band, strict=True), color=colour, **BAND_STYLE)
 
 
 def draw_step_bar(

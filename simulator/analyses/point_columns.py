@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -127,13 +128,34 @@ _RUN_COLUMNS = (
 )
 
 
+def _list_range_columns(
+    ratio: str,
+    get_range: Callable[[SweepPoint], Range | None],
+    format_end: Callable[[float], str],
+    *,
+    is_shown: bool,
+) -> list[PointColumn]:
+    """Declare the two ends of a ratio's range as data, and the range as one displayed cell."""
+    return [
+        Column(f"{ratio}_low", None, lambda point: (ends := get_range(point)) and ends.low),
+        Column(f"{ratio}_high", None, lambda point: (ends := get_range(point)) and ends.high),
+        Column(
+            None,
+            RANGE_HEADING if is_shown else None,
+            get_range,
+            lambda ends: format_interval(ends, format_end),
+            priority=11,
+        ),
+    ]
+
+
 def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
     """Return the columns of a step's time, throughput and memory.
 
     Args:
         peers: The points among which the baselines of the speedup are chosen.
     """
-    compare = Baselines(peers).compare
+    baselines = Baselines(peers)
     # On one cluster size, the efficiency only repeats the speedup.
     has_one_size = len({point.devices for point in peers} - {None}) == 1
     return [
@@ -148,17 +170,29 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
         Column(
             "speedup",
             "speedup",
-            lambda point: compare(point)[0],
+            lambda point: baselines.compare(point)[0],
             "{:.2f}".format,
             priority=13 if has_one_size else 3,
+        ),
+        *_list_range_columns(
+            "speedup",
+            lambda point: baselines.estimate_ranges(point)[0],
+            "{:.2f}".format,
+            is_shown=has_one_size,
         ),
         Column(
             "efficiency",
             "efficiency",
-            lambda point: compare(point)[1],
+            lambda point: baselines.compare(point)[1],
             _format_percent,
             is_redundant=lambda _: has_one_size,
             priority=12,
+        ),
+        *_list_range_columns(
+            "efficiency",
+            lambda point: baselines.estimate_ranges(point)[1],
+            "{:.0%}".format,
+            is_shown=not has_one_size,
         ),
         metric_column("mfu", "MFU", format=_format_percent, priority=11),
         _share_column("exposed_communication_share", "comm", "exposed_communication_s", priority=8),

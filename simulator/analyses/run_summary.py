@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from rehearsal.simulator.analyses.difference_error import difference_error, is_within_error
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, GOODPUT
+from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     format_settings,
@@ -42,11 +42,11 @@ def format_run_conclusion(points: Sequence[SweepPoint]) -> list[str]:
         equals = [
             format_settings(point.settings)
             for value, point in others
-            if is_within_error(value, lowest, difference_error(best, point))
+            if is_too_close(best, point, lowest, value)
         ]
         if equals:
             num_unnamed = len(equals) - _MAX_NAMED_EQUALS
-            line += f"; equal within the model's error: {' | '.join(equals[:_MAX_NAMED_EQUALS])}"
+            line += f"; too close to call: {' | '.join(equals[:_MAX_NAMED_EQUALS])}"
             line += f" and {num_unnamed} more" if num_unnamed > 0 else ""
         lines.append(f"{line}.")
         if figure == "duration_s" and len(others) > len(equals):

@@ -10,7 +10,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, compare, export_plan, scale, search
 from rehearsal import simulate as predict
-from rehearsal.simulator.analyses.difference_error import difference_error
+from rehearsal.simulator.analyses.ratio_range import error_range
 from rehearsal.simulator.analyses.scaling import run_study
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 
@@ -179,10 +179,10 @@ def test_equal_rows_follow_the_error_of_a_difference():
         small_plan(), {"cluster.gpu": ["h100", "h200", "mi300x"], "cluster.nodes": [1, 2]}
     )
     base, larger, other_type, _, other_vendor, _ = sweep.points
-    errors = [difference_error(base, point) for point in (base, larger, other_type, other_vendor)]
+    errors = [error_range(base, point).high for point in (base, larger, other_type, other_vendor)]
     assert errors == sorted(set(errors))
     noisy = replace(larger.measures, standard_error_s=0.08 * larger.measures.step_time_s)
-    assert difference_error(base, replace(larger, measures=noisy)) == pytest.approx(0.1)
+    assert error_range(base, replace(larger, measures=noisy)).low < error_range(base, larger).low
     # Intervals of 20 % overlap, but a price that is 2 % higher is certainly worse.
     prices = search(small_plan(), "cost", over={"run.price": [2, 2.04]}, keep=KEEP_LAYOUT)
     assert not prices.equal

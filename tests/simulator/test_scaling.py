@@ -278,7 +278,7 @@ def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drop
     conclusion = format_curve_conclusion(points)
     assert conclusion.startswith("Compute efficiency drops beyond 16 devices (nodes = 16)")
     assert "32 devices are 1.32x as fast as 16" in conclusion
-    assert "peaks at 64 devices with 2.53x that of 16 (63% scaling" in conclusion
+    assert "peaks at 64 devices with 2.53x that of 16, at 63% scaling" in conclusion
 
 
 def test_conclusion_names_the_device_count_that_recovers_from_a_slowdown():
@@ -288,8 +288,8 @@ def test_conclusion_names_the_device_count_that_recovers_from_a_slowdown():
         make_point(32, 20.0),
         make_point(256, 144.0),
     ]
-    assert "16 devices are 9.0x slower than 8." in format_curve_conclusion(points)
-    assert "It takes 256 devices to beat 8 (5% scaling efficiency)" in format_curve_conclusion(
+    assert "16 devices are 9.0x slower than 8 (" in format_curve_conclusion(points)
+    assert "It takes 256 devices to beat 8, at 5% scaling efficiency" in format_curve_conclusion(
         points
     )
     assert "No larger size in the sweep is faster" in format_curve_conclusion(points[:3])

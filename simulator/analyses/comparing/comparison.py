@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData, RunTotals
 from rehearsal.simulator.analyses.comparing.comparison_report import (
+    build_ratio_row,
     build_run_row,
     format_comparison,
     format_comparison_html,
@@ -83,6 +84,7 @@ class Comparison(ComparisonData, Tabular):
             "engine": self.engine,
             "before": asdict(self.before),
             "after": asdict(self.after),
+            **(build_ratio_row(self._totals) if self._totals else {}),
             "num_orders": self.num_orders,
             "differences": [
                 {

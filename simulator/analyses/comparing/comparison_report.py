@@ -17,6 +17,7 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
 )
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
 from rehearsal.simulator.analyses.point_columns import DURATION_INTERVAL, FITS, RELATIVE_ERROR
+from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
 from rehearsal.simulator.analyses.run_summary import (
     describe_run,
 )
@@ -154,7 +155,7 @@ def _format_contribution(column: Column[Item], change: Item) -> str:
 
 
 def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    lines = [_format_summary(comparison)]
+    lines = [_format_summary(comparison), *_format_speedup(comparison, points)]
     for name, point in zip(("before", "after"), points, strict=False):
         if get_run(point):
             lines.append(
@@ -166,6 +167,34 @@ def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint])
     notes = [run.run_note for run in map(get_run, points) if run]
     notes += describe_guesses(comparison.first, comparison.second)
     return [*lines, *(f"Note: {note}." for note in dict.fromkeys(notes) if note)]
+
+
+def build_ratio_row(points: Sequence[SweepPoint]) -> dict[str, Any]:
+    """Return the second plan's speedup and efficiency over the first, with their ranges.
+
+    The ratios are of samples per second, so they allow for a change in the batch size.
+    """
+    before, after = points
+    assert before.measures and after.measures  # noqa: PT018 - narrows types
+    speedup = after.measures.samples_per_s / before.measures.samples_per_s
+    values = speedup, *speedup_range(before, after)
+    factors = {"speedup": 1, "efficiency": before.measures.devices / after.measures.devices}
+    return {
+        f"{ratio}{end}": factor * value
+        for ratio, factor in factors.items()
+        for end, value in zip(("", "_low", "_high"), values, strict=True)
+    }
+
+
+def _format_speedup(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
+    """State the speedup with its range, and whether the faster plan may be the slower one."""
+    if not points or not any(difference.affects_step for difference in comparison.differences):
+        return []
+    speedup = build_ratio_row(points)["speedup"]
+    text = f"Speedup in samples/s: {speedup:.2f}x ({speedup_range(*points).describe('.2f')})"
+    best, other = points if speedup < 1 else reversed(points)
+    is_close = is_too_close(best, other, *sorted((1, speedup)))
+    return [f"{text}, too close to call." if is_close else f"{text}."]
 
 
 def _memory_capacity(plan: Plan) -> float:

@@ -15,11 +15,14 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.plot_elements import (
     REFERENCE_LINE_STYLE,
+    draw_efficiency_band,
     draw_grid,
     set_device_ticks,
 )
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
@@ -77,6 +80,7 @@ def draw_scaling_study(study: Iterable[Scaling]) -> Figure:
     scaling_kind = "Weak scaling" if any(scaling.is_weak for scaling in scalings) else "Scaling"
     width = figure.get_figwidth()
     text = f"{scaling_kind} efficiency: samples/s per {device_noun}, relative to the smallest size"
+    text += f", with its {RANGE_HEADING}"
     set_figure_title(figure, fill(text, int(_TITLE_CHARS_PER_INCH * width)), x=0.008)
     if non_size_keys:
         title = ", ".join(short_names(tuple(non_size_keys[:num_line_keys])).values())
@@ -108,17 +112,21 @@ def _draw_panel(
     """Draw one panel's scaling efficiency lines; later lines are thinner and on top."""
     axes.axhline(100, **REFERENCE_LINE_STYLE)
     device_counts: set[int] = set()
+    baselines = Baselines(scaling.points)
     for index, line in enumerate(lines):
+        points = _select_points(scaling, panel_settings + line)
+        colour = LINE_COLOURS[index % len(LINE_COLOURS)]
+        draw_efficiency_band(axes, points, baselines, colour)
         curve = sorted(
             (point.measures.devices, convert_to_unit(efficiency, "%"))
-            for point in _select_points(scaling, panel_settings + line)
-            if point.measures and (efficiency := scaling.relative(point)[1]) is not None
+            for point in points
+            if point.measures and (efficiency := baselines.compare(point)[1]) is not None
         )
         device_counts |= {num_devices for num_devices, _ in curve}
         axes.plot(
             [num_devices for num_devices, _ in curve],
             [efficiency for _, efficiency in curve],
-            color=LINE_COLOURS[index % len(LINE_COLOURS)],
+            color=colour,
             marker=_MARKERS[index % len(_MARKERS)],
             markersize=max(2.5, 8.0 - 1.2 * index),
             linewidth=max(0.8, 4.0 - 0.7 * index),

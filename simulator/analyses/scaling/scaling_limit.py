@@ -21,9 +21,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from itertools import pairwise
-from math import log
+from math import log, log2
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.analyses.ratio_range import Range, speedup_range
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio, Seconds
@@ -54,6 +55,18 @@ class SizeIncrease:
     cost_before: Seconds
     cost_after: Seconds
     loss_fraction: Ratio
+
+    @property
+    def gain_range(self) -> Range:
+        """The 90 % range of `gain`."""
+        return speedup_range(self.before, self.after)
+
+    @property
+    def range_per_doubling(self) -> Range:
+        """The 90 % range of `gain_per_doubling`."""
+        assert self.before.devices and self.after.devices  # noqa: PT018 - narrows types
+        doublings = log2(self.after.devices / self.before.devices)
+        return Range(*(gain ** (1 / doublings) for gain in self.gain_range))
 
     @property
     def is_efficient(self) -> bool:

@@ -22,8 +22,10 @@ from matplotlib.ticker import NullLocator
 
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.plot_elements import (
+    BAND_STYLE,
     REFERENCE_LINE_STYLE,
     add_step_legend,
+    draw_efficiency_band,
     draw_step_bar,
     set_device_ticks,
 )
@@ -121,6 +123,8 @@ def _draw_curves(scaling: ScalingData) -> Figure:
         _draw_run_lines(run_axes, points, style)
         name = (curve_label or "predicted") + ("" if fastest_per_size(points) else " (cannot run)")
         handles.append(Line2D([], [], markersize=4.5, label=name, **style))
+        on_curve = [point for point, _ in fastest_per_size(points)]
+        draw_efficiency_band(efficiency_axes, on_curve, baselines, colour)
         if is_detailed:
             _draw_prediction_interval(time_axes, fastest_per_size(points), unit, colour)
     device_counts = np.array([metrics.devices for _, metrics in fastest])
@@ -135,7 +139,7 @@ def _draw_curves(scaling: ScalingData) -> Figure:
     is_flat = scaling.is_weak and max(times) < _MAX_LINEAR_RATIO * min(times)
     _format_time_axis(time_axes, unit, is_linear=is_flat)
     device_noun = common_device_noun(scaling.points)
-    efficiency_axes.set_ylim(0, max(110.0, *(1.08 * efficiency(point) for point, _ in predicted)))
+    efficiency_axes.set_ylim(0, max(110.0, 1.08 * efficiency_axes.dataLim.y1))
     efficiency_axes.yaxis.set_major_formatter("{x:.0f}%")
     efficiency_axes.set_title("efficiency, relative to each curve's first size")
     for axes in (time_axes, efficiency_axes, *run_axes):
@@ -144,7 +148,7 @@ def _draw_curves(scaling: ScalingData) -> Figure:
         )
     for axes in run_axes:
         axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
-    handles += _iter_legend_handles(curves.values(), has_intervals=is_detailed)
+    handles += _iter_legend_handles(curves.values())
     efficiency_axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.02, 1.0))
     figure.supxlabel(caption, x=0.012, ha="left", fontsize=9, color=TEXT_COLOUR)
     return figure
@@ -203,16 +207,13 @@ def _draw_prediction_interval(axes: Axes, fastest: _Series, unit: str, colour: s
         for side in (0, 1)
     )
     device_counts = [metrics.devices for _, metrics in fastest]
-    axes.fill_between(device_counts, low, high, color=colour, alpha=0.13, linewidth=0)
+    axes.fill_between(device_counts, low, high, color=colour, **BAND_STYLE)
 
 
-def _iter_legend_handles(
-    curves: Collection[Sequence[SweepPoint]], *, has_intervals: bool
-) -> Iterator[Line2D | Patch]:
+def _iter_legend_handles(curves: Collection[Sequence[SweepPoint]]) -> Iterator[Line2D | Patch]:
     """Yield legend entries for the ideal line, prediction interval and special markers."""
     yield Line2D([], [], label="ideal", **REFERENCE_LINE_STYLE)
-    if has_intervals:
-        yield Patch(color=MUTED_COLOUR, alpha=0.3, label="90 % prediction interval")
+    yield Patch(color=MUTED_COLOUR, alpha=0.3, label="90 % interval or range")
     off_curve_feasibility = {
         point.is_feasible for curve in curves for point in _off_curve_points(curve)
     }

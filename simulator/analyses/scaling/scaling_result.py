@@ -39,7 +39,8 @@ class Scaling(ScalingData, Tabular):
     divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
     the fewest GPUs and the same values for all other keys. Otherwise the baseline is
     the first point that can run. Models with different FLOPs per sample are never
-    compared.
+    compared. Rows give the 90 % range of each ratio as `speedup_low`, `speedup_high`,
+    `efficiency_low` and `efficiency_high`.
 
     Fields:
         plan: the base plan.
@@ -54,7 +55,8 @@ class Scaling(ScalingData, Tabular):
     @property
     def reference(self) -> PointMetrics | None:
         """Metrics of the first point that fits in memory, else of the first point."""
-        return find_reference(self.points)
+        point = find_reference(self.points)
+        return point.measures if point else None
 
     @property
     def stop(self) -> SizeIncrease | None:
@@ -108,12 +110,15 @@ class Scaling(ScalingData, Tabular):
         limit = self.stop
         if limit is None:
             return None
+        low, high = limit.range_per_doubling
         return {
             "devices": limit.before.devices,
             "set": dict(limit.before.settings),
             "next_devices": limit.after.devices,
             "gain": limit.gain,
             "gain_per_doubling": limit.gain_per_doubling,
+            "gain_per_doubling_low": low,
+            "gain_per_doubling_high": high,
             "part": limit.bottleneck,
             "device_seconds_per_sample": [limit.cost_before, limit.cost_after],
             "share_of_loss": limit.loss_fraction,

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import hypot, isclose
+from math import isclose
 
+from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
     SizeIncrease,
     compare_device_counts,
     fastest_per_size,
     find_scaling_limit,
+    size_increases,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, format_speedup, pluralize
 from rehearsal.simulator.output.reporting.report import format_oom_hint
@@ -28,7 +30,6 @@ from rehearsal.simulator.prediction.sweeping.points import (
 from rehearsal.topologies.units import Ratio, format_quantity
 
 _TIE_TOLERANCE: Ratio = 5e-4  # the precision that a conclusion is printed with
-_SIGNIFICANT_ERRORS = 2  # standard errors
 _INTERRUPTED_PREFIX = "Interrupted; among the completed points:"
 _BOTTLENECK_LABELS = {
     "compute_s": "Compute efficiency drops",
@@ -125,6 +126,9 @@ def _format_scaling_limit(
             f" {num_devices:,}, below the threshold"
             f" of {MIN_SPEEDUP_PER_DOUBLING}x per doubling"
         )
+    change += f" (speedup's {limit.gain_range.describe('.2f')})"
+    if limit.range_per_doubling.high >= MIN_SPEEDUP_PER_DOUBLING:
+        change += ", though the range reaches the threshold"
     lines = [
         f"{_BOTTLENECK_LABELS[limit.bottleneck]} beyond {_describe_point(limit.before)}: {change}."
     ]
@@ -153,27 +157,36 @@ def _format_slowdown(speedup: Ratio) -> str:
 
 def _describe_increase(increase: SizeIncrease, relation: str) -> str:
     larger_size_text = pluralize(increase.after.devices or 0, common_device_noun([increase.after]))
+    before = increase.before.devices
+    return f"{larger_size_text} {relation} {before:,}, at {_describe_efficiency(increase)}"
+
+
+def _describe_efficiency(increase: SizeIncrease, baseline: str = "") -> str:
+    size_ratio = (increase.before.devices or 0) / (increase.after.devices or 1)
+    bounds = increase.gain_range.times(size_ratio)
     return (
-        f"{larger_size_text} {relation} {increase.before.devices:,}"
-        f" ({_scaling_efficiency(increase):.0%} scaling efficiency)"
+        f"{increase.gain * size_ratio:.0%} scaling efficiency{baseline} ({bounds.describe('.0%')})"
     )
-
-
-def _scaling_efficiency(increase: SizeIncrease) -> Ratio:
-    return increase.gain * (increase.before.devices or 0) / (increase.after.devices or 1)
 
 
 def _format_full_scaling(fastest: list[tuple[SweepPoint, PointMetrics]]) -> str:
-    last_increase, overall_increase = (
-        compare_device_counts(fastest[-2], fastest[-1]),
-        compare_device_counts(fastest[0], fastest[-1]),
+    """Describe a curve without a predicted limit, and the first limit that its ranges allow."""
+    increases = size_increases(point for point, _ in fastest)
+    overall_increase = compare_device_counts(fastest[0], fastest[-1])
+    doubtful = next(
+        (step for step in increases if step.range_per_doubling.low < MIN_SPEEDUP_PER_DOUBLING), None
     )
+    efficiency = _describe_efficiency(overall_increase, f" relative to {fastest[0][1].devices:,}")
+    shown = doubtful or increases[-1]
+    verdict, subject = "Scales", "The last increase"
+    if doubtful:
+        verdict = "May scale"
+        subject = f"It may stop paying off beyond {doubtful.before.devices:,}: the next increase"
     summary = (
-        f"Scales to the largest size, {_describe_point(last_increase.after)}:"
-        f" {_scaling_efficiency(overall_increase):.0%} scaling efficiency relative to"
-        f" {fastest[0][1].devices:,}. The last increase gives"
-        f" {last_increase.gain_per_doubling:.2f}x speedup per doubling"
-        f" (threshold: {MIN_SPEEDUP_PER_DOUBLING}x)."
+        f"{verdict} to the largest size, {_describe_point(overall_increase.after)}:"
+        f" {efficiency}. {subject} gives"
+        f" {shown.gain_per_doubling:.2f}x speedup per doubling"
+        f" ({shown.range_per_doubling.describe('.2f')}; threshold: {MIN_SPEEDUP_PER_DOUBLING}x)."
     )
     return (
         summary
@@ -217,11 +230,9 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         runner_up_point, runner_up = ranked[1 + len(tied_points)]
         advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
         text += f"; {format_speedup(advantage)} {format_settings(runner_up_point.settings)}"
-        noise = hypot(
-            *((row.standard_error_s or 0) / row.step_time_s for row in (fastest, runner_up))
-        )
-        if advantage < _SIGNIFICANT_ERRORS * noise:
-            text += ", which is within the simulation's noise"
+        text += f" (speedup's {speedup_range(runner_up_point, fastest_point).describe('.2f')})"
+        if is_too_close(fastest_point, runner_up_point, 1, 1 + advantage):
+            text += ", which is too close to call"
     return f"{text}."
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rehearsal.simulator.analyses.difference_error import difference_error, is_within_error
+from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_result import (
@@ -64,7 +64,7 @@ class HardwareSearchData:
 
     @property
     def equal(self) -> tuple[HardwareResult, ...]:
-        """The other ranked configurations that the model cannot tell from the best."""
+        """The other ranked configurations whose 90 % range relative to the best includes 1."""
         ranked = self.ranked
         return tuple(result for result in ranked[1:] if _are_equal(ranked[0], result))
 
@@ -107,6 +107,7 @@ def list_shown_results(search: HardwareSearchData) -> list[HardwareResult]:
 
 def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
     assert best.search and best.point and other.point  # noqa: PT018 - narrows types
-    is_exact = best.search.request.objective == "devices"
-    error = 0.0 if is_exact else difference_error(best.point, other.point)
-    return is_within_error(cluster_sort_key(best)[0], cluster_sort_key(other)[0], error)
+    lowest, value = cluster_sort_key(best)[0], cluster_sort_key(other)[0]
+    if best.search.request.objective == "devices":
+        return lowest == value
+    return is_too_close(best.point, other.point, lowest, value)

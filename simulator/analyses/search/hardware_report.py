@@ -6,7 +6,6 @@ from itertools import starmap
 from textwrap import wrap
 from typing import Any
 
-from rehearsal.simulator.analyses.difference_error import difference_error
 from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.point_columns import (
     FITS,
@@ -18,6 +17,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_run_table_columns,
     metric_column,
 )
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.run_summary import (
     describe_run,
     format_run_notes,
@@ -221,10 +221,7 @@ def _compare_with_winner(search: HardwareSearchData) -> list[str]:
     request, lines = winner.search.request, []
     if equal:
         names = " | ".join(format_settings(result.settings) for result in equal)
-        error = max(
-            difference_error(winner.point, result.point) for result in equal if result.point
-        )
-        reason = f" within the error of a difference (up to {error:.0%})"
+        reason = f" within the {RANGE_HEADING} of their ratio to the best, so worth measuring too"
         lines.append(f"Equal{reason * (request.objective != 'devices')}: {names}.")
     equal_ids = {*map(id, equal)}
     worse = next((result for result in others if id(result) not in equal_ids), None)

@@ -1,0 +1,207 @@
+"""The 90 % range of the ratio of two predicted speeds, such as a speedup.
+
+Most of a prediction's error is common to both plans and cancels, so their own intervals say little
+about the ratio. What remains comes from the ways in which the plans differ. Each adds to the bound
+on how much slower than predicted one plan runs, relative to the other, on a log scale. Exchanging
+the plans gives the other end of the range.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from math import exp, hypot, inf, isclose, log, log2, sqrt
+from operator import attrgetter
+from typing import Literal, NamedTuple
+
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
+from rehearsal.topologies.kernel_rates.references import measured_vendor
+from rehearsal.topologies.units import Ratio
+
+RANGE_HEADING = "90 % range"
+SERIES_SIZE_RATIO = 4
+"""The least ratio of GPU counts that the weights of a change in size are fitted to."""
+
+_Change = Literal["layout", "kernels", "gpu", "unmeasured gpu"]
+
+_get_software = attrgetter("training.library", "training.framework")
+_get_kernel_settings = attrgetter(
+    "model",
+    "training",
+    "batch.micro",
+    *(f"parallelism.{key}" for key in ("tensor", "context", "expert", "recompute")),
+)
+_get_layout = attrgetter(
+    "synchronization.scheme",
+    *(
+        f"parallelism.{key}"
+        for key in ("pipeline", "schedule", "zero", "shard", "expert_neighbours")
+    ),
+)
+
+_Z_SCORE = 1.645  # of each end of a 90 % range
+# Assumed. Only three tables compare vendors, and first scores on other vendors were far worse.
+_OTHER_HARDWARE_ERROR = log(1.5)
+_ROUNDING_ERROR: Ratio = 5e-4  # below the precision of the output
+
+
+class Range(NamedTuple):
+    """The ends of a ratio's 90 % range."""
+
+    low: Ratio
+    high: Ratio
+
+    def times(self, factor: Ratio) -> Range:
+        """Return the range of the ratio multiplied by `factor`."""
+        return Range(factor * self.low, factor * self.high)
+
+    def describe(self, spec: str) -> str:
+        """Format the range for a sentence.
+
+        >>> Range(0.5, 0.912).describe(".0%")
+        '90 % range: 50% … 91%'
+        """
+        return f"{RANGE_HEADING}: {self.low:{spec}} … {self.high:{spec}}"
+
+
+class Differences(NamedTuple):
+    """How a plan differs from its baseline, or the weight of each difference in the bound.
+
+    Fields:
+        overhead: The fraction of each step that is overhead which the other step does not have,
+            summed. Overhead is any time other than compute.
+        more_gpus, fewer_gpus: 1 from a factor of four in the GPU count, 0.5 for a factor of two.
+        other_network: The square root of `overhead`, if the plans differ only in how they
+            communicate.
+        other_layout: 1 if equally many GPUs run the same kernels in another way.
+        other_kernels: 1 if the kernels or their shapes differ.
+        other_gpu: 1 if the GPU's architecture differs.
+    """
+
+    overhead: float
+    more_gpus: float
+    fewer_gpus: float
+    other_network: float
+    other_layout: float
+    other_kernels: float
+    other_gpu: float
+
+
+# Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
+FITTED_WEIGHTS = Differences(
+    overhead=0.168,
+    more_gpus=0.282,
+    fewer_gpus=0.064,
+    other_network=0.401,
+    other_layout=0.168,
+    other_kernels=0.195,
+    other_gpu=0.364,
+)
+
+
+class SlowdownBound(NamedTuple):
+    """The terms of the bound on the log of measured ÷ predicted time, relative to a baseline.
+
+    Fields:
+        independent: Errors that are not fitted, which add in quadrature.
+        limit: The most that is physically plausible, unless `independent` alone exceeds it.
+    """
+
+    differences: Differences
+    independent: float = 0.0
+    limit: float = inf
+
+    def evaluate(self, weights: Differences = FITTED_WEIGHTS) -> float:
+        """Return the bound for the given weight of each difference."""
+        fitted = sum(weight * size for weight, size in zip(weights, self.differences, strict=True))
+        return min(hypot(fitted, self.independent), max(self.limit, self.independent))
+
+
+def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
+    """Return the range of measured ÷ predicted speed of `point` relative to `baseline`."""
+    slower, faster = bound_slowdown(baseline, point), bound_slowdown(point, baseline)
+    return Range(exp(-slower.evaluate()), exp(faster.evaluate()))
+
+
+def speedup_range(baseline: SweepPoint, point: SweepPoint) -> Range:
+    """Return the range of the samples per second of `point` ÷ those of `baseline`."""
+    assert baseline.measures and point.measures  # noqa: PT018 - narrows types
+    speedup = point.measures.samples_per_s / baseline.measures.samples_per_s
+    return error_range(baseline, point).times(speedup)
+
+
+def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: float) -> bool:
+    """Return whether `other` may equal or beat `best`, within the range of their ratio.
+
+    Args:
+        lowest, value: An amount of `best` and of `other` that is proportional to its step time,
+            such as the cost of the run.
+    """
+    return value <= lowest * error_range(best, other).high * (1 + _ROUNDING_ERROR)
+
+
+def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
+    """Return the terms that bound how much slower than predicted `point` is than `baseline`."""
+    before, after = baseline.measures, point.measures
+    assert before and after  # noqa: PT018 - narrows types
+    change, doublings = _classify_change(baseline, point), log2(after.devices / before.devices)
+    overhead = _added_overhead(before, after) + _added_overhead(after, before)
+    size_change = min(abs(doublings) / log2(SERIES_SIZE_RATIO), 1)
+    differences = Differences(
+        overhead=overhead,
+        more_gpus=size_change * (doublings > 0),
+        fewer_gpus=size_change * (doublings < 0),
+        other_network=sqrt(overhead) * (change is None and not doublings),
+        other_layout=float(change == "layout"),
+        other_kernels=float(change == "kernels"),
+        other_gpu=float(change in {"gpu", "unmeasured gpu"}),
+    )
+    independent = [_OTHER_HARDWARE_ERROR * (change == "unmeasured gpu")]
+    if before.step_time_s != after.step_time_s:  # equal steps have the same noise
+        independent += [
+            _Z_SCORE * (metrics.standard_error_s or 0.0) / metrics.step_time_s
+            for metrics in (before, after)
+        ]
+    # With the same kernels, added overhead at best costs nothing. An error therefore makes neither
+    # scaling superlinear nor a slower network faster.
+    lead = log(after.samples_per_s / after.devices * before.devices / before.samples_per_s)
+    is_limited = change is None and doublings <= 0 <= lead
+    return SlowdownBound(differences, hypot(*independent), lead if is_limited else inf)
+
+
+def _classify_change(first: SweepPoint, second: SweepPoint) -> _Change | None:
+    """Return the most uncertain change between two points, other than of size or network.
+
+    A setting counts only if it changes the prediction. The library always counts, because the model
+    knows only some of the differences between libraries.
+    """
+    plan, other_plan, one, other = first.plan, second.plan, first.measures, second.measures
+    if not (plan and other_plan and one and other):
+        return None
+    compute_costs = (metrics.device_seconds_per_sample("compute_s") for metrics in (one, other))
+    has_same_size = one.devices == other.devices
+    has_same_work = has_same_size and isclose(*compute_costs, rel_tol=_ROUNDING_ERROR)
+    device, other_device = plan.build_cluster().device, other_plan.build_cluster().device
+    if device.name != other_device.name and not has_same_work:
+        is_measured = one.has_measured_rates and other.has_measured_rates
+        if not is_measured or measured_vendor(device) != measured_vendor(other_device):
+            return "unmeasured gpu"
+        if device.architecture != other_device.architecture:
+            return "gpu"
+    if _get_software(plan) != _get_software(other_plan):
+        return "kernels"
+    if not has_same_work and _get_kernel_settings(plan) != _get_kernel_settings(other_plan):
+        return "kernels"
+    is_rescheduled = _get_layout(plan) != _get_layout(other_plan) and not isclose(
+        one.step_time_s, other.step_time_s, rel_tol=_ROUNDING_ERROR
+    )
+    return "layout" if has_same_size and (is_rescheduled or not has_same_work) else None
+
+
+def _added_overhead(before: PointMetrics, after: PointMetrics) -> Ratio:
+    """Return the fraction of a step by which its components exceed those of another step.
+
+    The other step is scaled to the same compute time, so the steps may differ in their work.
+    """
+    scale = after.breakdown.compute_s / before.breakdown.compute_s
+    components = zip(astuple(before.breakdown), astuple(after.breakdown), strict=True)
+    return sum(max(0.0, new - scale * old) for old, new in components) / after.breakdown.total
