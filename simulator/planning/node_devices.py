@@ -90,6 +90,10 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         changes |= {"parallelism.zero": parallelism.zero, "parallelism.shard": shard_size}
     if "training.offload_activations" in plan.automatic_keys:
         changes["training.offload_activations"] = source_plan.training.offload_activations
+    if plan.cluster.topology_file and device_name != plan.cluster.device:
+        # The file describes a node of `cluster.device`; another GPU may lack its links.
+        gpus_per_node = plan.cluster.devices_per_node
+        changes |= {"cluster.topology_file": None, "cluster.devices_per_node": gpus_per_node}
     network = plan.cluster.network
     if network and "network" not in plan.cluster.model_fields_set:
         # The default network is that of `cluster.device`; another may have none.

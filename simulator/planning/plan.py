@@ -312,6 +312,8 @@ class Plan(PlanFile):
             tables["parallelism"].pop("zero", None)
         if parallelism.recompute != "none" and "recompute" not in parallelism.model_fields_set:
             tables["parallelism"].pop("recompute", None)
+        if self.cluster.topology_file:  # the file is the topology, and excludes that key
+            tables["cluster"].get("node", {}).pop("topology", None)
         network = self.cluster.network
         has_default_nics = network and "adapters_per_node" not in network.model_fields_set
         has_default_link = network and "link" not in network.model_fields_set

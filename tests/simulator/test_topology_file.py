@@ -1,5 +1,7 @@
 """`cluster.topology_file`: the settings that a plan reads from a node's topology."""
 
+import tomllib
+
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
@@ -48,6 +50,16 @@ def test_nvswitch_topology_file_gives_the_same_step_time_as_explicit_keys(plan_w
     assert not from_file.cluster.has_graph
     assert from_file.cluster.network == explicit.cluster.network
     assert simulate(from_file).step_time_s == simulate(explicit).step_time_s
+
+
+def test_dump_of_a_plan_with_a_pcie_topology_file_loads_again(plan_with_topology):
+    plan = plan_with_topology(PCIE_NODE)
+    assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
+
+
+def test_node_with_another_gpu_need_not_have_the_links_of_the_file(plan_with_topology):
+    mixed = plan_with_topology(NVSWITCH_NODE, stragglers=[{"nodes": [1], "device": "l4"}])
+    assert simulate(mixed).step_time_s > simulate(plan_with_topology(NVSWITCH_NODE)).step_time_s
 
 
 def test_changing_the_node_count_keeps_the_topology_files_gpus_and_nics(plan_with_topology):
