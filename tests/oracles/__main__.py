@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_collective, to_toml
@@ -23,7 +24,7 @@ def check_seed(seed, num_features=None):
     start_time = time.process_time()
     plan, features = generate_plan(seed, num_features)
     case = PlanCase(plan)
-    law_violations = find_violations(case)
+    law_violations = find_violations(case, choose_laws(plan, seed))
     record = {"seed": seed, "features": features, "violations": law_violations}
     if law_violations:
         record["plan"] = to_toml(plan)

@@ -36,7 +36,7 @@ class ModelSize(NamedTuple):
     flop: float
 
 
-def _with_dimensions(plan):
+def with_dimensions(plan):
     """Return the plan with the model dimensions filled in if it loads the captured Llama."""
     if not plan.get("model.file", "").endswith("llama.json"):
         return plan
@@ -107,7 +107,7 @@ def _transformer_size(model):
 
 def compute_seconds(plan, settings):
     """Return the step's FLOP divided by the peak FLOP/s of its GPUs."""
-    plan = _with_dimensions(plan)
+    plan = with_dimensions(plan)
     precision = settings.training.precision.removesuffix("-block")
     peaks_by_device = PEAK_TFLOPS | CPU_PEAK_TFLOPS | RACK_PEAK_TFLOPS
     peaks = [peaks_by_device[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
@@ -200,12 +200,21 @@ def _max_links_per_node(plan):
     return [1] * nodes
 
 
+def nodes_by_site(plan):
+    """Return the number of nodes of each site."""
+    num_sites = plan.get("cluster.sites.count", 1)
+    return [plan["cluster.nodes"] // num_sites] * num_sites
+
+
+def collective_bytes(plan):
+    return 1024 * int(plan["collective.size"].removesuffix(" KiB"))
+
+
 def collective_seconds(plan):
     """Return a lower bound on a collective benchmark's time: its bytes over the line rate."""
     traffic = MinNicTraffic(plan)
     ranks = range(plan["cluster.nodes"] * plan["cluster.devices_per_node"])
-    size = 1024 * int(plan["collective.size"].removesuffix(" KiB"))
-    traffic.add(plan["collective.pattern"], ranks, size)
+    traffic.add(plan["collective.pattern"], ranks, collective_bytes(plan))
     return traffic.seconds()
 
 
@@ -252,7 +261,7 @@ def network_seconds(plan, settings):
         return 0.0  # threads of one machine
     if plan.get("cluster.nvlink_domain", 0) > plan["cluster.devices_per_node"]:
         plan = _domains_as_nodes(plan)
-    plan = _with_dimensions(plan)
+    plan = with_dimensions(plan)
     if "model.file" in plan and "model.layers" in plan:
         # Stages can be uneven; the one with the fewest blocks bounds them all.
         stages = settings.parallelism.pipeline

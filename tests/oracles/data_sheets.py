@@ -1,5 +1,7 @@
 """Vendor peak FLOP/s, link rates and model sizes, independent of the simulator's own data."""
 
+from itertools import pairwise
+
 
 def _peaks(*tflops):
     return dict(zip(("fp32", "tf32", "fp16", "bf16", "fp8"), tflops, strict=False))
@@ -16,6 +18,18 @@ PEAK_TFLOPS = {
     "b200-sxm-180gb": _peaks(80, 1125, 2250, 2250, 4500),
     "rtx-4090": _peaks(82.6, 82.6, 165.2, 165.2, 330.3),
     "mi300x": _peaks(163.4, 653.7, 1307.4, 1307.4, 2614.9),
+}
+
+# What `nvidia-smi topo -m` shows between the GPUs of the usual node, as files in nodes/ name it.
+NODE_LINKS = {
+    "v100-sxm2-32gb": "nv6",
+    "a100-sxm4-40gb": "nv12",
+    "a100-sxm4-80gb": "nv12",
+    "a100-pcie-80gb": "pcie",
+    "h100-sxm5-80gb": "nv18",
+    "h200-sxm-141gb": "nv18",
+    "b200-sxm-180gb": "nv18",
+    "rtx-4090": "pcie",
 }
 
 # Superchips of NVL72 racks; only one feature of the generator draws them.
@@ -43,6 +57,25 @@ LINE_RATE_GBITS = {
     "infiniband-hdr": 200,
     "infiniband-ndr": 400,
 }
+
+# Pairs whose second member is at least as good in every figure of its data sheet.
+RDMA_FOR_TCP = [
+    *((f"ethernet-{rate}", f"roce-{rate}") for rate in (10, 25, 100, 400)),
+    ("ethernet-100", "infiniband-edr"),
+    ("ethernet-400", "infiniband-ndr"),
+]
+FASTER_LINKS = [
+    *pairwise(f"ethernet-{rate}" for rate in (1, 10, 25, 100, 400)),
+    *pairwise(f"roce-{rate}" for rate in (10, 25, 100, 400)),
+    ("efa-100", "efa-400"),
+    ("infiniband-sdr", "infiniband-edr"),
+    ("infiniband-hdr", "infiniband-ndr"),
+]
+BETTER_GPUS = [
+    *pairwise(["v100-sxm2-32gb", "a100-sxm4-40gb", "a100-sxm4-80gb", "h100-sxm5-80gb"]),
+    *pairwise(["h100-sxm5-80gb", "h200-sxm-141gb", "b200-sxm-180gb"]),
+    ("a100-pcie-80gb", "a100-sxm4-80gb"),
+]
 
 DTYPE_BYTES = {"fp32": 4, "tf32": 4, "fp16": 2, "bf16": 2, "fp8": 1, "int8": 1, "int4": 0.5}
 DTYPE_BYTES |= {"fp8-block": 1, "mxfp8": 1, "nvfp4": 0.5}

@@ -70,14 +70,14 @@ class PlanCase:
         return PlanCase({key: value for key, value in plan.items() if value is not None})
 
 
-def find_violations(case):
-    """Return `(law name, message)` for each violation."""
+def find_violations(case, more_laws=()):
+    """Return `(law name, message)` for each violation of the laws here and of `more_laws`."""
     try:
         _ = case.json
     except Exception:  # noqa: BLE001 - any failure on a valid plan is a finding
         return [("internal_error", traceback.format_exc(limit=-3))]
     law_violations = []
-    for law in _applicable_laws(case):
+    for law in (*_applicable_laws(case), *more_laws):
         try:
             # A law does not apply if the plan it compares with is invalid.
             with suppress(PlanError):
@@ -99,7 +99,7 @@ def _applicable_laws(case):
     comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
     # Without the path of a model file, so that every checkout checks the same laws.
     # `[run]` does not affect a step, and so does not affect the choice either.
-    ignored = ("model.file", "run.")
+    ignored = ("model.file", "cluster.topology_file", "run.")
     portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
     comparisons.remove(Random(str(portable_keys)).choice(comparisons))
     return [candidate for candidate in TRAINING_LAWS if candidate not in comparisons]
@@ -243,9 +243,7 @@ def more_micro_batches(case):
         return
     if case.result.run and not _is_below(larger.time, case.time, SAMPLING_RTOL):
         case.exceptions["sampling"] = larger.time / case.time
-    elif _queues_at_servers(larger) and not _is_below(larger.time, case.time, CONVOY_RTOL):
-        # Exception: workers that queue at a saturated server bunch up, and its NIC
-        # idles while they all compute. Longer steps can spread them out again.
+    elif case.time - larger.time <= max_convoy_time(case, larger):
         case.exceptions["convoys"] = larger.time / case.time
     elif parallelism.schedule == "zb-auto" and not _is_below(
         larger.time, case.with_overrides({"parallelism.schedule": "zb-h1"}).time
@@ -257,11 +255,21 @@ def more_micro_batches(case):
         yield f"{case.time:.6g} s, but {larger.time:.6g} s with batch.global = {samples}"
 
 
-def _queues_at_servers(case):
-    """Whether asynchronous workers spend much of their time waiting for servers."""
-    run = case.json.get("run")
-    has_servers = run and any(row["op"] == "push" for row in run["exchanged"])
-    return has_servers and run["utilization"] < 0.8
+def max_convoy_time(bunched, spread):
+    """Return how much longer a step can be if asynchronous workers reach their servers together.
+
+    Exception: workers that queue at a saturated server bunch up, and its NIC idles while they all
+    compute. It also sends nothing while they all push, whereas it works in both directions at once
+    for workers that are spread out. Without jitter, any change of the timing selects another of
+    these patterns. At most the transfers of the shorter direction are at stake.
+    """
+    run = spread.json.get("run")
+    if not run or run["utilization"] >= 0.8:
+        return 0.0
+    times = {row["op"]: row["alone_s"] for row in bunched.json["messages"]}
+    if "push" not in times:
+        return 0.0
+    return max(CONVOY_RTOL * bunched.time, min(times["push"], times.get("pull", 0.0)))
 
 
 @law(TRAINING_LAWS)
@@ -282,7 +290,8 @@ def folding_equals_full(case):
         # their messages meet on the links at different times.
         case.exceptions["folded_placement"] = ratio
         return
-    if difference <= FOLDED_OVERLAP_RTOL * case.time:
+    overlap_limit = max(FOLDED_OVERLAP_RTOL * case.time, _max_misplaced_slowdown(full))
+    if difference <= overlap_limit + _has_unequal_routes(case) * FOLDED_ROUTES_RTOL * case.time:
         # Exception: overlapped messages slow kernels, and a folded pass knows its compute fraction
         # but not the positions. Without that slowdown it is exact.
         case.exceptions["folded_overlap"] = ratio
@@ -300,6 +309,13 @@ def folding_equals_full(case):
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
 
 
+def _max_misplaced_slowdown(result):
+    """Return the slowdown at stake if overlapped messages meet a pass's kernels or its waits."""
+    breakdown = result.breakdown
+    uncertain_time = min(breakdown.compute_s, breakdown.exposed_communication_s)
+    return result.job.profile.overlap_slowdown * uncertain_time
+
+
 def _has_unequal_routes(case):
     """Whether the topology is irregular, or some ranks are nearer to a parameter server."""
     topology = case.plan.get("cluster.network.topology")
@@ -307,7 +323,16 @@ def _has_unequal_routes(case):
     is_irregular = topology in {"wheel", "random"} or "cluster.node.topology" in case.plan
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
+    is_irregular |= topology is not None and _has_stages_that_share_a_node(case)
     return is_irregular or (has_servers and topology is not None)
+
+
+def _has_stages_that_share_a_node(case):
+    """Whether only some ranks of a pipeline stage share their node's NICs with another stage."""
+    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    stage_size = parallelism.tensor * parallelism.context * parallelism.data
+    is_uneven = stage_size > gpus_per_node and stage_size % gpus_per_node != 0
+    return parallelism.pipeline > 1 and is_uneven
 
 
 def _straddles_nodes(case):
@@ -358,17 +383,16 @@ def _max_stage_contention(case):
 
     Exception: stages that share a NIC, at a server or on a node with GPUs of two stages, contend
     for it only while they send at the same time. That model assumes that they always do, and a star
-    simulates when they do.
+    simulates when they do. The critical path of m micro-batches has the passes of m + stages - 1.
     """
     if is_collective(case.plan) or case.settings.parallelism.pipeline == 1:
         return 0.0
     parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
-    num_sharers = {"push": parallelism.pipeline, "pull": parallelism.pipeline}
+    shares = dict.fromkeys(("push", "pull"), 1 - 1 / parallelism.pipeline)
     if parallelism.tensor * parallelism.context % gpus_per_node:
-        num_sharers["neighbour-exchange"] = 2
-    return sum(
-        row["alone_s"] * (1 - 1 / num_sharers.get(row["op"], 1)) for row in case.json["messages"]
-    )
+        path_factor = 1 + (parallelism.pipeline - 1) / case.settings.num_microbatches
+        shares["neighbour-exchange"] = path_factor / 2
+    return sum(row["alone_s"] * shares.get(row["op"], 0) for row in case.json["messages"])
 
 
 def _serial_push_contention(case, star):
@@ -422,6 +446,8 @@ def zero_stage_holds_less(case):
     if not other_stage:
         overrides["parallelism.shard"] = None
     changed = case.with_overrides(overrides | {"parallelism.zero": other_stage})
+    if changed.settings.parallelism.zero != other_stage:
+        return  # DeepSpeed's bf16 optimizer is ZeRO-1 even if the plan asks for none
     pair = (case, changed) if stage < other_stage else (changed, case)
     lower_stage_bytes, higher_stage_bytes = (variant.result.memory.states for variant in pair)
     copy_settings = {variant.settings.training.gradient_copies for variant in pair}
@@ -462,7 +488,11 @@ def packed_run_counts_tokens(case):
 @law(TRAINING_LAWS, ROLLOUT_LAWS)
 def dump_and_load(case):
     """Dumping and loading a plan changes neither the plan nor its prediction."""
-    reloaded = Plan.from_mapping(tomllib.loads(case.loaded.dump()))
+    try:
+        reloaded = Plan.from_mapping(tomllib.loads(case.loaded.dump()))
+    except PlanError as error:
+        yield f"the dump is invalid: {error}"
+        return
     if reloaded != case.loaded:
         yield "the loaded dump is another plan"
     result = simulate(reloaded)

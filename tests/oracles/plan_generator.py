@@ -2,18 +2,27 @@
 
 A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then proposes
 keys. A proposal that fails plan validation is dropped, so a combination is generated as soon as it
-is supported.
+is supported. Rare features would seldom meet by chance, so the odd seeds take the pairs of major
+features in turn, and draw plans until one has both.
 
 To add a feature, write a function `(rng, plan) -> keys` under `@feature(probability)`. Each feature
 has its own random stream, so a new one does not change the draws of the others. If it removes FLOP
 or bytes, update `bounds.py` too.
 """
 
+from functools import partial
+from itertools import combinations
 from pathlib import Path
 from random import Random
 
 from rehearsal import PlanError
-from tests.oracles.data_sheets import CONVNETS, CPU_PEAK_TFLOPS, LINE_RATE_GBITS, PEAK_TFLOPS
+from tests.oracles.data_sheets import (
+    CONVNETS,
+    CPU_PEAK_TFLOPS,
+    LINE_RATE_GBITS,
+    NODE_LINKS,
+    PEAK_TFLOPS,
+)
 from tests.oracles.simulator_access import validate
 
 SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
@@ -21,6 +30,31 @@ FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
 CAPTURES = Path(__file__).with_name("captures")
 COLLECTIVE_PROBABILITY = 0.12
 FIRST_CPU_SEED = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
+
+MAX_ATTEMPTS = 60  # to draw a plan with a pair of features
+MIN_MAJOR_PROBABILITY = 0.25  # of the other major features in such a plan
+
+MAJOR_FEATURES = """tensor pipeline context expert_parallel scheme parameter_server lora compression
+    zero offload topology node_graph mixed_nodes nvl72 objective sites rl_objective
+    topology_file""".split()  # noqa: SIM905
+PREREQUISITES = {"expert_parallel": "experts"}
+# Alternatives, and combinations that plan validation refuses.
+IMPOSSIBLE_PAIRS = [
+    {"scheme", "parameter_server"},
+    {"node_graph", "topology_file"},
+    {"objective", "rl_objective"},
+    {"nvl72", "mixed_nodes"},
+    {"nvl72", "topology_file"},
+    {"expert_parallel", "parameter_server"},
+    {"expert_parallel", "compression"},
+    {"zero", "parameter_server"},
+    {"rl_objective", "scheme"},
+    {"rl_objective", "parameter_server"},
+    {"rl_objective", "mixed_nodes"},
+]
+MAJOR_PAIRS = [
+    pair for pair in combinations(MAJOR_FEATURES, 2) if set(pair) not in IMPOSSIBLE_PAIRS
+]
 
 FEATURES = []
 
@@ -41,24 +75,54 @@ def feature(probability, *, collectives=False):
 def generate_plan(seed, num_features=None):
     """Return the random plan of a seed and the names of the features that it enables.
 
-    With `num_features`, features that were appended later do not change the plan.
+    With `num_features`, no pair is required, and features that were appended later do not change
+    the plan.
     """
-    rng = Random(seed)
     if seed >= FIRST_CPU_SEED:
-        return _random_cpu_plan(rng), []
-    is_collective = rng.random() < COLLECTIVE_PROBABILITY
+        return _random_cpu_plan(Random(seed)), []
+    if num_features is not None or seed % 2 == 0:
+        return _draw_plan(seed, FEATURES[:num_features])
+    pair = MAJOR_PAIRS[seed // 2 % len(MAJOR_PAIRS)]
+    return draw_plan_with(pair, seed) or _draw_plan(seed, FEATURES)
+
+
+def draw_plan_with(names, seed):
+    """Return a training plan that has the named features, as `generate_plan` does, or None."""
+    required = {*names, *(PREREQUISITES[name] for name in names if name in PREREQUISITES)}
+    required_features = [entry for entry in FEATURES if entry[0].__name__ in required]
+    for attempt in range(MAX_ATTEMPTS):
+        # Most attempts fail on the required features alone, which are cheaper to validate.
+        draw = partial(_draw_plan, f"{seed} {attempt}", required=required)
+        if draw(required_features) and (drawn := draw(FEATURES)):
+            return drawn
+    return None
+
+
+def _draw_plan(seed, features, required=()):
+    """Return a plan and the names of its features; None if it cannot have a `required` one."""
+    rng = Random(seed)
+    is_collective = rng.random() < COLLECTIVE_PROBABILITY and not required
     plan = _random_collective_plan(rng) if is_collective else _random_training_plan(rng)
     feature_names = []
-    for propose, probability, collectives in FEATURES[:num_features]:
+    for propose, probability, collectives in features:
+        name = propose.__name__
         # The function's name seeds its stream, so renaming a feature changes the plans.
-        rng = Random(f"{seed} {propose.__name__}")
-        if rng.random() >= probability or (is_collective and not collectives):
+        rng = Random(f"{seed} {name}")
+        floor = MIN_MAJOR_PROBABILITY if required and name in MAJOR_FEATURES else 0
+        is_drawn = rng.random() < max(probability, floor) and (collectives or not is_collective)
+        if name not in required and (not is_drawn or _excludes_any(name, required)):
             continue
         keys = propose(rng, plan)
         if keys and _is_valid(proposed := _without_none(plan | keys)):
             plan = proposed
-            feature_names.append(propose.__name__)
+            feature_names.append(name)
+        elif name in required:
+            return None
     return plan, feature_names
+
+
+def _excludes_any(name, others):
+    return any({name, other} in IMPOSSIBLE_PAIRS for other in others)
 
 
 def _is_valid(plan):
@@ -677,8 +741,10 @@ def run_prices(rng, plan):
 
 @feature(0.1, collectives=True)
 def sites(rng, plan):
+    if plan["cluster.nodes"] == 1:
+        return {}
     keys = {
-        "cluster.sites.count": rng.choice(_divisors(plan["cluster.nodes"])[1:3] or [1]),
+        "cluster.sites.count": rng.choice(_divisors(plan["cluster.nodes"])[1:3]),
         "cluster.sites.bandwidth": rng.choice(["1 Gbit/s", "10 Gbit/s", "400 Gbit/s"]),
         "cluster.sites.latency": rng.choice(["0 s", "1 ms", "20 ms"]),
     }
@@ -715,3 +781,16 @@ def rl_objective(rng, plan):
         keys["rollout.max_staleness"] = bound
     options = {"tensor": [1, 2], "cuda_graph": [False], "max_sequences": [4], "length_spread": [0]}
     return keys | _random_keys(rng, "rollout", oversampling=[1.5], **options)
+
+
+def default_node_file(plan):
+    """Return the path of `nvidia-smi topo -m` for the plan's usual node; None if none is stored."""
+    name = f"{NODE_LINKS.get(plan['cluster.device'])}-{plan['cluster.devices_per_node']}.txt"
+    path = Path(__file__).with_name("nodes") / name
+    return str(path) if path.exists() else None
+
+
+@feature(0.04, collectives=True)
+def topology_file(rng, plan):
+    file = default_node_file(plan)
+    return file and {"cluster.topology_file": file}

@@ -2,12 +2,11 @@
 
 import io
 import json
-import tomllib
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rehearsal import Plan, PlanError
+from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.cli import main
 
 
@@ -32,22 +31,33 @@ def is_collective(plan):
     return "collective.pattern" in plan
 
 
+def _to_tables(plan):
+    tables = {}
+    for dotted_key, value in plan.items():
+        *path, key = dotted_key.split(".")
+        table = tables
+        for name in path:
+            table = table.setdefault(name, {})
+        table[key] = value
+    return tables
+
+
 def load(plan):
-    """Build a `Plan` from a dict of dotted keys, by way of TOML."""
-    return Plan.from_mapping(tomllib.loads(to_toml(plan)))
+    """Build a `Plan` from a dict of dotted keys."""
+    return Plan.from_mapping(_to_tables(plan))
 
 
 def validate(plan):
     """Raise `PlanError` if the simulator rejects the plan."""
     if is_collective(plan):
-        _run_cli("check", plan)
+        _check_with_cli(plan)
     else:
         load(plan)
 
 
 def collective_json(plan):
-    """Predict a `[collective]` plan through the CLI; the Python API cannot."""
-    return json.loads(_run_cli("predict", plan, "--json"))
+    """Predict a `[collective]` plan."""
+    return simulate(_to_tables(plan)).to_json()
 
 
 class RefusedError(PlanError):
@@ -60,17 +70,16 @@ class RefusedError(PlanError):
         return self.args[0]
 
 
-def _run_cli(command, plan, *options):
+def _check_with_cli(plan):
     out, err = io.StringIO(), io.StringIO()
     with TemporaryDirectory() as folder, redirect_stdout(out), redirect_stderr(err):
         path = Path(folder, "plan.toml")
         path.write_text(to_toml(plan))
         try:
-            main([command, str(path), *options])
+            main(["check", str(path)])
         except SystemExit as exit_request:
             code = exit_request.code
     if code in {130, 143}:  # SIGINT and SIGTERM
         raise KeyboardInterrupt
     if code:
         raise (RefusedError if code == 2 else RuntimeError)(err.getvalue())
-    return out.getvalue()

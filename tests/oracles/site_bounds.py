@@ -28,7 +28,7 @@ def _consecutive_sites(plan):
 def collective_seconds(plan):
     """Return a collective benchmark's bytes between sites over their bandwidth."""
     traffic = MinSiteTraffic(plan, _consecutive_sites(plan))
-    size = 1024 * int(plan["collective.size"].removesuffix(" KiB"))
+    size = bounds.collective_bytes(plan)
     traffic.add(plan["collective.pattern"], range(len(traffic.site_of_rank)), size)
     return traffic.seconds()
 

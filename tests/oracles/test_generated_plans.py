@@ -2,7 +2,6 @@
 
 import ast
 import json
-from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,14 @@ import pytest
 from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
 from tests.oracles.physical_laws import PlanCase, find_violations
-from tests.oracles.plan_generator import FEATURES, FIRST_CPU_SEED, generate_plan
+from tests.oracles.plan_generator import (
+    FEATURES,
+    FIRST_CPU_SEED,
+    IMPOSSIBLE_PAIRS,
+    MAJOR_PAIRS,
+    draw_plan_with,
+    generate_plan,
+)
 from tests.oracles.simulator_access import is_collective
 
 NUM_SEEDS, NUM_EVERYDAY_SEEDS = 400, 30
@@ -20,29 +26,8 @@ REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609
 REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
 REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
 REGRESSION_SEEDS += [6101, 19953, 17536]
-# Among the first 20,000 seeds: the violated law, the reason, and the seeds.
-KNOWN_FAILURES = [
-    (
-        "folding_equals_full",
-        "folding changes the step time by up to 2.6 %",
-        [11574, 15648, 19228, 19814],
-    ),
-    (
-        "more_micro_batches",
-        "more micro-batches are up to 13 % faster at a saturated parameter server",
-        [12435, 17158],
-    ),
-    (
-        "zero_stage_holds_less",
-        "without ZeRO, a DeepSpeed bf16 pipeline shards its optimizer more than shard = 2 does",
-        [1675],
-    ),
-    (
-        "star_equals_switch",
-        "the switch is 1.5 times slower than a star for context rings that straddle nodes",
-        [19930],
-    ),
-]
+REGRESSION_SEEDS += [1675, 11574, 12435, 15648, 17158, 19228, 19814, 19930]
+NUM_PAIR_SEEDS, MIN_PAIR_RATE = 1000, 0.01
 PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
@@ -85,25 +70,6 @@ def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "law"),
-    [
-        pytest.param(
-            seed, law, marks=pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True)
-        )
-        for law, reason, seeds in KNOWN_FAILURES
-        for seed in seeds
-    ],
-)
-def test_known_failing_seeds_violate_only_their_expected_invariant(seed, law):
-    record = check_seed(seed, NUM_PINNED_FEATURES)
-    violated = {name for name, _ in record["violations"]}
-    if violated - {law}:  # not an AssertionError, so the mark does not hide it
-        pytest.fail(format_failure(record))
-    assert law not in violated
-
-
-@pytest.mark.slow
 def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     seeds = range(FIRST_CPU_SEED, FIRST_CPU_SEED + 12)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
@@ -122,12 +88,16 @@ def test_about_half_of_the_training_plans_are_communication_bound():
 
 
 @pytest.mark.slow
-def test_generator_uses_every_feature_and_combines_the_main_ones():
-    features_by_seed = [set(generate_plan(seed)[1]) for seed in range(NUM_SEEDS)]
+def test_generator_uses_every_feature_and_draws_every_pair_of_major_ones_often():
+    features_by_seed = [set(generate_plan(seed)[1]) for seed in range(NUM_PAIR_SEEDS)]
     assert set().union(*features_by_seed) == {propose.__name__ for propose, *_ in FEATURES}
-    axes = "library tensor pipeline zero scheme topology offload lora mixed_nodes"
-    for pair in combinations(axes.split(), 2):
-        assert any(names >= set(pair) for names in features_by_seed), pair
+    counts = {pair: sum(names >= set(pair) for names in features_by_seed) for pair in MAJOR_PAIRS}
+    assert not {pair: n for pair, n in counts.items() if n < MIN_PAIR_RATE * NUM_PAIR_SEEDS}
+
+
+@pytest.mark.slow
+def test_generator_skips_only_pairs_of_features_that_no_plan_can_have():
+    assert not [pair for pair in IMPOSSIBLE_PAIRS if draw_plan_with(pair, seed=0)]
 
 
 def test_a_seed_gives_the_same_plan_again():

@@ -1,0 +1,126 @@
+"""Each law of comparison holds for a plan that once broke it, and fails on a planted fault."""
+
+from random import Random
+
+import pytest
+
+from tests.oracles import comparison_laws as laws
+from tests.oracles import physical_laws, transfer_bounds
+from tests.oracles.physical_laws import PlanCase
+from tests.oracles.simulator_access import load
+
+LINK, NICS, SCHEME = laws.LINK, laws.NICS, "synchronization.scheme"
+DDP = {
+    "model.family": "gpt",
+    "model.layers": 2,
+    "model.hidden": 768,
+    "model.heads": 12,
+    "model.feed_forward": 3072,
+    "model.sequence_length": 768,
+    "model.vocabulary": 1536,
+    "batch.micro": 1,
+    "batch.global": 4,
+    "training.library": "ddp",
+    "cluster.device": "a100-sxm4-40gb",
+    "cluster.nodes": 2,
+    "cluster.devices_per_node": 2,
+    LINK: "ethernet-25",
+    NICS: 1,
+}
+PIPELINE = DDP | {"parallelism.pipeline": 2, "parallelism.tensor": 2, "batch.micro": 4}
+SITES = DDP | {
+    LINK: "roce-400",
+    "cluster.sites.count": 2,
+    "cluster.sites.bandwidth": "10 Gbit/s",
+    "cluster.sites.latency": "0 s",
+}
+GEFORCE = DDP | {"cluster.device": "rtx-4090", "cluster.nodes": 1, "cluster.devices_per_node": 4}
+RL_ON_SITES = SITES | {
+    "training.objective": "grpo",
+    "rollout.prompts": 4,
+    "rollout.samples_per_prompt": 1,
+    "rollout.prompt_length": 8,
+    "rollout.response_length": 8,
+    "rollout.max_response_length": 16,
+    "rollout.gpus": 2,
+}
+SLOW_NIC = {"cluster.network.bandwidth": "1 Gbit/s"}
+
+
+def plant_fault(monkeypatch, is_affected, keys):
+    """Make the simulator predict some plans as if they had other keys."""
+    monkeypatch.setattr(
+        physical_laws, "load", lambda plan: load(plan | keys if is_affected(plan) else plan)
+    )
+
+
+@pytest.mark.parametrize(
+    ("build_law", "plan", "is_affected", "keys"),
+    [
+        (laws.rdma_instead_of_tcp, PIPELINE, lambda plan: "roce" in plan[LINK], SLOW_NIC),
+        (laws.faster_link, DDP | {LINK: "roce-10"}, lambda plan: "25" in plan[LINK], SLOW_NIC),
+        (laws.more_nics, DDP, lambda plan: plan[NICS] > 1, SLOW_NIC),
+        (laws.faster_site_link, SITES, lambda plan: plan != SITES, SLOW_NIC),
+        (laws.better_gpu, DDP, lambda plan: "80gb" in plan["cluster.device"], SLOW_NIC),
+        (
+            laws.default_node_instead_of_described,
+            GEFORCE,
+            lambda plan: plan != GEFORCE,
+            {"cluster.peer_to_peer": True},
+        ),
+    ],
+)
+def test_better_hardware_is_no_slower_unless_a_fault_is_planted(
+    monkeypatch, build_law, plan, is_affected, keys
+):
+    law = build_law(plan, Random(0))
+    case = PlanCase(plan)
+    assert list(law(case)) == []
+    assert case.exceptions == {}
+    plant_fault(monkeypatch, is_affected, keys)
+    assert list(law(PlanCase(plan)))
+
+
+@pytest.mark.parametrize(
+    ("law", "keys"),
+    [
+        (laws.local_sgd_moves_all_reduce_bytes, {"synchronization.payload": "bf16"}),
+        (laws.servers_move_all_reduce_bytes, {"training.library": "megatron-lm"}),
+    ],
+)
+def test_schemes_move_equal_bytes_unless_fp32_parameters_are_sent_in_bf16(monkeypatch, law, keys):
+    assert list(law(PlanCase(DDP))) == []
+    plant_fault(monkeypatch, lambda plan: SCHEME in plan, keys)
+    assert list(law(PlanCase(DDP)))
+
+
+def test_sharded_servers_move_the_bytes_of_a_ring_but_recursive_doubling_does_not(monkeypatch):
+    plan = {key: value for key, value in DDP.items() if key.startswith("cluster.")}
+    plan |= {"collective.pattern": "all-reduce", "collective.size": "4096 KiB"}
+    assert list(laws.sharded_servers_move_the_bytes_of_a_ring(PlanCase(plan))) == []
+    predict, fault = physical_laws.collective_json, {"collective.algorithm": "recursive-doubling"}
+    monkeypatch.setattr(physical_laws, "collective_json", lambda plan: predict(plan | fault))
+    assert list(laws.sharded_servers_move_the_bytes_of_a_ring(PlanCase(plan)))
+
+
+@pytest.mark.parametrize(("plan", "name"), [(SITES, "all-reduce"), (RL_ON_SITES, "weight sync")])
+def test_transfer_at_a_tenth_of_the_site_bandwidth_exceeds_its_bound(monkeypatch, plan, name):
+    assert list(laws.transfers_within_bound(PlanCase(plan))) == []
+    plant_fault(monkeypatch, bool, {"cluster.sites.bandwidth": "1 Gbit/s"})
+    assert any(name in text for text in laws.transfers_within_bound(PlanCase(plan)))
+
+
+def test_upper_bound_matches_a_hand_computed_ring_across_sites():
+    ring = transfer_bounds.Transfer("all-reduce", "ring", ranks=4, size=1e9)
+    # 2 GB pass an NVLink, a PCIe slot and 60 % of 10 Gbit/s, in 8 steps of 50 us.
+    expected = 2 / 20 + 2 / 10 + 2 / 0.75 + 8 * 50e-6
+    assert transfer_bounds.transfer_seconds(SITES, ring) == pytest.approx(expected)
+
+
+def test_compared_plan_keeps_the_choices_that_were_made_for_the_first_gpu():
+    plan = {key: value for key, value in DDP.items() if key != "batch.micro"}
+    plan |= {"model.sequence_length": 8192, "model.vocabulary": 50_000, "batch.global": 64}
+    free, keys = PlanCase(plan), {"cluster.device": "a100-sxm4-80gb"}
+    assert free.with_overrides(keys).settings.batch.micro > free.settings.batch.micro
+    other = laws.on_other_hardware(laws.with_fixed_layout(free), keys)
+    assert other.settings.batch.micro == free.settings.batch.micro

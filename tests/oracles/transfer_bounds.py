@@ -1,0 +1,161 @@
+"""Upper bounds on transfers over idle links; see `bounds.py` for the arguments.
+
+A transfer is slowest if nothing in it overlaps. So the bound adds the latencies of all its steps,
+and its bytes through the busiest link of each level: within a node, between nodes, between sites.
+Each link has the lowest rate that its kind reaches in practice.
+"""
+
+from math import ceil, inf, log2
+from typing import NamedTuple
+
+from tests.oracles import bounds
+from tests.oracles.data_sheets import DTYPE_BYTES, LINE_RATE_GBITS, NODE_LINKS
+
+GBIT = 1e9 / 8
+MIN_NVLINK_RATE, MIN_PCIE_RATE = 20e9, 3e9  # one NVLink; a host that stages copies in its memory
+MIN_HOST_RATE = 1e9  # of a server's copies and optimizer step, in bytes of gradients
+MIN_LINE_RATE_FRACTION = 0.6
+MIN_SLOT_RATE = 10e9  # PCIe 3 x16, between a GPU and its NIC
+MIN_TCP_HOST_RATE = 8 * GBIT  # what one connection reaches on one core
+TCP_WINDOW_BYTES = 4 * 2**20
+MAX_CHUNK_BYTES = 4 * 2**20  # NCCL_BUFFSIZE
+GRPC_FRACTION = 0.25
+MAX_STEP_LATENCY, MAX_EFA_STEP_LATENCY = 50e-6, 200e-6
+# These pass a group's data on from rank to rank, and cross a boundary once in each direction.
+CHAINED_ALGORITHMS = {"", "ring", "chain"}
+# Norms, biases, routers, position embeddings and padding, which `bounds.model_size` omits.
+MAX_OMITTED_PARAMS = 1.1
+
+
+class Transfer(NamedTuple):
+    """A message of `size` bytes, as NCCL counts, that all groups of `ranks` GPUs send at once."""
+
+    op: str
+    algorithm: str
+    ranks: int
+    size: float
+    is_within_node: bool = False
+
+
+def _seconds(quantity):
+    number, unit = quantity.split()
+    return float(number) * {"s": 1, "ms": 1e-3, "us": 1e-6}[unit]
+
+
+def _gbits(quantity):
+    return float(quantity.removesuffix(" Gbit/s")) * GBIT
+
+
+def _bytes_per_rank(transfer):
+    """Return the most bytes that pass one rank in one direction, or several ranks in turn."""
+    op, algorithm, ranks, size, _ = transfer
+    if algorithm == "parameter-server":
+        return 2 * (ranks - 1) * size
+    passes = 2 if op == "all-reduce" else 1
+    if algorithm in {"tree", "binomial", "recursive-doubling", "bruck"}:
+        return passes * ceil(log2(ranks)) * size
+    if algorithm == "scatter-all-gather":
+        return 2 * size
+    if op in {"broadcast", "reduce"}:  # the first chunk fills the chain
+        return size + (ranks - 2) * min(size, MAX_CHUNK_BYTES)
+    return passes * size
+
+
+def _tcp_rate(plan, latency):
+    """Return the lowest rate of a TCP connection with a one-way latency; no limit for RDMA."""
+    if not plan["cluster.network.link"].startswith("ethernet"):
+        return inf
+    return min(MIN_TCP_HOST_RATE, TCP_WINDOW_BYTES / (2 * latency))
+
+
+def _max_hops(plan):
+    """Return the most cables on a route, and so the most routes that a ring lays on one cable."""
+    is_direct = plan.get("cluster.network.topology") in {"ring", "wheel", "random", "torus"}
+    is_direct |= plan.get("cluster.network.topology") == "hypercube"
+    return max(plan["cluster.nodes"] - 1, 1) if is_direct else 1
+
+
+def transfer_seconds(plan, transfer):
+    """Return an upper bound on the time of a transfer."""
+    gpus_per_node, nodes = plan["cluster.devices_per_node"], plan["cluster.nodes"]
+    size, num_steps = _bytes_per_rank(transfer), 2 * transfer.ranks
+    has_pcie = NODE_LINKS.get(plan["cluster.device"]) == "pcie" or "cluster.node.topology" in plan
+    time = size * (gpus_per_node / MIN_PCIE_RATE if has_pcie else 1 / MIN_NVLINK_RATE)
+    if transfer.is_within_node or "cluster.network.link" not in plan:
+        return time + num_steps * MAX_STEP_LATENCY
+
+    def num_senders(num_gpus):
+        is_chained = transfer.algorithm in CHAINED_ALGORITHMS and transfer.op != "all-to-all"
+        return min(num_gpus, nodes * gpus_per_node / transfer.ranks) if is_chained else num_gpus
+
+    link = plan["cluster.network.link"]
+    latency = MAX_EFA_STEP_LATENCY if link.startswith("efa") else MAX_STEP_LATENCY
+    latency += _seconds(plan.get("cluster.network.latency", "0 s"))
+    line_rate = _gbits(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
+    rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))
+    if plan.get("synchronization.whole_variables"):
+        rate = min(rate, GRPC_FRACTION * line_rate)
+    sharing = _max_hops(plan) * plan.get("cluster.network.oversubscription", 1)
+    if plan.get("cluster.network.multipath") == "hashed":
+        sharing *= plan["cluster.network.spines"]
+    time += size * num_senders(gpus_per_node) * sharing / rate
+    if plan.get("cluster.sites.count", 1) > 1:
+        latency += _seconds(plan["cluster.sites.latency"])
+        rate = MIN_LINE_RATE_FRACTION * _gbits(plan["cluster.sites.bandwidth"])
+        gpus_per_site = max(bounds.nodes_by_site(plan)) * gpus_per_node
+        time += size * num_senders(gpus_per_site) / min(rate, _tcp_rate(plan, latency))
+    return time + num_steps * latency
+
+
+def collective_seconds(plan, algorithm):
+    """Return an upper bound on a collective benchmark's time."""
+    ranks = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    size = bounds.collective_bytes(plan)
+    return transfer_seconds(plan, Transfer(plan["collective.pattern"], algorithm, ranks, size))
+
+
+def message_seconds(plan, settings, row):
+    """Return an upper bound on the time of one message of a row of the report's `messages`."""
+    plan = plan | {"synchronization.whole_variables": settings.synchronization.whole_variables}
+    is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
+    transfer = Transfer(row["op"], row["algorithm"], row["ranks"], row["bytes"], is_local)
+    if row["op"] not in {"push", "pull"}:
+        own_latency = _seconds(plan.get("synchronization.latency", "0 s"))
+        return transfer_seconds(plan, transfer) + own_latency
+    # In a synchronous step, one server may exchange a message with every node at once.
+    num_messages = 1 if "each_s" in row else plan["cluster.nodes"]
+    size = row["bytes"] * num_messages
+    time = transfer_seconds(plan, transfer._replace(algorithm="direct", size=size))
+    if row["op"] == "push" and settings.synchronization.compression:
+        # Hosts copy and add what a compressed message stands for: at most the model, in fp32.
+        size = num_messages * DTYPE_BYTES["fp32"] * max_params(plan)
+    return time + size * plan["cluster.devices_per_node"] / MIN_HOST_RATE
+
+
+def max_params(plan):
+    """Return an upper bound on the parameters that a plan trains."""
+    plan = bounds.with_dimensions(plan)
+    if "model.heads" not in plan:
+        return MAX_OMITTED_PARAMS * bounds.model_size(plan).dense_params
+    # LoRA trains less than the model; a T5 has cross-attention, and MTP adds blocks.
+    layers = plan["model.layers"] * (1 + ("model.file" in plan)) + plan.get("model.mtp_layers", 0)
+    dimensions = {key: value for key, value in plan.items() if key != "model.adapter_rank"}
+    model = bounds.model_size(dimensions | {"model.layers": layers})
+    positions = plan["model.sequence_length"] * plan["model.hidden"]
+    return MAX_OMITTED_PARAMS * (model.dense_params + model.expert_params) + positions
+
+
+def weight_sync_seconds(plan, settings):
+    """Return an upper bound on the collectives that gather the weights and broadcast them."""
+    parallelism = settings.parallelism
+    size = max_params(plan) * max(DTYPE_BYTES[settings.training.precision], 2)
+    shards = parallelism.shard if parallelism.zero == 3 else 1
+    transfers = [
+        Transfer("all-gather", "ring", ranks, size)
+        for ranks in (shards, parallelism.pipeline, parallelism.expert, parallelism.tensor)
+        if ranks > 1
+    ]
+    if plan.get("rollout.gpus"):
+        num_gpus = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+        transfers.append(Transfer("broadcast", "chain", num_gpus, size))
+    return sum(transfer_seconds(plan, transfer) for transfer in transfers)
