@@ -26,7 +26,6 @@ from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.name_matching import match_name, suggest_names
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import (
-    BytesPerSecond,
     format_memory,
     format_quantity,
     parse_quantity,
@@ -60,14 +59,20 @@ def get_link(name: str) -> Link:
         UnknownHardwareError: There is no such link.
     """
     link_entry = _find_entry("links", name)
+    if link_entry.get("sockets"):
+        limits = read_catalogue_file("tcp")
+        sources = link_entry["source_of"] | limits["source_of"]
+        link_entry = link_entry | limits | {"source_of": sources}
     return Link(
         name=link_entry["name"],
         bandwidth=parse_quantity(link_entry["bandwidth"], "B/s"),
         latency=parse_quantity(link_entry["latency"], "s"),
         efficiency=link_entry["efficiency"],
         source=format_citations(link_entry),
-        copy_rate=_parse_rate_limit(link_entry, "copy_rate"),
-        collective_rate=_parse_rate_limit(link_entry, "collective_rate"),
+        copy_rate=_parse_limit(link_entry, "copy_rate", "B/s"),
+        socket_rate=_parse_limit(link_entry, "socket_rate", "B/s"),
+        collective_rate=_parse_limit(link_entry, "collective_rate", "B/s"),
+        send_buffer=_parse_limit(link_entry, "send_buffer", "B"),
         num_cables=link_entry.get("cables", 1),
         kind=link_entry.get("kind", ""),
         plugin_latency=parse_quantity(link_entry.get("plugin_latency", "0 s"), "s"),
@@ -76,10 +81,10 @@ def get_link(name: str) -> Link:
     )
 
 
-def _parse_rate_limit(link_entry: dict[str, Any], key: str) -> BytesPerSecond:
-    """Parse an optional bandwidth limit. A missing key means no limit."""
+def _parse_limit(link_entry: dict[str, Any], key: str, unit: str) -> float:
+    """Parse an optional limit. A missing key means no limit."""
     text = link_entry.get(key)
-    return parse_quantity(text, "B/s") if text else float("inf")
+    return parse_quantity(text, unit) if text else float("inf")
 
 
 def device_names() -> tuple[str, ...]:

@@ -90,8 +90,9 @@ class Link:
             algorithms by this value.
         copy_rate: Total rate per direction at which the host CPUs copy between memory and these
             links. Infinite if the NICs do the copying.
-        collective_rate: Limit on NCCL's rate per link and direction when several devices of a host
-            take part.
+        socket_rate: The same limit for one of these links.
+        collective_rate: Lower limit per link and direction if several devices of a host take part.
+        send_buffer: Most bytes that one connection has in flight.
         slot_rate: Limit on the rate per direction from the PCIe slots of a node's GPUs to all its
             NICs.
         num_cables: Cables to neighbouring devices that together provide `bandwidth`.
@@ -112,7 +113,9 @@ class Link:
     latency_offset: Seconds = 0.0
     rated_bandwidth: BytesPerSecond = 0.0
     copy_rate: BytesPerSecond = float("inf")
+    socket_rate: BytesPerSecond = float("inf")
     collective_rate: BytesPerSecond = float("inf")
+    send_buffer: Bytes = float("inf")
     slot_rate: BytesPerSecond = float("inf")
     num_cables: int = 1
     kind: str = ""
@@ -120,6 +123,11 @@ class Link:
     plugin_latency: Seconds = 0.0
     long_latency: Seconds = 0.0
     delivers_in_order: bool = True
+
+    @property
+    def uses_sockets(self) -> bool:
+        """Whether this is a NIC whose traffic passes through the kernel's TCP stack."""
+        return self.copy_rate < float("inf")
 
 
 @keep_old_names

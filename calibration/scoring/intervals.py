@@ -62,7 +62,7 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
-from rehearsal.simulator.pricing.link_calibration import crosses_unmeasured_pcie
+from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues

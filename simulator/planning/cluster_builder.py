@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import lru_cache
-from math import ceil
+from math import ceil, inf
 
 from rehearsal.simulator.planning.nvlink_domains import GPUS_PER_TRAY, with_domains_as_nodes
 from rehearsal.simulator.planning.pcie_hosts import on_typical_host
@@ -68,9 +68,7 @@ def _build_cluster_cached(section: ClusterSection, has_grpc: bool, by_host: bool
     fabric = replace(fabric, allows_switch_reduction=section.switch_sums)
     if section.fabric and uses_host_memory(device, fabric, section.peer_to_peer):
         fabric = build_host_memory_link(device)
-    if section.node is not None:  # the graph models what larger groups share
-        fabric = on_typical_host(device, fabric)
-    elif section.devices_per_node > 1:
+    if section.devices_per_node > 1 or section.node is not None:
         fabric = on_typical_host(device, fabric, section.devices_per_node)
     if section.backend and not device.is_cpu:
         fabric = _build_mpi_host_link(section.backend)
@@ -103,6 +101,8 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     link = catalogue.get_link(network.link)
     num_hosts = _num_hosts_per_node(device, cluster.devices_per_node)
     link = replace(link, copy_rate=num_hosts * link.copy_rate)
+    if device.has_compiler:  # its runtime does not use NCCL's socket transport
+        link = replace(link, socket_rate=inf, collective_rate=inf)
     if network.bandwidth is not None:
         link = replace(link, bandwidth=network.bandwidth, rated_bandwidth=link.bandwidth)
     if network.latency is not None:

@@ -39,6 +39,7 @@ from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 from rehearsal.topologies.graphs.site_network import connect_sites
 from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
+from rehearsal.topologies.node_files.node_topology import connected_components
 from rehearsal.topologies.units import BytesPerSecond
 
 _RAIL_OPTIMIZED = "rail-optimized"
@@ -312,6 +313,11 @@ def _build_node_from_file(
     pcie_bandwidth = parameters.get("pcie_bandwidth", slot_bandwidth)
     bridge_bandwidth = parameters.get("bridge_bandwidth", pcie_bandwidth)
     pcie_bandwidth = _effective_pcie_bandwidth(cluster, pcie_bandwidth)
+    node_topology = topology_file.node_topology
+    num_islands = len(connected_components(node_topology.num_devices, node_topology.nvlinks))
+    if topology_file.max_nvlinks and num_islands > 1 and "pcie_bandwidth" not in parameters:
+        # A ring crosses the host once per group of bridged GPUs, as it does per GPU without them.
+        pcie_bandwidth = min(pcie_bandwidth, _typical_pcie_bandwidth(cluster, num_islands))
     node_bandwidths = NodeBandwidths(
         nvlink=topology_file.nvlink_fraction * _fabric_bandwidth(bandwidths),
         pcie=pcie_bandwidth,
@@ -320,7 +326,6 @@ def _build_node_from_file(
         nic=nic_bandwidth,
     )
     num_nics = cluster.network.adapters_per_node if cluster.network else 0
-    node_topology = topology_file.node_topology
     if via_host_memory:  # NCCL_P2P_DISABLE=1 turns NVLink off as well
         num_gpus = node_topology.num_devices
         node_topology = node_topology._replace(nvlinks=((0,) * num_gpus,) * num_gpus)
@@ -333,12 +338,24 @@ def _effective_pcie_bandwidth(
     cluster: ClusterSection, pcie_bandwidth: BytesPerSecond
 ) -> BytesPerSecond:
     """Return a GPU's PCIe bandwidth, which is lower without peer-to-peer access."""
-    device = catalogue.get_device(cluster.device)
-    peer_to_peer = cluster.peer_to_peer
-    if device.peer_to_peer if peer_to_peer is None else peer_to_peer:
+    if _has_peer_to_peer(cluster):
         return pcie_bandwidth
-    link = on_typical_host(device, build_host_memory_link(device))
-    return min(pcie_bandwidth, link.efficiency * link.bandwidth)
+    return min(pcie_bandwidth, _typical_pcie_bandwidth(cluster, 2))
+
+
+def _has_peer_to_peer(cluster: ClusterSection) -> bool:
+    if cluster.peer_to_peer is None:
+        return catalogue.get_device(cluster.device).peer_to_peer
+    return cluster.peer_to_peer
+
+
+def _typical_pcie_bandwidth(cluster: ClusterSection, num_gpus: int) -> BytesPerSecond:
+    """Return the rate of each of `num_gpus` GPUs that send over a typical host's PCIe at once."""
+    device = catalogue.get_device(cluster.device)
+    slot = catalogue.get_link(device.pcie_link_name)
+    link = slot if _has_peer_to_peer(cluster) else build_host_memory_link(device)
+    link = on_typical_host(device, link, num_gpus)
+    return link.efficiency * link.bandwidth
 
 
 def build_datasheet_node(cluster: ClusterSection) -> NodeGraph:

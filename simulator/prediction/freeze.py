@@ -8,11 +8,10 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.link_calibration import (
-    get_link_fit,
-    large_message_bandwidth,
-    node_bandwidth,
+    nic_bandwidth,
 )
 from rehearsal.simulator.pricing.profile_layers import build_layered_profile
+from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues
@@ -63,7 +62,7 @@ def _network_overlap_slowdown(cluster: Cluster, profile: Profile) -> Ratio:
     Gloo takes core time per byte, so a slower link costs kernels less per second.
     """
     loopback = catalogue.get_link(_LOOPBACK)
-    loopback_rate = large_message_bandwidth(get_link_fit(loopback, profile), loopback)
-    relative_rate = min(node_bandwidth(cluster, profile, is_collective=True) / loopback_rate, 1.0)
+    loopback_rate = nic_bandwidth(loopback, profile)
+    relative_rate = min(node_bandwidth(cluster, profile) / loopback_rate, 1.0)
     lost_share = relative_rate * profile.overlap_slowdown / (1 + profile.overlap_slowdown)
     return float(lost_share / (1 - lost_share))

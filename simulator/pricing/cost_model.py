@@ -51,7 +51,7 @@ from rehearsal.simulator.pricing.kernel_interpolation import (
 )
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth, node_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.moe_host import (
     expert_gemm_timing,
     host_launch_time,
@@ -67,6 +67,7 @@ from rehearsal.simulator.pricing.price import (
     message_timing,
 )
 from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
+from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
@@ -382,7 +383,7 @@ class CostModel:
             traffic.node_bytes,
             group.p2p_latency,
             intra_node_bandwidth=nic_bandwidth(cluster.fabric, profile),
-            inter_node_bandwidth=node_bandwidth(cluster, profile, is_collective=False),
+            inter_node_bandwidth=node_bandwidth(cluster, profile),
         )
 
     def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
@@ -459,9 +460,6 @@ class CostModel:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
         placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair)
-        if axis == "pipeline" and pattern != "send":
-            # The embedding's is also a collective of two stages, with the same limits.
-            placement = placement._replace(axis="embedding")
         group_cache = get_group_cache(IdentityKey(self.cluster), IdentityKey(self.profile))
         if placement not in group_cache:
             group = build_comm_group(placement, self.cluster, self.profile)

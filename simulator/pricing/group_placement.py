@@ -24,16 +24,22 @@ from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
     get_link_fit,
     get_protocol_fits,
-    host_bandwidth_limit,
     large_message_bandwidth,
-    limit_to_benchmarked_nics,
-    node_bandwidth,
-    on_own_part_of_host,
     site_slowdown,
     usable_link_fraction,
 )
 from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology
 from rehearsal.simulator.pricing.nccl.topology import build_nccl_topology, net_overhead_time
+from rehearsal.simulator.pricing.transport import (
+    CHANNELS_PER_NIC,
+    connection_bandwidth,
+    host_limit,
+    limit_to_benchmarked_nics,
+    nic_limit,
+    node_bandwidth,
+    on_own_part_of_host,
+    rank_limit,
+)
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster, Link
@@ -204,10 +210,12 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     network_fits = get_protocol_fits(cluster.network, profile)
     usable_fraction = usable_link_fraction(cluster.fabric, group_size)
     fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
-    node_limit = host_bandwidth_limit(cluster, profile, is_collective=axis != "pipeline")
-    host_limit = node_limit / groups_per_node
+    group_limit = minimum(
+        host_limit(cluster, profile) / groups_per_node,
+        CHANNELS_PER_NIC * max(num_nics, 1.0) * connection_bandwidth(cluster.network, profile),
+    )
     nic_bandwidths = [
-        minimum(large_message_bandwidth(fit, cluster.network) * num_nics, host_limit)
+        minimum(large_message_bandwidth(fit, cluster.network) * num_nics, group_limit)
         for fit in network_fits
     ]
     # Traffic to a NIC also passes through the GPU's fabric port.
@@ -230,8 +238,10 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
                 hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
                 protocol_params.append(ProtocolParams(fit, hop_latency, rate, num_hosts))
     nic_rate = large_message_bandwidth(network_fit, cluster.network)
+    nic_rate = minimum(nic_rate, nic_limit(cluster, profile))
     nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
-    lockstep_bandwidth = rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
+    rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
+    lockstep_bandwidth = rank_bandwidth = minimum(rank_bandwidth, rank_limit(cluster, profile))
     if placement.num_adjacent_senders:
         nics_per_sender = _nics_per_adjacent_sender(cluster, placement.num_adjacent_senders)
         lockstep_bandwidth = minimum(rank_bandwidth, nics_per_sender * nic_rate)
@@ -442,14 +452,17 @@ def build_all_to_all_group(
     num_local_ranks = _min_ranks_per_node(group_layout, dims, devices_per_node)
     inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
     crosses_nodes = inter_node_fraction > 0
-    nic_rate = node_bandwidth(cluster, profile, is_collective=True) / devices_per_node
+    nic_rate = node_bandwidth(cluster, profile) / devices_per_node
     nic_rate = nic_rate / profile.all_to_all_slowdown
+    if crosses_nodes:  # a rank has one connection to each remote peer
+        connection_rate = connection_bandwidth(cluster.network, profile)
+        nic_rate = minimum(nic_rate, (group_size - num_local_ranks) * connection_rate)
     fits = get_protocol_fits(cluster.fabric, profile)
     fit = next((candidate for candidate in fits if "all-to-all" in candidate.algorithms), fits[0])
     if fit is not fits[0]:
         base_latency = ring_group.base_latency if crosses_nodes else fit.start
         ring_group = replace(ring_group, base_latency=base_latency, hop_latency=fit.hop)
-    fabric_rate = minimum(large_message_bandwidth(fit, cluster.fabric), cluster.fabric.copy_rate)
+    fabric_rate = large_message_bandwidth(fit, cluster.fabric)
     traffic_factor = 1 + fit.own_part / (group_size - 1)
     time_per_byte = maximum(traffic_factor / fabric_rate, inter_node_fraction / nic_rate)
     hop_latency = (

@@ -7,30 +7,28 @@ from dataclasses import replace
 from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
-from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS, get_transport, on_typical_host
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, parse_quantity
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
 
 RDMA_KINDS = frozenset({"infiniband", "rdma"})
 
 _NVLINK = "nvlink"
 _GPU_LINK_KINDS = frozenset({_NVLINK, "xgmi"})
 
-_TCP_SEND_BUFFER_BYTES = parse_quantity("4 MiB", "B")  # Linux's net.ipv4.tcp_wmem
 _GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without their own fit
 
 
 def get_link_fit(link: Link, profile: Profile) -> LinkFit:
     """Return a link's calibrated latencies and efficiency, or those of its data sheet.
 
-    An uncalibrated RDMA link borrows the latencies of a calibrated one, because data sheets omit
-    the library's overhead, and has the efficiency that collectives reach on all such links. If a
-    plan overrides the link's latency, the calibrated latencies shift by the difference.
+    An uncalibrated NIC borrows the latencies of a calibrated RDMA link, because data sheets omit
+    the library's overhead, and has at most the efficiency that collectives reach on all such links.
+    If a plan overrides the link's latency, the calibrated latencies shift by the difference.
     """
     fit = profile.links.get(_fit_name(link, profile))
-    if fit is None and link.kind in RDMA_KINDS:
+    if fit is None and (link.kind in RDMA_KINDS or link.uses_sockets):
         fit = _borrow_rdma_fit(link, profile)
     if fit is None:
         latency = link.latency
@@ -48,10 +46,13 @@ def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
 
 def site_slowdown(link: Link, profile: Profile) -> Ratio:
     """Return a link's time per byte in training over that in benchmarks."""
+    # A site's losses were fitted on fast networks; a slow one nears its line rate.
+    relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
+    network_slowdown = 1 + relative_speed * (profile.network_slowdown - 1)
     if link.kind in RDMA_KINDS:
-        # A site's losses were fitted on fast networks; a slow one nears its line rate.
-        relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
-        return 1 + relative_speed * (profile.network_slowdown - 1)
+        return network_slowdown
+    if link.uses_sockets and link.name not in profile.links:  # TCP crosses the same switches
+        return network_slowdown * profile.tcp_slowdown
     if link.kind == _NVLINK:
         return profile.nvlink_slowdown
     return profile.tcp_slowdown if link.kind == "tcp" else profile.fabric_slowdown
@@ -69,19 +70,21 @@ def _fit_name(link: Link, profile: Profile) -> str:
 
 
 def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
-    """Adapt the fit of another RDMA link to an uncalibrated one."""
+    """Adapt the fit of an RDMA link to an uncalibrated NIC; TCP adds the kernel's latency."""
     fit = profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
     if fit is None:
         return None
     efficiency, generic_fit = link.efficiency, profile.links.get(_GENERIC_RDMA_FIT)
     if generic_fit and link.num_cables == 1:  # a NIC; Gaudi's intra-node ports keep their own
         efficiency = minimum(efficiency, generic_fit.efficiency)
-    extra_latency = maximum(2 * link.plugin_latency, link.long_latency)
+    kernel_latency = link.latency - link.latency_offset if link.uses_sockets else 0.0
+    extra_latency = kernel_latency + maximum(2 * link.plugin_latency, link.long_latency)
     return replace(
         fit,
         efficiency=efficiency,
         nics=inf,
         algorithms=(),
+        start=fit.start + kernel_latency,
         hop=fit.hop + extra_latency,
         transfer=fit.transfer + extra_latency,
     )
@@ -106,63 +109,8 @@ def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
 
 
 def nic_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
-    """Return one NIC's bandwidth for large messages, limited by host copies."""
-    return minimum(large_message_bandwidth(get_link_fit(link, profile), link), link.copy_rate)
-
-
-def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
-    """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
-
-    If the calibration states a NIC count, the link's `collective_rate` limit is also lifted.
-    """
-    fit = profile.links.get(cluster.network.name)
-    if fit is None or fit.nics == inf:
-        return cluster
-    return replace(
-        cluster,
-        adapters_per_node=min(cluster.adapters_per_node, fit.nics),
-        network=replace(cluster.network, collective_rate=inf),
-    )
-
-
-def host_bandwidth_limit(
-    cluster: Cluster, profile: Profile, *, is_collective: bool
-) -> BytesPerSecond:
-    """Return the rate at which a node can send or receive, however fast its links.
-
-    Over TCP, collectives on nodes with several GPUs stay below the line rate (NVIDIA/nccl#209).
-    NCCL has threads per NIC, so this limit, `collective_rate`, is assumed to apply to each NIC.
-
-    Args:
-        is_collective: False for point-to-point messages and parameter servers.
-    """
-    benchmarked_cluster = limit_to_benchmarked_nics(cluster, profile)
-    network, num_nics = benchmarked_cluster.network, benchmarked_cluster.adapters_per_node
-    rate = minimum(network.copy_rate, network.slot_rate)
-    if num_nics < cluster.adapters_per_node:
-        rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
-    if not is_collective or cluster.devices_per_node == 1:
-        return rate
-    return minimum(rate, num_nics * network.collective_rate / profile.tcp_slowdown)
-
-
-def node_bandwidth(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
-    """Return the one-way bandwidth of a node's NICs, within the host limit."""
-    total_nic_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
-    return minimum(
-        total_nic_bandwidth, host_bandwidth_limit(cluster, profile, is_collective=is_collective)
-    )
-
-
-def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
-    """Return the bandwidth of one connection: send buffer / (2 · latency) for TCP.
-
-    Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
-    the fit already reflects it.
-    """
-    if link.kind != "tcp" or link.name in profile.links or not link.latency:
-        return float("inf")
-    return _TCP_SEND_BUFFER_BYTES / (2 * link.latency)
+    """Return one link's bandwidth for large messages, before the limits of `transport`."""
+    return large_message_bandwidth(get_link_fit(link, profile), link)
 
 
 def large_message_bandwidth(fit: LinkFit, link: Link) -> BytesPerSecond:
@@ -179,26 +127,6 @@ def large_message_bandwidth(fit: LinkFit, link: Link) -> BytesPerSecond:
 def usable_link_fraction(link: Link, num_ranks: Count) -> Ratio:
     """Return the fraction of a device's direct links that stay in its group."""
     return minimum(maximum(num_ranks - 1, 1), link.num_cables) / link.num_cables
-
-
-def crosses_unmeasured_pcie(cluster: Cluster, profile: Profile) -> bool:
-    """Return whether a node's GPUs communicate over PCIe links that the profile has no fit for."""
-    fabric = cluster.fabric
-    is_pcie = cluster.devices_per_node > 1 and fabric.kind in PCIE_KINDS
-    return is_pcie and not cluster.device.is_cpu and fabric.name not in profile.links
-
-
-def on_own_part_of_host(cluster: Cluster, profile: Profile, num_gpus: Count) -> Link:
-    """Return the intra-node link of a group within `num_gpus` adjacent GPUs of a node.
-
-    On a typical PCIe host, such a group is faster than one that spans the node. Its link has the
-    achieved rate as its bandwidth, so that NCCL's estimates follow it too.
-    """
-    device, fabric = cluster.device, cluster.fabric
-    if not get_transport(device, fabric) or not crosses_unmeasured_pcie(cluster, profile):
-        return fabric
-    efficiency = max(on_typical_host(device, fabric, num_gpus).efficiency, fabric.efficiency)
-    return replace(fabric, bandwidth=efficiency * fabric.bandwidth, efficiency=1.0)
 
 
 def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:

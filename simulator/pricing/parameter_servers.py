@@ -25,6 +25,7 @@ from rehearsal.simulator.cost_models.formulas.parameter_server import (
     host_copy_time,
     host_reduce_time,
 )
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     GradBuffer,
     compressed_bytes,
@@ -34,7 +35,8 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_s
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import ReduceLocation
 from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
-from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth, node_bandwidth
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
@@ -86,7 +88,7 @@ class ParameterServers:
         cluster = self.cluster
         inter_node_time = 0.0
         if self.is_remote and not self._is_local(pp_rank):
-            rate = node_bandwidth(cluster, self.profile, is_collective=False)
+            rate = node_bandwidth(cluster, self.profile, one_process=True)
             if self.reduce_location != "host" and cluster.devices_per_node > 1:
                 # The sums are on GPUs, and one GPU per NIC sends through its own port.
                 num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
@@ -101,7 +103,9 @@ class ParameterServers:
                 self.effective_servers,
                 is_colocated=not self.is_dedicated,
             )
-            inter_node_time = cost.port_bytes / rate
+            shard_bytes = self.shards_per_node * size / self.effective_servers
+            connection_time = shard_bytes / peer_bandwidth(cluster, self.profile)
+            inter_node_time = maximum(cost.port_bytes / rate, connection_time)
         return self.intra_node_time(pattern, size, pp_rank) + inter_node_time
 
     def intra_node_time(self, pattern: str, size: Bytes, pp_rank: int = 0) -> Seconds:
@@ -178,12 +182,10 @@ class ParameterServers:
             return host_copy_time(size, devices_per_root, host.device, host.root)
         if self.replicas_per_node == 1:
             return 0.0
-        fabric = self.cluster.fabric
-        rate = get_link_fit(fabric, self.profile).efficiency * fabric.bandwidth
         cost = server_exchange(
             size, self.replicas_per_node, self.effective_reducers, is_colocated=True
         )
-        return cost.port_bytes / rate
+        return cost.port_bytes / nic_bandwidth(self.cluster.fabric, self.profile)
 
     def _reduce_time(self, size: Bytes) -> Seconds:
         """Return the time for the busiest host to sum gradients, locally and as a server."""

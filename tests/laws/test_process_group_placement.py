@@ -105,4 +105,4 @@ def test_single_inter_node_send_gets_the_full_nic():
         "pipeline", ParallelDims(1, 1, 16), make_cluster(16), load_profile("generic"), (7, 8)
     )
     link = make_cluster(16).network
-    assert placement.bandwidth == link.efficiency * link.bandwidth
+    assert placement.bandwidth == 0.92 * link.bandwidth

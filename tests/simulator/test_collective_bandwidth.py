@@ -98,7 +98,7 @@ def test_tcp_all_reduce_on_a_tpu_slice_or_rack_exceeds_one_hosts_copy_rate(
     time = predict(size="1 GB", algorithm="ring", cluster=cluster).time_s
 
     single_host_time = 2 * 1e9 / 12.5e9  # a ring at one host's copy rate
-    assert time < single_host_time / 8
+    assert time < single_host_time / 4  # 18 NICs at 3.2 GB/s each are 4.6 hosts' worth
 
 
 @pytest.mark.parametrize(("device", "ranks", "hops"), [("tpu-v5e", 256, 16), ("tpu-v5p", 4096, 24)])

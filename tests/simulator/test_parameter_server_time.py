@@ -82,13 +82,13 @@ def test_optimizer_state_lives_on_the_servers():
 def test_push_and_pull_times_are_the_sum_of_copy_network_and_reduction_times():
     """Two nodes with two devices each, two servers, and S = 1 GB.
 
-    Hosts copy 2 S at 11 GB/s. A NIC sends (2 - 1) / 2 S at 0.9415 x 1.25 GB/s. A host sums 2 inputs
+    Hosts copy 2 S at 11 GB/s. A NIC sends (2 - 1) / 2 S at 0.92 x 1.25 GB/s. A host sums 2 inputs
     of S, then 2 of S / 2 with two more passes for the update: ((2 + 1) + (2 + 2 + 1) / 2) S at 40
     GB/s.
     """
     servers = simulate(make_plan()).job.cost_model.servers
-    latency = 5.7e-6 + 20e-6
-    pull_time = 2 / 11 + 0.5 / (0.9415 * 1.25) + latency
+    latency = 5.7e-6 + 42.4e-6
+    pull_time = 2 / 11 + 0.5 / (0.92 * 1.25) + latency
     assert servers.time("pull", 1e9) == pytest.approx(pull_time)
     assert servers.time("push", 1e9) == pytest.approx(pull_time + 5.5 / 40)
 
@@ -147,7 +147,7 @@ def test_overlap_adds_at_most_the_latency_of_its_extra_messages():
         for pull_order in PULL_ORDERS
     ]
     serial = simulate(make_plan(**{"synchronization.overlap": False})).step_time_s
-    assert max(times) <= serial + 6 * 26e-6  # four more messages' latencies
+    assert max(times) <= serial + 6 * 48.1e-6  # four more messages' latencies
 
 
 def test_pushes_and_pulls_share_the_nics_of_colocated_servers():
@@ -315,13 +315,13 @@ def dedicated_server_plan(**changes):
 def test_dedicated_server_push_and_pull_times_match_hand_calculation(num_servers, port_gb):
     """Each of m servers receives S / m from two nodes, and each node sends S.
 
-    Hosts copy 2 S at 11 GB/s, and a NIC carries 0.9415 x 1.25 GB/s. The server reduces at its own
+    Hosts copy 2 S at 11 GB/s, and a NIC carries 0.92 x 1.25 GB/s. The server reduces at its own
     CPU's memory bandwidth, not at that of the workers' hosts.
     """
     changes = {"synchronization.servers": num_servers}
     server_cpu = {"synchronization.server_device": "xeon-e5-2670"}
     servers = simulate(dedicated_server_plan(**changes, **server_cpu)).job.cost_model.servers
-    pull_time = 2 / 11 + port_gb / (0.9415 * 1.25) + 5.7e-6 + 20e-6
+    pull_time = 2 / 11 + port_gb / (0.92 * 1.25) + 5.7e-6 + 42.4e-6
     assert servers.time("pull", 1e9) == pytest.approx(pull_time)
     host = catalogue.get_device("xeon-e5-2670")
     rate = host.memory_bandwidth * load_profile(host.profile).memory_efficiency

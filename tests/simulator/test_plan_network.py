@@ -413,12 +413,12 @@ def test_warning_when_eight_gpus_share_the_default_single_nic():
 
 
 def test_report_notes_that_cpu_copy_rate_limits_tcp_bandwidth():
-    """400 Gbit/s is 50 GB/s, but the CPUs copy only 12.5 GB/s; RoCE needs no copy."""
+    """400 Gbit/s is 50 GB/s, but the CPUs copy only 3.2 GB/s for a NIC; RoCE needs no copy."""
     (note,) = link_notes(freeze_plan(make_plan(link="ethernet-400")))
-    assert "12.5 GB/s" in note
+    assert "3.20 GB/s" in note
     assert "50.0 GB/s" in note
     assert link_notes(freeze_plan(make_plan(link="roce-400"))) == []
-    assert link_notes(freeze_plan(make_plan(link="ethernet-100"))) == []
+    assert link_notes(freeze_plan(make_plan(link="ethernet-10"))) == []
 
 
 def test_report_suggests_per_cable_bandwidth_for_a_tpu_link_on_a_torus():

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.transport import connection_bandwidth, rank_limit
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Seconds
@@ -15,7 +17,13 @@ from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndpointCosts:
-    """The latencies, bandwidths and CPU cost of sending within and between nodes."""
+    """The latencies, bandwidths and CPU cost of sending within and between nodes.
+
+    Fields:
+        fabric_limit: Limit on any one send, from the sender's link within its node.
+        rank_limit: Limit on one send between nodes.
+        connection_limit: Limit on the part of a push or pull that uses one connection.
+    """
 
     devices_per_node: int
     nics_per_node: int
@@ -23,6 +31,9 @@ class EndpointCosts:
     network_fit: LinkFit
     intra_node_bandwidth: BytesPerSecond
     nic_bandwidth: BytesPerSecond
+    fabric_limit: BytesPerSecond = inf
+    rank_limit: BytesPerSecond = inf
+    connection_limit: BytesPerSecond = inf
 
     @classmethod
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
@@ -34,6 +45,9 @@ class EndpointCosts:
             network_fit=get_link_fit(cluster.network, profile),
             intra_node_bandwidth=nic_bandwidth(cluster.fabric, profile),
             nic_bandwidth=nic_bandwidth(cluster.network, profile),
+            fabric_limit=nic_bandwidth(cluster.fabric, profile),
+            rank_limit=rank_limit(cluster, profile),
+            connection_limit=connection_bandwidth(cluster.network, profile),
         )
 
     def node_indices(self, group: DeviceGroup) -> list[int]:
@@ -48,6 +62,12 @@ class EndpointCosts:
     def slowest_link_fit(self, groups: Sequence[DeviceGroup]) -> LinkFit:
         """Return the calibrated inter-node link if any group spans nodes, else intra-node."""
         return self.network_fit if any(map(self.is_multi_node, groups)) else self.fabric_fit
+
+    def send_limit(self, groups: Sequence[DeviceGroup]) -> BytesPerSecond:
+        """Return the highest rate of the slowest send within `groups`, on any topology."""
+        if any(map(self.is_multi_node, groups)):
+            return min(self.fabric_limit, self.rank_limit)
+        return self.fabric_limit
 
     def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
         """Return the host CPU time per byte and per message for sends within `groups`."""

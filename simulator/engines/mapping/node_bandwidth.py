@@ -10,9 +10,12 @@ import numpy as np
 
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.planning.pcie_hosts import get_transport
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
-from rehearsal.simulator.pricing.link_calibration import host_bandwidth_limit, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.transport import host_limit
+from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
@@ -38,13 +41,25 @@ def compute_host_limits(
         return NO_LIMITS
     port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
     link_bandwidth = port_bandwidth * _relative_link_bandwidths(router, cluster, profile)[1]
-    total_limit = host_bandwidth_limit(cluster, profile, is_collective=False)
-    collective_limit = host_bandwidth_limit(cluster, profile, is_collective=True)
+    total_limit = host_limit(cluster, profile, one_process=True)
+    shared_limit = host_limit(cluster, profile)
     return HostLimits(
         endpoints_per_node,
         total_limit if total_limit * _RATE_TOLERANCE < link_bandwidth else inf,
-        collective_limit if collective_limit < min(total_limit, link_bandwidth) else inf,
+        shared_limit if shared_limit < min(total_limit, link_bandwidth) else inf,
     )
+
+
+def has_own_pcie(cluster_config: ClusterSection, cluster: Cluster) -> bool:
+    """Return whether the plan's PCIe links alone set the rates within a node.
+
+    They do not with NVLink, or where a typical host limits the GPUs more than their slots do.
+    """
+    node_config, fabric = cluster_config.node, cluster.fabric
+    if node_config is None or node_config.pcie is None or fabric.kind == "nvlink":
+        return False
+    is_faster = fabric.kind == "pcie" and get_link(node_config.pcie).bandwidth > fabric.bandwidth
+    return is_faster or not get_transport(cluster.device, fabric)
 
 
 def non_blocking_clusters(
@@ -54,10 +69,9 @@ def non_blocking_clusters(
 
     In the first, a node's network bandwidth is that of its fastest link in the topology. In the
     second, it is the sum over its links. Returns None if the plan defines its own intra-node PCIe
-    links, which may be faster than the cluster's.
+    links.
     """
-    node_config = cluster_config.node
-    if node_config is not None and node_config.pcie is not None and cluster.fabric.kind != "nvlink":
+    if has_own_pcie(cluster_config, cluster):
         return None
     fastest_link_ratio, all_links_ratio = _relative_link_bandwidths(router, cluster, profile)
     return _scale_network(cluster, fastest_link_ratio), _scale_network(cluster, all_links_ratio)

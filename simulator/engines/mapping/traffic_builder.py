@@ -310,7 +310,7 @@ class TrafficBuilder:
         if ideal_estimate and is_pipelined and has_switches(self.router):
             devices, flow = self._steady_flow(layout)
             latency = ideal_estimate.latency + self._repeated_site_latency(layout)
-            traffic = self._route_rounds([devices], [flow], 0.0, latency, is_collective=True)
+            traffic = self._route_rounds([devices], [flow], 0.0, latency)
             return replace(traffic, min_time=ideal_estimate.time)
         if is_pipelined and 1 < ranks_per_node < len(groups[0]):
             intra_node_steps: float = ranks_per_node - 1
@@ -340,7 +340,7 @@ class TrafficBuilder:
             )
         elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
             base_latency += ideal_estimate.latency - total_latency
-        traffic = self._route_rounds(groups, rounds, latency, base_latency, is_collective=True)
+        traffic = self._route_rounds(groups, rounds, latency, base_latency)
         return replace(
             traffic,
             cpu_cost=self.endpoint_costs.cpu_cost(layout.groups),
@@ -395,12 +395,12 @@ class TrafficBuilder:
 
     # Built once, so that all traffic shares the arrays of these two routers.
     @cached_property
-    def _collective_router(self) -> Router:
-        return self.host_limits.apply_to(self.router, is_collective=True)
+    def _gpu_router(self) -> Router:
+        return self.host_limits.apply_to(self.router)
 
     @cached_property
-    def _p2p_router(self) -> Router:
-        return self.host_limits.apply_to(self.router)
+    def _server_router(self) -> Router:
+        return self.host_limits.apply_to(self.router, one_process=True)
 
     def _route_rounds(
         self,
@@ -409,12 +409,12 @@ class TrafficBuilder:
         latency: Seconds,
         base_latency: Seconds = 0.0,
         *,
-        is_collective: bool = False,
+        one_process: bool = False,
     ) -> Traffic:
         """Route a collective's rounds of sends over the topology, within the hosts' limits."""
         spans_sites = any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
         traffic = Traffic.from_rounds(
-            self._collective_router if is_collective else self._p2p_router,
+            self._server_router if one_process else self._gpu_router,
             groups,
             rounds,
             latency=latency,
@@ -486,11 +486,8 @@ class TrafficBuilder:
         size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
         cache_key = (message.pattern, size, groups)
         if cache_key not in self.traffic_cache:
-            latency = self.endpoint_costs.slowest_link_fit(groups).transfer
-            rounds = [_shift_round(size, len(groups[0]), is_ring=is_ring)]
-            self.traffic_cache[cache_key] = self._route_rounds(
-                groups, rounds, latency, is_collective=is_ring
-            )
+            sends = _shift_round(size, len(groups[0]), is_ring=is_ring)
+            self.traffic_cache[cache_key] = self._route_sends(groups, sends)
         return self.traffic_cache[cache_key]
 
     def _exchange_traffic(
@@ -499,12 +496,18 @@ class TrafficBuilder:
         """Return the traffic of a concurrent exchange between neighbours."""
         cache_key = ("neighbour-exchange", sends, groups)
         if cache_key not in self.traffic_cache:
-            latency = self.endpoint_costs.slowest_link_fit(groups).transfer
             sources, targets, sizes = zip(*sends, strict=True)
             endpoints = np.array([sources, targets], np.int64)
-            rounds = [Round(endpoints[0], endpoints[1], np.array(sizes, float), 1)]
-            self.traffic_cache[cache_key] = self._route_rounds(groups, rounds, latency)
+            round_ = Round(endpoints[0], endpoints[1], np.array(sizes, float), 1)
+            self.traffic_cache[cache_key] = self._route_sends(groups, round_)
         return self.traffic_cache[cache_key]
+
+    def _route_sends(self, groups: tuple[DeviceGroup, ...], sends: Round) -> Traffic:
+        """Route one round of point-to-point sends, none of which exceeds its sender's limit."""
+        costs = self.endpoint_costs
+        latency = costs.slowest_link_fit(groups).transfer
+        min_time = float(sends.size.min()) / costs.send_limit(groups)
+        return replace(self._route_rounds(groups, [sends], latency), min_time=latency + min_time)
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the inter-node traffic of a parameter-server push or pull."""
@@ -521,8 +524,13 @@ class TrafficBuilder:
             )
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Nothing crosses the network if the only server is on the sender's node.
-            traffic = self._route_rounds([devices or groups[0]], [round_], 0.0, intra_node_time)
-            self._server_traffic_cache[cache_key] = replace(traffic, cpu_cost=cpu_cost)
+            traffic = self._route_rounds(
+                [devices or groups[0]], [round_], 0.0, intra_node_time, one_process=True
+            )
+            connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
+            self._server_traffic_cache[cache_key] = replace(
+                traffic, cpu_cost=cpu_cost, min_time=intra_node_time + float(connection_time)
+            )
         self._record_collective(message, groups, "sharded", self._server_traffic_cache[cache_key])
         return self._server_traffic_cache[cache_key]
 

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from math import inf
 from typing import NamedTuple
 
 from rehearsal.renamed_members import keep_old_names
@@ -19,6 +20,7 @@ from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, Place
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     compute_host_limits,
+    has_own_pcie,
     has_switches,
     lower_bound_estimate,
     non_blocking_clusters,
@@ -41,6 +43,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.transport import on_own_part_of_host
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
     Axis,
@@ -172,8 +175,10 @@ def build_network_placement(
     Args:
         seed: Seed of ECMP hashing.
     """
+    # A described node's graph shows what larger groups share, so its links have a pair's rate.
+    fabric = on_own_part_of_host(cluster, profile, 2) if cluster_config.node else cluster.fabric
     link_bandwidths = LinkBandwidths(
-        nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
+        nic_bandwidth(cluster.network, profile), nic_bandwidth(fabric, profile)
     )
     topology = build_cluster_graph(cluster_config, link_bandwidths, seed=seed, placement=nodes)
     assert topology is not None, "only plans with a graph come here"
@@ -248,6 +253,8 @@ def make_traffic_builder(
 ) -> TrafficBuilder:
     """Build the `TrafficBuilder` for a plan's messages."""
     endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)
+    if has_own_pcie(plan.cluster, cost_model.cluster):
+        endpoint_costs = replace(endpoint_costs, fabric_limit=inf)
     node_order = plan.synchronization.ring_order
     # With shared CPU cores, the bytes on every link cost time.
     bundled = not plan.cluster.shared_cores

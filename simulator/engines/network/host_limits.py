@@ -26,18 +26,18 @@ class HostLimits(NamedTuple):
 
     Fields:
         total: Limit for all messages.
-        collectives: Limit for the messages of collectives.
+        several_gpus: Limit for messages in which several GPUs of the node take part.
     """
 
     endpoints_per_node: int = 1
     total: BytesPerSecond = inf
-    collectives: BytesPerSecond = inf
+    several_gpus: BytesPerSecond = inf
 
-    def apply_to(self, router: Router, *, is_collective: bool = False) -> Router:
-        """Return a router that enforces the limits for collectives or other messages."""
-        if self.total == self.collectives == inf:
+    def apply_to(self, router: Router, *, one_process: bool = False) -> Router:
+        """Return a router that enforces the limits for one process per node, or for several."""
+        if self.total == self.several_gpus == inf:
             return router
-        return _HostLimitedRouter(router, self, is_collective)
+        return _HostLimitedRouter(router, self, one_process)
 
 
 NO_LIMITS = HostLimits()
@@ -49,7 +49,7 @@ class _HostLimitedRouter:
 
     graph: Router
     limits: HostLimits
-    is_collective: bool
+    one_process: bool
 
     @property
     def num_endpoints(self) -> int:
@@ -61,7 +61,7 @@ class _HostLimitedRouter:
 
     @property
     def _rates(self) -> list[BytesPerSecond]:
-        return [rate for rate in (self.limits.total, self.limits.collectives) if rate < inf]
+        return [rate for rate in (self.limits.total, self.limits.several_gpus) if rate < inf]
 
     @cached_property
     def bandwidth(self) -> FloatArray:
@@ -75,8 +75,8 @@ class _HostLimitedRouter:
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         routes = self.graph.routes(pairs, bundled=bundled)
         nodes = np.asarray(pairs, np.int64).reshape(-1, 2) // self.limits.endpoints_per_node
-        # The total limit comes first in `_rates`, and is the only one for other messages.
-        num_limits = len(self._rates) if self.is_collective else self.limits.total < inf
+        # The total limit comes first in `_rates`, and is the only one for a single process.
+        num_limits = self.limits.total < inf if self.one_process else len(self._rates)
         is_inter_node = nodes[:, 0] != nodes[:, 1]
         link_offsets = self._num_nodes * np.arange(2 * num_limits)
         end_nodes = np.tile(nodes[is_inter_node], int(num_limits))

@@ -32,8 +32,8 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, default_algorithm
-from rehearsal.simulator.pricing.link_calibration import limit_to_benchmarked_nics
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
+from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
@@ -219,11 +219,10 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     node_bandwidth = link_bandwidth * network.adapters_per_node
     notes = []
     profile = select_profile(plan.source, plan.built_cluster.device)
-    link = limit_to_benchmarked_nics(plan.built_cluster, profile).network
-    max_rate = link.copy_rate
-    if cluster.devices_per_node > 1 and plan.synchronization.spec.reduces_in_step:
-        max_rate = min(max_rate, network.adapters_per_node * link.collective_rate)
-    if node_bandwidth > max_rate:
+    max_rate = host_limit(
+        plan.built_cluster, profile, one_process=plan.synchronization.uses_servers
+    )
+    if link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate:
         limit_text = format_quantity(max_rate, "B/s")
         bandwidth_text = format_quantity(node_bandwidth, "B/s")
         notes.append(

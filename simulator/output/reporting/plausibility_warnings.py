@@ -15,12 +15,9 @@ from rehearsal.simulator.planning.captured_models import find_ignored_kernel_key
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.pricing.link_calibration import (
-    crosses_unmeasured_pcie,
-    nic_bandwidth,
-    node_bandwidth,
-)
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import is_toml_path
@@ -135,7 +132,7 @@ def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) ->
     if nccl_generation(cluster) is None and cluster.device.peer_to_peer:
         return False  # the logs cover no such GPU
     slow_bandwidth = host_bandwidth_range()[0] * nic_bandwidth(cluster.fabric, profile)
-    network_bandwidth = node_bandwidth(cluster, profile, is_collective=True)
+    network_bandwidth = node_bandwidth(cluster, profile)
     return num_ranks <= cluster.devices_per_node or slow_bandwidth < network_bandwidth
 
 

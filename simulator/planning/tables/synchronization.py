@@ -266,10 +266,14 @@ class SynchronizationSection(Section):
         return SCHEME_SPECS[self.scheme]
 
     @property
+    def uses_servers(self) -> bool:
+        """Whether workers push to and pull from parameter servers."""
+        return self.spec.has_servers and self.centre == "servers"
+
+    @property
     def has_central_servers(self) -> bool:
         """Whether workers exchange with parameter servers without waiting for each other."""
-        spec = self.spec
-        return spec.has_independent_workers and spec.has_servers and self.centre == "servers"
+        return self.spec.has_independent_workers and self.uses_servers
 
     @property
     def exchanges_in_background(self) -> bool:

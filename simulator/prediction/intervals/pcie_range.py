@@ -11,8 +11,8 @@ from dataclasses import replace
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
-from rehearsal.simulator.pricing.link_calibration import crosses_unmeasured_pcie
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -24,9 +25,10 @@ from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
+from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.node_links import NodeLinks
@@ -114,7 +116,7 @@ class RunContext:
         """The cluster over which workers communicate with each other.
 
         If the plan sets the bandwidth between workers or groups, each of them becomes one node with
-        one NIC of that bandwidth.
+        one NIC of that bandwidth. As between sites, TCP windows are assumed to fill it.
         """
         sync, network = self.sync, self.cluster.network
         if sync.latency is not None:
@@ -126,7 +128,7 @@ class RunContext:
             self.cluster,
             num_nodes=sync.groups or self.num_workers,
             devices_per_node=1,
-            network=replace(network, bandwidth=sync.bandwidth),
+            network=replace(network, bandwidth=sync.bandwidth, send_buffer=inf),
             adapters_per_node=1,
         )
 
@@ -148,7 +150,30 @@ class RunContext:
         from rehearsal.simulator.prediction.runs.node_links import NodeLinks  # noqa: PLC0415 - NumPy
 
         placement = NodePlacement.from_plan(self.plan)
-        return NodeLinks.from_cluster(section, self.cluster, self.profile, self.seed, placement)
+        return NodeLinks.from_cluster(
+            section,
+            self.cluster,
+            self.profile,
+            self.seed,
+            placement,
+            one_process=self._has_one_sender_per_node,
+        )
+
+    @property
+    def _has_one_sender_per_node(self) -> bool:
+        """Whether one process sends a node's pushes, pulls or messages to neighbours."""
+        return self.sync.uses_servers or self.workers.workers_per_node == 1
+
+    @property
+    def node_bandwidth(self) -> BytesPerSecond:
+        """The one-way rate of a node's NICs for the messages between workers or to servers."""
+        cluster = self.inter_worker_cluster
+        return node_bandwidth(cluster, self.profile, one_process=self._has_one_sender_per_node)
+
+    @property
+    def peer_bandwidth(self) -> BytesPerSecond:
+        """The limit of a worker's connections to one other worker or server."""
+        return peer_bandwidth(self.inter_worker_cluster, self.profile) * self.nodes_per_worker
 
     @property
     def nodes_per_worker(self) -> int:

@@ -22,7 +22,8 @@ from rehearsal.simulator.planning.cluster_graph import (
     build_routed_network,
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.pricing.link_calibration import connection_bandwidth, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.transport import peer_bandwidth
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
@@ -81,13 +82,15 @@ class NodeLinks:
     connection_rate: BytesPerSecond
 
     @classmethod
-    def from_cluster(
+    def from_cluster(  # noqa: PLR0913 - five inputs and one option
         cls,
         cluster_section: ClusterSection,
         cluster: Cluster,
         profile: Profile,
         seed: int,
         placement: NodePlacement = DEFAULT_PLACEMENT,
+        *,
+        one_process: bool = False,
     ) -> NodeLinks:
         """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
         link_bandwidths = LinkBandwidths(
@@ -104,8 +107,8 @@ class NodeLinks:
         return cls(
             routed_network=routed_network,
             rails=rails,
-            router=host_limits.apply_to(routed_network),
-            connection_rate=connection_bandwidth(cluster.network, profile),
+            router=host_limits.apply_to(routed_network, one_process=one_process),
+            connection_rate=peer_bandwidth(cluster, profile),
         )
 
     @property

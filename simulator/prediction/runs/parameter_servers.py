@@ -30,7 +30,6 @@ from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
 from rehearsal.simulator.prediction.runs.run_simulation import SerialQueue
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.simulator.pricing import link_calibration
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.pricing.parameter_servers import (
     effective_num_servers,
@@ -91,6 +90,7 @@ class ParameterServers:
         )
         self._env = env
         self._context = context
+        self._connection_rate = context.peer_bandwidth * effective_server_count(context)
         self._push_latency = message_overhead(context, context.push_bytes)
         self._pull_latency = message_overhead(context, context.parameter_bytes)
         self._pushes_per_update = pushes_per_update
@@ -102,7 +102,7 @@ class ParameterServers:
         # Read the version before the transfer: later updates are not in these parameters.
         size, version = self._context.parameter_bytes, self.version
         route = self._routes[worker.index]
-        yield self._flows.start(route.pull_flow, size)
+        yield self._transfer(route.pull_flow, size)
         worker.bytes_received += size
         yield self._env.timeout(self._pull_latency + route.latency)
         return version
@@ -118,10 +118,16 @@ class ParameterServers:
         if time := self._context.compression_time:
             yield self._env.timeout(time)
         route = self._routes[worker.index]
-        yield self._flows.start(route.push_flow, size)
+        yield self._transfer(route.push_flow, size)
         worker.bytes_sent += size
         latency = self._push_latency + route.latency
         yield self._env.timeout(self.queue.enqueue(self.update_time) + latency)
+
+    def _transfer(self, flow: int, size: Bytes) -> simpy.Event:
+        """Start a push or pull, which is no faster than its connections to all servers."""
+        arrived: simpy.Event = self._flows.start(flow, size)
+        min_time = size / self._connection_rate
+        return arrived & self._env.timeout(min_time) if min_time else arrived
 
     def apply_gradient(self) -> int:
         """Accumulate a received gradient, and return the version that it updates."""
@@ -164,7 +170,7 @@ def _build_flow_network(
             _, (latency,) = links.routes(server_messages(context).first_group(), 1)
         flows = ClassFlowSolver(env, build_shared_ports(context))
         return flows, [_ServerRoute(_PUSH, _PULL, latency)] * num_workers
-    network = links or NodePorts(num_nodes, node_bandwidth(context))
+    network = links or NodePorts(num_nodes, context.node_bandwidth)
     messages = server_messages(context).with_replies(num_workers)
     routes, latencies = network.routes(messages, 2 * num_workers)
     worker_routes = [
@@ -226,7 +232,7 @@ def build_shared_ports(context: RunContext) -> list[SharedPort]:
     if is_single_node(context):
         rate = context.profile.host.sum
         return [SharedPort(rate, (1.0, 1.0), (0.0, 0.0))]
-    port_rate = node_bandwidth(context)
+    port_rate = context.node_bandwidth
     num_nodes = context.inter_worker_cluster.num_nodes
     shard_fraction = 1 / effective_server_count(context)
     nodes_per_worker = context.nodes_per_worker
@@ -249,10 +255,3 @@ def build_shared_ports(context: RunContext) -> list[SharedPort]:
         SharedPort(port_rate, (remote_fraction / num_nodes, incoming_fraction), (0.0, 0.0)),
         SharedPort(port_rate, (incoming_fraction, remote_fraction / num_nodes), (0.0, 0.0)),
     ]
-
-
-def node_bandwidth(context: RunContext) -> BytesPerSecond:
-    """Return the total rate of a node's NICs in one direction."""
-    return link_calibration.node_bandwidth(
-        context.inter_worker_cluster, context.profile, is_collective=False
-    )

@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits, large_message_bandwidth
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.pricing.site_links import busiest_link_time
+from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,
@@ -66,7 +67,9 @@ def nic_wait_time(
     bandwidth = max(
         large_message_bandwidth(fit, link) for fit in get_protocol_fits(link, job.profile)
     )
-    return max(max_port_bytes / (cluster.adapters_per_node * bandwidth) - step_time, 0.0)
+    one_process = job.cost_model.servers is not None
+    limit = host_limit(cluster, job.profile, one_process=one_process)
+    return max(max_port_bytes / min(cluster.adapters_per_node * bandwidth, limit) - step_time, 0.0)
 
 
 def _site_link_time(job: Job) -> Seconds:

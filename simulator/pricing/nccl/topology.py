@@ -58,7 +58,8 @@ def net_overhead_time(cluster: Cluster) -> Seconds:
 
     Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc, `getNetOverhead`.
     """
-    if nccl_generation(cluster) is None or cluster.network.kind not in RDMA_KINDS:
+    network = cluster.network
+    if nccl_generation(cluster) is None or not (network.kind in RDMA_KINDS or network.uses_sockets):
         return 0.0
     return NET_MESSAGES_PER_STEP["simple"] * NET_OVERHEAD * (1 + has_amd_hosts(cluster))
 

@@ -34,7 +34,6 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import (
 )
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
-from rehearsal.simulator.pricing.link_calibration import connection_bandwidth
 from rehearsal.topologies.units import Seconds
 
 _ELASTIC_UPDATE_PASSES = 5  # reads x, c and x again; writes d and x
@@ -159,11 +158,9 @@ class NeighborCentre:
         self._update_counts = [0] * num_workers
         self._links: NeighborLinks | None = None
         if num_workers > 1:
-            link = context.inter_worker_cluster.network
-            max_connection_rate = connection_bandwidth(link, context.profile)
             num_nodes = num_workers // context.workers_per_port
             rate = worker_port_bandwidth(context)
-            ports = NodePorts(num_nodes, rate, max_connection_rate * context.nodes_per_worker)
+            ports = NodePorts(num_nodes, rate, context.peer_bandwidth)
             network = context.node_links or ports
             messages = neighbor_messages(context, self._graph)
             self._links = NeighborLinks(run.env, network, messages, num_workers)

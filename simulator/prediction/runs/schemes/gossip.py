@@ -33,7 +33,6 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import (
 )
 from rehearsal.simulator.prediction.runs.node_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
-from rehearsal.simulator.prediction.runs.parameter_servers import node_bandwidth
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
@@ -42,11 +41,7 @@ from rehearsal.simulator.prediction.runs.worker_transfers import (
     mean_receive_rate,
     uncontended_time,
 )
-from rehearsal.simulator.pricing.link_calibration import (
-    connection_bandwidth,
-    get_link_fit,
-    nic_bandwidth,
-)
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
@@ -215,8 +210,8 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
             default=0,
         )
         fabric_rate = nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
-        connection_time_per_byte = 1 / _worker_connection_rate(context) if remote_nodes else 0.0
-        nic_time_per_byte = max_node_messages / node_bandwidth(context)
+        connection_time_per_byte = 1 / context.peer_bandwidth if remote_nodes else 0.0
+        nic_time_per_byte = max_node_messages / context.node_bandwidth
         time_per_byte = max(
             max_concurrent / fabric_rate, nic_time_per_byte, connection_time_per_byte
         )
@@ -227,22 +222,15 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
 def parameter_message_time(context: RunContext, num_concurrent: Count = 1.0) -> Seconds:
     """Return the time to send a worker's parameters if `num_concurrent` share a port."""
     worker_port_rate = worker_port_bandwidth(context) / context.workers_per_port
-    time_per_byte = max(num_concurrent / worker_port_rate, 1 / _worker_connection_rate(context))
+    time_per_byte = max(num_concurrent / worker_port_rate, 1 / context.peer_bandwidth)
     return time_per_byte * context.parameter_bytes + message_latency(context)
-
-
-def _worker_connection_rate(context: RunContext) -> BytesPerSecond:
-    """Return the maximum rate between two workers, with one connection per node."""
-    return (
-        connection_bandwidth(context.inter_worker_link, context.profile) * context.nodes_per_worker
-    )
 
 
 def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
     """Return a worker's total NIC bandwidth, or the fabric's in a one-node job."""
     if context.inter_worker_cluster.num_nodes == 1:
         return nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
-    return node_bandwidth(context) * context.nodes_per_worker
+    return context.node_bandwidth * context.nodes_per_worker
 
 
 def message_latency(context: RunContext) -> Seconds:

@@ -29,7 +29,6 @@ from rehearsal.simulator.prediction.runs.parameter_servers import (
     ParameterServers,
     PushPayload,
     effective_server_count,
-    node_bandwidth,
     server_memory_rate,
 )
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
@@ -129,7 +128,7 @@ class ParameterReplicator:
         num_backups, parameter_bytes = context.sync.copies - 1, _FP32_BYTES * context.num_parameters
         size = num_backups * parameter_bytes / effective_server_count(context)
         self._env, self._servers = env, servers
-        self._send_time = size / node_bandwidth(context)
+        self._send_time = size / context.node_bandwidth
         self._memory_time = 2 * size / server_memory_rate(context)  # one read and one write
         self._is_writing = False
 

@@ -1,0 +1,118 @@
+"""The limits that a host puts on messages, however fast its links are.
+
+Every message takes its limits from this module: collectives, sends, pushes and pulls, gossip and
+weight syncs, in both engines and on every topology. `link_calibration` gives the links' own
+latencies and rates, with the site's factors.
+
+Over TCP, there is a limit per connection (the send buffer), per NIC (the threads that copy its
+bytes) and per host (all such threads). Two ranks have one connection per NIC that they use, or two
+in a collective. Over PCIe, the rate falls with the number of GPUs that share the host.
+
+The rates may be NumPy arrays with one entry per candidate profile during calibration.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
+from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS, get_transport, on_typical_host
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import BytesPerSecond, Count
+
+CHANNELS_PER_NIC = 2
+"""Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
+
+
+def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
+    """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
+
+    If the calibration states a NIC count, the link's `collective_rate` limit is also lifted.
+    """
+    fit = profile.links.get(cluster.network.name)
+    if fit is None or fit.nics == inf:
+        return cluster
+    return replace(
+        cluster,
+        adapters_per_node=min(cluster.adapters_per_node, fit.nics),
+        network=replace(cluster.network, collective_rate=inf),
+    )
+
+
+def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+    """Return the limit of one TCP connection, send buffer / (2 · latency), if the link is faster.
+
+    Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
+    the fit already reflects it.
+    """
+    if link.name in profile.links or not link.uses_sockets or not link.latency:
+        return inf
+    rate = link.send_buffer / (2 * link.latency)
+    return rate if rate < link.bandwidth else inf
+
+
+def peer_bandwidth(cluster: Cluster, profile: Profile) -> BytesPerSecond:
+    """Return the limit between two nodes, which have one connection per NIC."""
+    return cluster.adapters_per_node * connection_bandwidth(cluster.network, profile)
+
+
+def nic_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
+    """Return the rate at which the host can feed one NIC.
+
+    Args:
+        one_process: Whether one process sends for the whole node, as to parameter servers. The
+            limit is lower if several GPUs of the node take part.
+    """
+    network = limit_to_benchmarked_nics(cluster, profile).network
+    rate = inf if network.name in profile.links else network.socket_rate
+    if cluster.devices_per_node > 1 and not one_process:
+        rate = min(rate, network.collective_rate)
+    return rate / profile.tcp_slowdown
+
+
+def host_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
+    """Return the rate at which a node can send or receive, however many cables it has."""
+    network = cluster.network
+    num_nics = limit_to_benchmarked_nics(cluster, profile).adapters_per_node
+    rate = minimum(network.copy_rate / profile.tcp_slowdown, network.slot_rate)
+    if num_nics < cluster.adapters_per_node:
+        rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
+    return minimum(rate, num_nics * nic_limit(cluster, profile, one_process=one_process))
+
+
+def node_bandwidth(
+    cluster: Cluster, profile: Profile, *, one_process: bool = False
+) -> BytesPerSecond:
+    """Return the one-way bandwidth of a node's NICs, within the host's limit."""
+    cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    return minimum(cable_rate, host_limit(cluster, profile, one_process=one_process))
+
+
+def rank_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
+    """Return the limit on one send between nodes, which uses the sender's own NICs only."""
+    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    connection_rate = connection_bandwidth(cluster.network, profile)
+    return nics_per_gpu * minimum(nic_limit(cluster, profile), connection_rate)
+
+
+def crosses_unmeasured_pcie(cluster: Cluster, profile: Profile) -> bool:
+    """Return whether a node's GPUs communicate over PCIe links that the profile has no fit for."""
+    fabric = cluster.fabric
+    is_pcie = cluster.devices_per_node > 1 and fabric.kind in PCIE_KINDS
+    return is_pcie and not cluster.device.is_cpu and fabric.name not in profile.links
+
+
+def on_own_part_of_host(cluster: Cluster, profile: Profile, num_gpus: Count) -> Link:
+    """Return the intra-node link of a group within `num_gpus` adjacent GPUs of a node.
+
+    On a typical PCIe host, such a group is faster than one that spans the node. Its link has the
+    achieved rate as its bandwidth, so that NCCL's estimates follow it too.
+    """
+    device, fabric = cluster.device, cluster.fabric
+    if not get_transport(device, fabric) or not crosses_unmeasured_pcie(cluster, profile):
+        return fabric
+    efficiency = max(on_typical_host(device, fabric, num_gpus).efficiency, fabric.efficiency)
+    return replace(fabric, bandwidth=efficiency * fabric.bandwidth, efficiency=1.0)
