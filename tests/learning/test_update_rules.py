@@ -222,6 +222,7 @@ def test_best_learning_rate_is_trained_to_the_end_whatever_the_order_of_rates(ma
         ("downpour", {"n_push": 2, "n_fetch": 3, "cluster__network__link": FAST_LINK}),
         ("asynchronous", {"cluster__network__link": FAST_LINK}),
         ("stale-synchronous", {"bound": 0}),
+        ("elastic-averaging", {"period": 2, "cluster__network__link": FAST_LINK}),
     ],
 )
 def test_extrapolated_parameter_events_equal_fully_simulated_ones(

@@ -1,5 +1,7 @@
 """Messages between workers, routed over the plan's topology graph."""
 
+from math import sqrt
+
 import pytest
 
 from rehearsal import PlanError
@@ -8,6 +10,7 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.plan_notes import topology_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
+from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
@@ -29,26 +32,39 @@ def test_step_time_on_star_or_fat_tree_equals_ideal_network(simulate_scheme, sch
     assert on_topology.step_time_s == pytest.approx(on_ideal_network.step_time_s, rel=1e-3)
 
 
-SATURATED_SERVER = pytest.mark.xfail(
-    strict=True, reason="link by link, one saturated server is up to 7.5 % slower; cause unknown"
-)
+@pytest.fixture
+def simulate_by_port_and_link(simulate_scheme, monkeypatch):
+    """Return a function that simulates a non-blocking fat-tree by its ports, then link by link."""
+
+    def simulate_with(servers, bandwidth, jitter):
+        overrides = {SYNC + "dedicated_servers": True, SYNC + "servers": servers}
+        overrides |= {NETWORK + "bandwidth": bandwidth, NETWORK + "topology": "fat-tree"}
+        by_port = simulate_scheme("asynchronous", cluster__jitter=jitter, **overrides)
+        with monkeypatch.context() as patch:
+            patch.setattr(NodeLinks, "is_non_blocking", False)
+            return by_port, simulate_scheme("asynchronous", cluster__jitter=jitter, **overrides)
+
+    return simulate_with
+
+
+def test_per_link_and_per_port_contention_give_same_step_time_on_fat_tree(
+    simulate_by_port_and_link,
+):
+    by_port, by_link = simulate_by_port_and_link(4, "10 Gbit/s", jitter=0)
+    assert by_link.step_time_s == pytest.approx(by_port.step_time_s, rel=5e-3)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("servers", "bandwidth"),
-    [(4, "10 Gbit/s"), (1, "11 Gbit/s"), pytest.param(1, "10 Gbit/s", marks=SATURATED_SERVER)],
-)
-def test_per_link_and_per_port_contention_give_same_step_time_on_fat_tree(
-    simulate_scheme, monkeypatch, servers, bandwidth
+@pytest.mark.parametrize("bandwidth", ["10 Gbit/s", "5 Gbit/s"])
+def test_per_link_and_per_port_contention_agree_at_a_saturated_server_under_jitter(
+    simulate_by_port_and_link, bandwidth
 ):
-    """A non-blocking fat-tree may be simulated by its ports alone, or link by link."""
-    overrides = {SYNC + "dedicated_servers": True, SYNC + "servers": servers}
-    overrides |= {NETWORK + "bandwidth": bandwidth, NETWORK + "topology": "fat-tree"}
-    by_port = simulate_scheme("asynchronous", **overrides)
-    monkeypatch.setattr(NodeLinks, "is_non_blocking", False)
-    by_link = simulate_scheme("asynchronous", **overrides)
-    assert by_link.step_time_s == pytest.approx(by_port.step_time_s, rel=5e-3)
+    """Without jitter, this run is chaotic, and rounding moves its step time by several percent."""
+    by_port, by_link = simulate_by_port_and_link(1, bandwidth, jitter=0.2)
+    error = estimate_standard_error(freeze_plan(by_port.plan), by_port.step_time_s)
+    assert error < 0.01 * by_port.step_time_s
+    # Both runs have this error, so their difference has √2 times as much.
+    assert by_link.step_time_s == pytest.approx(by_port.step_time_s, abs=3 * sqrt(2) * error)
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])

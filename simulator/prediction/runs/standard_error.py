@@ -30,7 +30,7 @@ def estimate_standard_error(
     """Return the standard error of a run's predicted `step_time`.
 
     It is the largest of three estimates: the noise within a replicate, the spread between runs, and
-    the distance of `step_time` from the replicates. It is 0 if a replicate gives `step_time` again.
+    the distance of `step_time` from the replicates. It is 0 if they all give `step_time` again.
     """
     context = build_run_context(plan, engine=engine, seed=0)
     worker_step_time = step_time * context.num_workers / context.steps_per_batch
@@ -40,12 +40,15 @@ def estimate_standard_error(
         run = SCHEMES[plan.synchronization.scheme](replicate).simulate()
         useful_rate = sum(rates.steps_per_s - rates.lost_steps_per_s for rates in run.worker_rates)
         step_times.append(context.steps_per_batch / useful_rate)
-        if not context.has_noise and isclose(step_times[1], step_time, rel_tol=_STABLE_TOLERANCE):
-            return 0.0
         noise.append(run.cycles.estimate_relative_error() * step_time)
         num_periods += run.num_periods
-        if num_periods >= _ENOUGH_PERIODS and not _has_random_routes(replicate):
+        is_exact = not context.has_noise and isclose(
+            min(step_times), max(step_times), rel_tol=_STABLE_TOLERANCE
+        )
+        if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(replicate):
             break
+    if is_exact:
+        return 0.0
     return max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
 
 

@@ -155,6 +155,7 @@ class NeighborCentre:
         context, num_workers = run.context, run.context.num_workers
         self._run, self._context = run, context
         self._graph = to_undirected(build_gossip_graph(context))
+        self._latency = message_latency(context)
         self._update_counts = [0] * num_workers
         self._links: NeighborLinks | None = None
         if num_workers > 1:
@@ -175,7 +176,7 @@ class NeighborCentre:
         self._run.record_event("pull", worker_index)
         if self._links is not None:
             yield self._links.start(worker_index, len(neighbors) * size)
-            latency = self._links.latencies[worker_index] + message_latency(self._context)
+            latency = self._links.latencies[worker_index] + self._latency
             yield self._run.env.timeout(latency)
         worker.bytes_received += len(neighbors) * size
         for neighbor in neighbors:

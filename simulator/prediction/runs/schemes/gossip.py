@@ -81,7 +81,9 @@ class GossipScheme(SchemeTiming):
         step_counter = StepCounter(simulation.env, self._context.num_workers)
         exchanges = GossipExchanges(simulation.env, self._context, rounds)
         worker_loop = partial(self._worker_loop, simulation, step_counter, exchanges)
-        simulation.run_workers(worker_loop, stagger=False, cycle_steps=len(rounds))
+        # Simultaneous events are logged in a changing order, so a history does not repeat.
+        cycle_steps = None if self._context.history else len(rounds)
+        simulation.run_workers(worker_loop, stagger=False, cycle_steps=cycle_steps)
         return simulation
 
     @override
@@ -139,6 +141,7 @@ class GossipExchanges:
         """Precompute exchange times on an ideal network, or else route over the topology."""
         self.rounds = rounds
         self._env, self._context = env, context
+        self._latency = message_latency(context)
         self._links: NeighborLinks | None = None
         if context.node_links is None:
             self._exchange_times = [_exchange_times(context, senders) for senders in rounds]
@@ -156,7 +159,7 @@ class GossipExchanges:
         group = round_index * context.num_workers + worker_index
         size = len(self.rounds[round_index][worker_index]) * context.parameter_bytes
         yield self._links.start(group, size)
-        yield self._env.timeout(self._links.latencies[group] + message_latency(context))
+        yield self._env.timeout(self._links.latencies[group] + self._latency)
 
 
 def neighbor_transfers(
@@ -276,6 +279,7 @@ class BackgroundAverager:
         self._uncounted_bytes: dict[int, Bytes] = {}
         self.versions = [0] * len(graph)
         self._env, self._context, self._run = env, context, run
+        self._latency = message_latency(context)
         self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
         self._exchange_time = parameter_message_time(context) + self._averaging_time
         even_neighbors = {
@@ -300,7 +304,7 @@ class BackgroundAverager:
             return
         context, group = self._context, self._groups[pair]
         yield self._links.start(group, context.parameter_bytes)
-        latency = self._links.latencies[group] + message_latency(context)
+        latency = self._links.latencies[group] + self._latency
         yield self._env.timeout(latency + self._averaging_time)
 
     def _exchange_loop(self, worker_index: int, peers: list[int], rng: Random) -> SimProcess:
