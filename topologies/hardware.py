@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
 FULL_PRECISIONS = frozenset({"fp32", "tf32"})
@@ -103,6 +104,9 @@ class Link:
             long.
         long_latency: Measured latency of large messages, if known.
         delivers_in_order: Whether bytes arrive in order, as NCCL's LL128 requires.
+        ring_step, bus_bandwidth: What the plan states of its site's fabric, in place of the same
+            fields of the link's `LinkFit`.
+        min_efficiency: Fraction of `bandwidth` that the stated bus bandwidth shows to be reached.
     """
 
     name: str
@@ -123,6 +127,14 @@ class Link:
     plugin_latency: Seconds = 0.0
     long_latency: Seconds = 0.0
     delivers_in_order: bool = True
+    ring_step: Seconds = 0.0
+    bus_bandwidth: BusBandwidths = ()
+    min_efficiency: Ratio = 0.0
+
+    @property
+    def raised_latency(self) -> Seconds:
+        """The latency if the plan states a longer one than the data sheet, and otherwise 0."""
+        return self.latency if self.latency_offset > 0 else 0.0
 
     @property
     def uses_sockets(self) -> bool:

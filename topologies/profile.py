@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, SoftwareVersion
 from rehearsal.topologies.measured_kernels import KernelTable
@@ -42,6 +43,9 @@ class LinkFit:
         nics: Maximum number of NICs per node that carried traffic in a benchmark.
         own_part: Time that a rank spends on its local 1 / n chunk of a collective, relative to
             sending that chunk. It slows small groups most.
+        ring_step: Shortest time of a step of a ring that spans nodes. 0 means a tuned fabric's.
+        bus_bandwidth: What the site achieves by the number of nodes, or NVLink domains, that a
+            group spans. Empty means the same on any number.
         algorithms: Collective algorithms (or `all-to-all`) that this fit applies to. Empty means
             all that need no in-switch reduction.
         protocol: Protocol name shown in reports.
@@ -60,6 +64,8 @@ class LinkFit:
     core_message: Seconds = 0.0
     nics: Count = float("inf")
     own_part: Ratio = 0.0
+    ring_step: Seconds = 0.0
+    bus_bandwidth: BusBandwidths = ()
     algorithms: tuple[str, ...] = ()
     protocol: str = "simple"
 

@@ -19,6 +19,7 @@ from pydantic import (
     field_validator,
 )
 
+from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.device_schema import DeviceTable
 from rehearsal.topologies.layers import AttentionKernel, layer_parameters
@@ -28,8 +29,19 @@ from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Secti
 from rehearsal.topologies.validation_errors import explain_error, format_choices
 
 PROFILE_FORMAT_VERSION = 2
-RL_PROFILE_FORMAT_VERSION = 3  # adds calibration.rl_runs; other profiles open in older releases
 """The version that is written. It adds the components, scenarios and files of `[calibration]`."""
+
+# Only profiles that need a later version get it, so that the others open in older releases.
+RL_PROFILE_FORMAT_VERSION = 3  # adds calibration.rl_runs
+FABRIC_PROFILE_FORMAT_VERSION = 4  # adds a link's ring_step and bus_bandwidth
+
+
+def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:
+    """Return the version of a profile that is written with these `[links]`."""
+    has_fabric = any(
+        {"ring_step", "bus_bandwidth"} & table.keys() for table in link_tables.values()
+    )
+    return FABRIC_PROFILE_FORMAT_VERSION if has_fabric else PROFILE_FORMAT_VERSION
 
 
 def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
@@ -81,6 +93,7 @@ _LinkTable: Any = create_model(
     __base__=Section,
     **_field_definitions(LINK_UNITS),
     **_field_definitions(OPTIONAL_LINK_UNITS, None),
+    bus_bandwidth=(Annotated[BusBandwidths, BusBandwidthsParser()], ()),
     algorithms=(StringTuple, ()),
     protocol=(str, ""),
 )
@@ -203,6 +216,6 @@ class ProfileKeys(Section):
             for key, protocol_section in (
                 link_section.items() if isinstance(link_section, dict) else ()
             ):
-                if isinstance(protocol_section, dict):
+                if isinstance(protocol_section, dict) and key != "bus_bandwidth":
                     flat_links[f"{link}.{key}"] = {**flat_links[link].pop(key), "protocol": key}
         return flat_links

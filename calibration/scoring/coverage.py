@@ -60,7 +60,12 @@ def interval_without_source(interval: Interval, source: str) -> Interval:
     base = Interval(
         interval.kind, *_bounds_without_source(interval.kind, source), interval.is_measured
     )
-    return compose_interval(base, widening=interval.widening, host_range=interval.host_range)
+    return compose_interval(
+        base,
+        widening=interval.widening,
+        host_range=interval.host_range,
+        shared_fabric=interval.shared_fabric,
+    )
 
 
 @cache

@@ -64,6 +64,7 @@ def _build_cluster_cached(section: ClusterSection, has_grpc: bool, by_host: bool
     section = section if by_host else with_domains_as_nodes(section)
     network_section, device = section.network, catalogue.get_device(section.device)
     network = _build_nic_link(network_section, device, section) if network_section else NO_LINK
+    network = _with_site_fabric(network, network_section) if network_section else network
     fabric = catalogue.get_link(section.fabric) if section.fabric else NO_LINK
     fabric = replace(fabric, allows_switch_reduction=section.switch_sums)
     if section.fabric and uses_host_memory(device, fabric, section.peer_to_peer):
@@ -116,6 +117,26 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     total_slot_bandwidth = pcie_slot.efficiency * pcie_slot.bandwidth * cluster.devices_per_node
     bandwidth = min(link.bandwidth, total_slot_bandwidth / network.adapters_per_node)
     return replace(link, bandwidth=bandwidth, slot_rate=total_slot_bandwidth)
+
+
+def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
+    """Add the ring step and bus bandwidths that a plan states to the link of one NIC.
+
+    A bandwidth that the NICs can carry was reached, so no assumed limit may be lower. Any other was
+    measured on other hardware, as in a sweep over links, and leaves those limits in place.
+    """
+    table, line_rate = network.bus_bandwidth or (), network.adapters_per_node * link.bandwidth
+    link = replace(link, ring_step=network.ring_step or 0.0, bus_bandwidth=table)
+    reached = max((bandwidth for _, bandwidth in table if bandwidth <= line_rate), default=0.0)
+    if not reached:
+        return link
+    return replace(
+        link,
+        min_efficiency=reached / line_rate,
+        copy_rate=max(link.copy_rate, reached),
+        socket_rate=inf,
+        collective_rate=inf,
+    )
 
 
 def _with_grpc_efficiency(link: Link) -> Link:

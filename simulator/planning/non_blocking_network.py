@@ -6,15 +6,14 @@ from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-
-_NIC_KEYS = {"link", "adapters_per_node", "bandwidth", "latency"}
+from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
 
 
 def with_ideal_switch(plan: Plan) -> Plan:
     """Return the plan on an idle non-blocking network, or unchanged if that is invalid."""
     changes: dict[str, Any] = dict.fromkeys(("cluster.node", "cluster.background", "cluster.sites"))
     if network := plan.cluster.network:
-        changes["cluster.network"] = network.model_dump(include=_NIC_KEYS, exclude_none=True)
+        changes["cluster.network"] = network.model_dump(include={*NIC_KEYS}, exclude_none=True)
     try:
         return plan.replace(changes)
     except RehearsalError:

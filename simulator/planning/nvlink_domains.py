@@ -67,9 +67,18 @@ def with_domains_as_nodes(cluster: ClusterSection) -> ClusterSection:
     hosts_per_domain, network = nodes_per_domain(cluster), cluster.network
     if hosts_per_domain == 1:
         return cluster
+    if network:
+        network = network.with_derived(
+            adapters_per_node=hosts_per_domain * network.adapters_per_node,
+            # A measurement within one domain says nothing about the network.
+            bus_bandwidth=tuple(
+                (num_hosts / hosts_per_domain, bandwidth)
+                for num_hosts, bandwidth in network.bus_bandwidth or ()
+                if num_hosts > hosts_per_domain
+            ),
+        )
     return cluster.with_derived(
         nodes=ceil(cluster.nodes / hosts_per_domain),
         devices_per_node=hosts_per_domain * cluster.devices_per_node,
-        network=network
-        and network.with_derived(adapters_per_node=hosts_per_domain * network.adapters_per_node),
+        network=network,
     )

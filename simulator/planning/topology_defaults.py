@@ -12,15 +12,15 @@ from collections.abc import Mapping
 from math import ceil, isqrt, log, prod
 from typing import Any
 
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
 
 # Keys that apply to every family or are not parameters of a graph generator.
 COMMON_NETWORK_KEYS = frozenset(
     {
-        *("topology", "link", "adapters_per_node", "bandwidth", "latency"),
-        *("hop_latency", "routing", "multipath", "failed", "degraded"),
+        *NIC_KEYS,
+        *("topology", "hop_latency", "routing", "multipath", "failed", "degraded"),
     }
 )
 TOPOLOGY_KEYS = tuple(

@@ -137,7 +137,7 @@ _REQUIREMENTS = (
             or plan.synchronization.scheme != "all-reduce"
         ),
         "there is one node",
-        {"cluster.network": "link adapters_per_node bandwidth latency"},
+        {"cluster.network": "link adapters_per_node bandwidth latency ring_step bus_bandwidth"},
     ),
     _Requirement(
         lambda plan: count_sites(plan.cluster) > 1,

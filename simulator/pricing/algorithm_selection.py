@@ -50,6 +50,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
 
 _NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
+_RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring", "multi-ring"})
 _SWITCHLESS_ALGORITHMS = ("ring", "tree")
 
 # The time of a ring step between nodes with 128 to 512 KiB per rank is the same on 16 to 128 nodes
@@ -199,7 +200,7 @@ def _candidate_estimates(
     if allowed.algorithm == AUTO_ALGORITHM and group.backend:
         name = select_mpi_algorithm(group.backend, pattern, size, group.num_ranks, group.num_nodes)
         selected = allowed._replace(algorithm=name or AUTO_ALGORITHM)
-        return list(iter_closed_form_estimates(pattern, size, group, selected))
+        return _closed_form_estimates(pattern, size, group, selected)
     communicator = _nominal_communicator(pattern, group)
     tuner_estimates = _tuner_estimates(pattern, size, communicator)
     if allowed.algorithm != AUTO_ALGORITHM:
@@ -222,7 +223,14 @@ def _candidate_estimates(
                 )
         if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
             break  # the library never runs an algorithm that it expects to be slower
-    return candidates or list(iter_closed_form_estimates(pattern, size, group, allowed))
+    return candidates or _closed_form_estimates(pattern, size, group, allowed)
+
+
+def _closed_form_estimates(
+    pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
+) -> list[CollectiveEstimate]:
+    estimates = iter_closed_form_estimates(pattern, size, group, allowed)
+    return [_on_site_fabric(estimate, size, group) for estimate in estimates]
 
 
 def _tuner_time(
@@ -285,7 +293,7 @@ def _estimate_algorithm(
     NCCL's estimates were validated on measured all-reduces. An all-gather or a reduce-scatter is
     half an all-reduce and uses the same protocols.
     """
-    closed_forms = list(iter_closed_form_estimates(pattern, size, group, allowed))
+    closed_forms = _closed_form_estimates(pattern, size, group, allowed)
     if not closed_forms or not tuner_estimates or group.nccl_topology is None:
         return closed_forms
     is_nccl_supported = any(tuner_estimate.is_enabled for tuner_estimate in tuner_estimates)
@@ -308,12 +316,30 @@ def _estimate_algorithm(
         latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)
         if algorithm in _DOUBLE_TREE_ALGORITHMS:
             time = maximum(time, latency + _tree_nic_time(size, group))
-        estimates.append(
-            CollectiveEstimate(name, protocol, time, steps, is_tuner_estimate=True, latency=latency)
+        estimate = CollectiveEstimate(
+            name, protocol, time, steps, is_tuner_estimate=True, latency=latency
         )
-    if name == "ring" and not _is_calibrated(name, "ll128", group):
+        estimates.append(_on_site_fabric(estimate, size, group))
+    if name == "ring" and not group.ring_step and not _is_calibrated(name, "ll128", group):
         return [_pace_by_network(estimate, group) for estimate in estimates]
     return estimates
+
+
+def _on_site_fabric(
+    estimate: CollectiveEstimate, size: Bytes, group: CommGroup
+) -> CollectiveEstimate:
+    """Return an estimate within the ring step and the bus bandwidth that are stated for a site.
+
+    The group's rates already hold a ring to the bus bandwidth. Trees on few nodes and switches that
+    reduce send fewer bytes per node, but the stated value was measured with them.
+    """
+    if estimate.algorithm in _RING_ALGORITHMS and group.ring_step:
+        min_time = estimate.steps * group.ring_step
+    elif estimate.algorithm in _NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS:
+        min_time = 2 * (1 - 1 / group.num_ranks) * size / group.bus_bandwidth
+    else:
+        return estimate
+    return estimate._replace(time=maximum(estimate.time, min_time))
 
 
 def _pace_by_network(estimate: CollectiveEstimate, group: CommGroup) -> CollectiveEstimate:
@@ -321,13 +347,15 @@ def _pace_by_network(estimate: CollectiveEstimate, group: CommGroup) -> Collecti
 
     NCCL's tuner adds up the hops that one chunk takes, most of them within nodes. But every step
     also sends a chunk over the network, so small chunks advance at the network's pace. The time
-    then grows with the number of ranks twice as fast as the tuner expects.
+    then grows with the number of ranks twice as fast as the tuner expects. That pace is the one
+    measured on tuned fabrics, or the longer latency that a plan states.
 
     Limits: this does not hold between NVLink racks, whose rings were measured to be faster.
     """
     if group.num_nodes <= 1 or group.num_ranks > MAX_GPUS_PER_BOARD * group.num_nodes:
         return estimate
     step_time = _MIN_LL_RING_STEP if estimate.protocol == "ll" else _MIN_RING_STEP
+    step_time = max(step_time, group.raised_latency)
     paced_time = estimate.steps * minimum(step_time, group.inter_node_latency)
     return estimate._replace(time=maximum(estimate.time, paced_time))
 

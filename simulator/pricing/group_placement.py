@@ -24,6 +24,7 @@ from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
     get_link_fit,
     get_protocol_fits,
+    get_ring_step,
     large_message_bandwidth,
     site_slowdown,
     usable_link_fraction,
@@ -39,6 +40,7 @@ from rehearsal.simulator.pricing.transport import (
     node_bandwidth,
     on_own_part_of_host,
     rank_limit,
+    span_limit,
 )
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
@@ -138,6 +140,9 @@ class CommGroup:
         backend: MPI library that runs the collectives; empty for the device's library.
         nics: None if the group stays in a node, or if `bandwidth` already accounts for all ranks
             sending at once.
+        ring_step, bus_bandwidth: What is stated of the site's fabric: the shortest step of a ring,
+            and the group's share of a node's bus bandwidth.
+        raised_latency: The network's latency, if the plan states a longer one than the data sheet.
     """
 
     num_ranks: Count
@@ -152,6 +157,9 @@ class CommGroup:
     protocol_params: tuple[ProtocolParams, ...] = ()
     backend: str = ""
     nics: NicBandwidths | None = None
+    ring_step: Seconds = 0.0
+    bus_bandwidth: BytesPerSecond = float("inf")
+    raised_latency: Seconds = 0.0
 
 
 def build_axis_group(
@@ -210,8 +218,9 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     network_fits = get_protocol_fits(cluster.network, profile)
     usable_fraction = usable_link_fraction(cluster.fabric, group_size)
     fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
+    bus_bandwidth = span_limit(cluster, profile, num_nodes) / groups_per_node
     group_limit = minimum(
-        host_limit(cluster, profile) / groups_per_node,
+        minimum(host_limit(cluster, profile) / groups_per_node, bus_bandwidth),
         CHANNELS_PER_NIC * max(num_nics, 1.0) * connection_bandwidth(cluster.network, profile),
     )
     nic_bandwidths = [
@@ -256,7 +265,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         lockstep_bandwidth,
     )
     default_fit = network_fit if crosses_nodes else fabric_fit
-    return CommGroup(
+    group = CommGroup(
         group_size,
         default_fit.start,
         _mean_hop_latency(network_fit, inter_node_fraction, intra_node_latency)
@@ -270,7 +279,15 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         _build_achieved_topology(cluster, profile, placement, num_nics, nic_bandwidths[0]),
         tuple(protocol_params),
         cluster.backend,
-        group_nic_bandwidths if crosses_nodes else None,
+    )
+    if not crosses_nodes:
+        return group
+    return replace(
+        group,
+        nics=group_nic_bandwidths,
+        ring_step=get_ring_step(cluster.network, profile),
+        bus_bandwidth=bus_bandwidth,
+        raised_latency=cluster.network.raised_latency,
     )
 
 
@@ -452,7 +469,7 @@ def build_all_to_all_group(
     num_local_ranks = _min_ranks_per_node(group_layout, dims, devices_per_node)
     inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
     crosses_nodes = inter_node_fraction > 0
-    nic_rate = node_bandwidth(cluster, profile) / devices_per_node
+    nic_rate = node_bandwidth(cluster, profile, ring_group.num_nodes) / devices_per_node
     nic_rate = nic_rate / profile.all_to_all_slowdown
     if crosses_nodes:  # a rank has one connection to each remote peer
         connection_rate = connection_bandwidth(cluster.network, profile)

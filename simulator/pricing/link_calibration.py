@@ -8,9 +8,10 @@ from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 RDMA_KINDS = frozenset({"infiniband", "rdma"})
 
@@ -35,7 +36,21 @@ def get_link_fit(link: Link, profile: Profile) -> LinkFit:
         fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
     else:
         fit = _apply_latency_override(fit, link)
+    if link.min_efficiency:
+        fit = replace(fit, efficiency=maximum(fit.efficiency, link.min_efficiency))
     return _apply_site_slowdown(fit, link, profile)
+
+
+def get_ring_step(link: Link, profile: Profile) -> Seconds:
+    """Return the ring step that the plan, or else the profile, states; 0 if neither does."""
+    fit = profile.links.get(link.name)
+    return link.ring_step or (fit.ring_step if fit else 0.0)
+
+
+def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:
+    """Return the bus bandwidths that the plan, or else the profile, states."""
+    fit = profile.links.get(link.name)
+    return link.bus_bandwidth or (fit.bus_bandwidth if fit else ())
 
 
 def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
@@ -46,6 +61,8 @@ def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
 
 def site_slowdown(link: Link, profile: Profile) -> Ratio:
     """Return a link's time per byte in training over that in benchmarks."""
+    if get_bus_bandwidths(link, profile):  # they replace the assumption about the site
+        return 1.0
     # A site's losses were fitted on fast networks; a slow one nears its line rate.
     relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
     network_slowdown = 1 + relative_speed * (profile.network_slowdown - 1)

@@ -6,7 +6,8 @@ latencies and rates, with the site's factors.
 
 Over TCP, there is a limit per connection (the send buffer), per NIC (the threads that copy its
 bytes) and per host (all such threads). Two ranks have one connection per NIC that they use, or two
-in a collective. Over PCIe, the rate falls with the number of GPUs that share the host.
+in a collective. Over PCIe, the rate falls with the number of GPUs that share the host. A site's
+fabric may limit each node by the number of nodes that take part.
 
 The rates may be NumPy arrays with one entry per candidate profile during calibration.
 """
@@ -18,10 +19,11 @@ from math import inf
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS, get_transport, on_typical_host
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic_bandwidth
+from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
 
 CHANNELS_PER_NIC = 2
 """Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
@@ -30,10 +32,11 @@ CHANNELS_PER_NIC = 2
 def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
 
-    If the calibration states a NIC count, the link's `collective_rate` limit is also lifted.
+    If the calibration states a NIC count, the link's `collective_rate` limit is also lifted. A bus
+    bandwidth that the plan states takes precedence.
     """
     fit = profile.links.get(cluster.network.name)
-    if fit is None or fit.nics == inf:
+    if fit is None or fit.nics == inf or cluster.network.min_efficiency:
         return cluster
     return replace(
         cluster,
@@ -70,25 +73,45 @@ def nic_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) 
     rate = inf if network.name in profile.links else network.socket_rate
     if cluster.devices_per_node > 1 and not one_process:
         rate = min(rate, network.collective_rate)
-    return rate / profile.tcp_slowdown
+    return rate / _host_slowdown(network, profile)
+
+
+def _host_slowdown(network: Link, profile: Profile) -> Ratio:
+    """Return the site's factor on the host's time per byte; stated bandwidths replace it."""
+    return 1.0 if get_bus_bandwidths(network, profile) else profile.tcp_slowdown
 
 
 def host_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
     """Return the rate at which a node can send or receive, however many cables it has."""
     network = cluster.network
     num_nics = limit_to_benchmarked_nics(cluster, profile).adapters_per_node
-    rate = minimum(network.copy_rate / profile.tcp_slowdown, network.slot_rate)
+    rate = minimum(network.copy_rate / _host_slowdown(network, profile), network.slot_rate)
+    if table := get_bus_bandwidths(network, profile):
+        rate = minimum(rate, max(bandwidth for _, bandwidth in table))
     if num_nics < cluster.adapters_per_node:
         rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
     return minimum(rate, num_nics * nic_limit(cluster, profile, one_process=one_process))
 
 
+def span_limit(cluster: Cluster, profile: Profile, num_nodes: Count) -> BytesPerSecond:
+    """Return the rate that the site's fabric gives each node of a group of `num_nodes` nodes.
+
+    It is the stated bus bandwidth, which is the rate at which every node of a ring sends.
+    """
+    return interpolate_bus_bandwidth(get_bus_bandwidths(cluster.network, profile), num_nodes)
+
+
 def node_bandwidth(
-    cluster: Cluster, profile: Profile, *, one_process: bool = False
+    cluster: Cluster, profile: Profile, num_nodes: Count = 0, *, one_process: bool = False
 ) -> BytesPerSecond:
-    """Return the one-way bandwidth of a node's NICs, within the host's limit."""
+    """Return the one-way bandwidth of a node's NICs, within the limits of host and site.
+
+    Args:
+        num_nodes: The nodes that exchange messages. Default: all.
+    """
     cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
-    return minimum(cable_rate, host_limit(cluster, profile, one_process=one_process))
+    rate = minimum(cable_rate, host_limit(cluster, profile, one_process=one_process))
+    return minimum(rate, span_limit(cluster, profile, num_nodes or cluster.num_nodes))
 
 
 def rank_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:

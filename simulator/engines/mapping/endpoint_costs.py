@@ -6,10 +6,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
+import numpy as np
+
+from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
-from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import (
+    get_bus_bandwidths,
+    get_link_fit,
+    get_ring_step,
+    nic_bandwidth,
+)
 from rehearsal.simulator.pricing.transport import connection_bandwidth, rank_limit
+from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Seconds
@@ -23,6 +32,7 @@ class EndpointCosts:
         fabric_limit: Limit on any one send, from the sender's link within its node.
         rank_limit: Limit on one send between nodes.
         connection_limit: Limit on the part of a push or pull that uses one connection.
+        ring_step, bus_bandwidths: What is stated of the site's fabric.
     """
 
     devices_per_node: int
@@ -34,6 +44,8 @@ class EndpointCosts:
     fabric_limit: BytesPerSecond = inf
     rank_limit: BytesPerSecond = inf
     connection_limit: BytesPerSecond = inf
+    ring_step: Seconds = 0.0
+    bus_bandwidths: BusBandwidths = ()
 
     @classmethod
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
@@ -48,6 +60,8 @@ class EndpointCosts:
             fabric_limit=nic_bandwidth(cluster.fabric, profile),
             rank_limit=rank_limit(cluster, profile),
             connection_limit=connection_bandwidth(cluster.network, profile),
+            ring_step=get_ring_step(cluster.network, profile),
+            bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
         )
 
     def node_indices(self, group: DeviceGroup) -> list[int]:
@@ -68,6 +82,20 @@ class EndpointCosts:
         if any(map(self.is_multi_node, groups)):
             return min(self.fabric_limit, self.rank_limit)
         return self.fabric_limit
+
+    def span_time(self, groups: Sequence[DeviceGroup], rounds: Sequence[Round]) -> Seconds:
+        """Return the time of the busiest node's bytes at the stated bus bandwidth, or else 0."""
+        if not self.bus_bandwidths:
+            return 0.0
+        nodes = np.array(groups) // self.devices_per_node
+        num_bytes = 0.0
+        for sender, receiver, size, count in rounds:
+            ends = nodes[:, sender], nodes[:, receiver]
+            remote_bytes = (size * (ends[0] != ends[1])).ravel()
+            loads = (np.bincount(end.ravel(), remote_bytes).max(initial=0.0) for end in ends)
+            num_bytes += count * float(max(loads))
+        num_nodes = max(len(set(group_nodes)) for group_nodes in nodes.tolist())
+        return num_bytes / interpolate_bus_bandwidth(self.bus_bandwidths, num_nodes)
 
     def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
         """Return the host CPU time per byte and per message for sends within `groups`."""

@@ -344,8 +344,19 @@ class TrafficBuilder:
         return replace(
             traffic,
             cpu_cost=self.endpoint_costs.cpu_cost(layout.groups),
-            min_time=ideal_estimate.time if ideal_estimate else 0.0,
+            min_time=ideal_estimate.time
+            if ideal_estimate
+            else self._time_on_site_fabric(algorithm, groups, rounds),
         )
+
+    def _time_on_site_fabric(
+        self, algorithm: str, groups: tuple[DeviceGroup, ...], rounds: Sequence[Round]
+    ) -> Seconds:
+        """Return the least time of a collective at the stated ring step and bus bandwidth."""
+        costs = self.endpoint_costs
+        is_paced = algorithm in _RING_ALGORITHMS and any(map(costs.is_multi_node, groups))
+        num_steps = sum(round_.count for round_ in rounds)
+        return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
 
     def _repeated_site_latency(self, layout: MessageLayout) -> Seconds:
         """Return the latency of a tree's or chain's crossings between sites, after the first."""
@@ -507,6 +518,7 @@ class TrafficBuilder:
         costs = self.endpoint_costs
         latency = costs.slowest_link_fit(groups).transfer
         min_time = float(sends.size.min()) / costs.send_limit(groups)
+        min_time = max(min_time, costs.span_time(groups, [sends]))
         return replace(self._route_rounds(groups, [sends], latency), min_time=latency + min_time)
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
@@ -528,8 +540,11 @@ class TrafficBuilder:
                 [devices or groups[0]], [round_], 0.0, intra_node_time, one_process=True
             )
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
+            span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
             self._server_traffic_cache[cache_key] = replace(
-                traffic, cpu_cost=cpu_cost, min_time=intra_node_time + float(connection_time)
+                traffic,
+                cpu_cost=cpu_cost,
+                min_time=intra_node_time + max(float(connection_time), span_time),
             )
         self._record_collective(message, groups, "sharded", self._server_traffic_cache[cache_key])
         return self._server_traffic_cache[cache_key]

@@ -19,8 +19,11 @@ def format_collective_report(result: CollectiveResult) -> str:
     cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
     calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""
     time_text = format_quantity(result.time_s, "s")
-    low, high = (format_quantity(bound, "s") for bound in result.interval.around(result.time_s))
-    interval_label = format_interval_label(is_measured=result.interval.is_measured)
+    interval = result.interval
+    low, high = (format_quantity(bound, "s") for bound in interval.around(result.time_s))
+    interval_label = format_interval_label(is_measured=interval.is_measured)
+    if interval.high == interval.shared_fabric - 1:
+        high += " on a shared fabric"
     lines = [
         plan.title or collective_section.pattern,
         (

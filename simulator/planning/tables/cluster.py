@@ -30,8 +30,13 @@ from rehearsal.simulator.planning.tables.section import (
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
 from rehearsal.simulator.planning.topology_file import TopologyFile, load_topology_file
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
+
+_SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})
+NIC_KEYS = _SITE_FABRIC_KEYS | {"link", "adapters_per_node", "bandwidth", "latency"}
+"""The keys of `[cluster.network]` that describe a node's connection on any topology."""
 
 _MAX_LIST_LENGTH = 65_536
 _MAX_SITES = 256  # every two have a link
@@ -75,6 +80,19 @@ class NetworkSection(Section):
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
         description="Latency of a zero-byte message. Default: the link type's latency.",
+    )
+    ring_step: Annotated[float | None, Quantity("s")] = Field(
+        default=None,
+        description="Shortest time of one step of a ring collective that spans nodes: the time of"
+        " a small all-gather ÷ (ranks - 1). Default: the profile's, or that of a tuned fabric.",
+        examples=["16 us"],
+    )
+    bus_bandwidth: Annotated[BusBandwidths | None, BusBandwidthsParser()] = Field(
+        default=None,
+        description="Bus bandwidth of a large all-reduce as nccl-tests prints it, by the number of"
+        " nodes, or one value for all. It is interpolated between counts, and limits all traffic"
+        " between nodes. Default: the profile's, or that of a tuned fabric.",
+        examples=[{"2": "362 GB/s", "8": "100 GB/s"}],
     )
     hop_latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
         default=0.0, description="Additional latency per hop.", json_schema_extra={"default": "0 s"}
@@ -427,7 +445,7 @@ class ClusterSection(SettledSection):
     def _apply_file_nics(self, network: NetworkSection, topology: TopologyFile) -> None:
         """Take the NIC settings that the plan does not set from the topology file."""
         values: dict[str, object] = {}
-        if "network" not in self.model_fields_set:
+        if "network" not in self.model_fields_set or network.model_fields_set <= _SITE_FABRIC_KEYS:
             values = {"adapters_per_node": topology.num_nics}
             if bandwidth := topology.nic_bandwidth_override(network.link):
                 values["bandwidth"] = bandwidth

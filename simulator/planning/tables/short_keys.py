@@ -28,6 +28,7 @@ EVERYDAY_KEYS = (
 """The keys that most plans get by with."""
 
 PRICES_KEY = "run.prices"
+BUS_BANDWIDTH_KEY = "cluster.network.bus_bandwidth"
 # These tables keep their short keys when another table has a key of the same name.
 _MAIN_TABLES = frozenset(
     {"model", "batch", "parallelism", "training", "synchronization", "run", "expect"}
@@ -88,4 +89,4 @@ def expand_value_key(name: str) -> str:
 
 def is_plan_key(key: str) -> bool:
     """Return whether a canonical dotted key holds a value."""
-    return key in plan_keys() or key.startswith(f"{PRICES_KEY}.")
+    return key in plan_keys() or key.startswith((f"{PRICES_KEY}.", f"{BUS_BANDWIDTH_KEY}."))

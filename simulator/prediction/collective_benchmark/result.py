@@ -12,6 +12,7 @@ from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
+from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
@@ -56,8 +57,12 @@ class CollectiveResult:
 
     @property
     def interval(self) -> Interval:
-        """The 90 % prediction interval of the time."""
-        return collective_interval(self.plan.build_cluster(), self.profile)
+        """The 90 % prediction interval of the time, which reaches a shared fabric."""
+        plan, cluster, slowdown = self.plan, self.plan.build_cluster(), 1.0
+        if self.time_s and (variant := shared_fabric_variant(plan.cluster, cluster, self.profile)):
+            shared = predict_collective(plan.replace(variant.changes), self.profile)
+            slowdown = shared.time_s / self.time_s
+        return collective_interval(cluster, self.profile, slowdown)
 
     def to_json(self) -> dict[str, Any]:
         """Return the predicted time, its interval and the bandwidths as JSON in SI units."""

@@ -54,6 +54,8 @@ class Interval:
         widening: Width relative to a step without exposed communication.
         host_range: The time on a fast and on a slow PCIe host ÷ the predicted time. The bounds
             include this range.
+        shared_fabric: The time on a shared fabric ÷ the predicted time, if the upper bound must
+            reach it; otherwise 1.
     """
 
     kind: IntervalKind
@@ -62,6 +64,7 @@ class Interval:
     is_measured: bool = True
     widening: Ratio = 1.0
     host_range: tuple[Ratio, Ratio] = NO_RANGE
+    shared_fabric: Ratio = 1.0
 
     @property
     def basis(self) -> str:
@@ -138,19 +141,31 @@ def widening_factor(doubling_fraction: Ratio, breakdown: Breakdown) -> Ratio:
 
 
 def compose_interval(
-    base: Interval, *, widening: Ratio = 1.0, host_range: tuple[Ratio, Ratio] = NO_RANGE
+    base: Interval,
+    *,
+    widening: Ratio = 1.0,
+    host_range: tuple[Ratio, Ratio] = NO_RANGE,
+    shared_fabric: Ratio = 1.0,
 ) -> Interval:
     """Return the interval of one prediction, from the `base` interval of its kind.
 
     The bounds are first multiplied by `widening`. The spread between PCIe hosts is independent of
-    other errors, so `host_range` is then added in quadrature, on a log scale.
+    other errors, so `host_range` is then added in quadrature, on a log scale. Last, the upper
+    bound is raised to `shared_fabric`.
     """
     low, high = widening * base.low, widening * base.high
     if host_range != NO_RANGE:
         fast, slow = host_range
         low = math.expm1(-math.hypot(math.log1p(low), math.log(fast)))
         high = math.expm1(math.hypot(math.log1p(high), math.log(slow)))
-    return replace(base, low=low, high=high, widening=widening, host_range=host_range)
+    return replace(
+        base,
+        low=low,
+        high=max(high, shared_fabric - 1),
+        widening=widening,
+        host_range=host_range,
+        shared_fabric=shared_fabric,
+    )
 
 
 def step_interval(
@@ -196,7 +211,8 @@ def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:
     return interval
 
 
-def collective_interval(cluster: Cluster, profile: Profile) -> Interval:
-    """Return the prediction interval of a standalone collective."""
+def collective_interval(cluster: Cluster, profile: Profile, shared_fabric: Ratio) -> Interval:
+    """Return the interval of a standalone collective that a shared fabric slows by that factor."""
     interval = published().intervals[collective_kind(cluster.num_nodes)]
-    return compose_interval(interval, host_range=transfer_time_range(cluster, profile))
+    host_range = transfer_time_range(cluster, profile)
+    return compose_interval(interval, host_range=host_range, shared_fabric=shared_fabric)

@@ -124,6 +124,8 @@ class RunContext:
             network = replace(network, latency=sync.latency, latency_offset=latency_offset)
         if sync.bandwidth is None:
             return replace(self.cluster, network=network)
+        # What the plan states of the site's fabric does not describe this link.
+        network = replace(network, ring_step=0.0, bus_bandwidth=(), min_efficiency=0.0)
         return replace(
             self.cluster,
             num_nodes=sync.groups or self.num_workers,

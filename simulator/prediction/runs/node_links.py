@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.cluster_graph import (
 )
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.transport import peer_bandwidth
+from rehearsal.simulator.pricing.transport import peer_bandwidth, span_limit
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
@@ -104,6 +104,8 @@ class NodeLinks:
         )
         rails = cluster_section.devices_per_node if is_rail_optimized else 1
         host_limits = compute_host_limits(routed_network, cluster, profile, rails)
+        site_limit = span_limit(cluster, profile, cluster.num_nodes)
+        host_limits = host_limits._replace(total=min(host_limits.total, site_limit))
         return cls(
             routed_network=routed_network,
             rails=rails,

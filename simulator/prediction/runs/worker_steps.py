@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_doma
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import one_site
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -45,7 +45,6 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 _INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
-_NIC_KEYS = frozenset({"link", "adapters_per_node", "bandwidth", "latency"})
 
 _LOAD_ROUNDING_DIGITS = 9  # hides the order of summation
 
@@ -167,7 +166,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
     elif network and network.topology != "switch":
         overrides["synchronization"] |= {"algorithm": sync.algorithm}
         overrides |= {
-            f"cluster.network.{name}": None for name in network.model_fields_set - _NIC_KEYS
+            f"cluster.network.{name}": None for name in network.model_fields_set - NIC_KEYS
         }
     if not has_optimizer:
         overrides["training.optimizer"] = "sgd"
