@@ -88,8 +88,9 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
         before = load_training_plan(first, changes if second else (), "compare")
         after = load_training_plan(second or first, changes, "compare")
         from rehearsal.simulator.analyses.comparing import compare as compare_plans
+        from rehearsal.simulator.analyses.comparing.attribution import with_origins
 
-        comparison = compare_plans(before, after, engine)
+        comparison = with_origins(compare_plans(before, after, engine), first, second, changes)
     if as_json:
         print_json(comparison.to_json())
     else:

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 )
 @click.option("--energy", is_flag=True, help="Also show the energy of each whole run.")
 @click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
-@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the scaling curves.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the scaling curves or the grid.")
 @on_option
 @fresh_option
 def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -73,6 +73,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
 ) -> None:
     """Sweep plan keys, such as the node count, and report scaling efficiency.
 
+    Two or more keys whose values are names, such as topology and scheme, give a grid.
     Several plans share one CSV table and one plot, which has a row of panels per plan.
     """
     sweep_values, loaded_plans = (
@@ -82,6 +83,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     check_plot_path(plot)
     check_output_paths(plans, csv, plot)
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
+    from rehearsal.simulator.analyses.scaling.entry_point import with_origins
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
     csv_file = AutosavedFile(csv)
@@ -100,6 +102,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
             loaded_plans, sweep_values, engine, weak=weak, on=on, fresh=fresh, keep=autosave
         )
         points = tuple(point for plan_scaling in scaling.scalings for point in plan_scaling.points)
+    scaling = with_origins(scaling, plans, changes)
     if as_json:
         print_json(scaling.to_json())
     else:

@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     shapley_values,
 )
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -161,7 +162,18 @@ def compare(
     before = to_plan(first, None if second is None else overrides)
     after = to_plan(first if second is None else second, overrides)
     with show_elapsed_time("comparing"):
-        return _compare_plans(before, after, engine)
+        return with_origins(_compare_plans(before, after, engine), first, second, overrides)
+
+
+def with_origins(
+    comparison: Comparison,
+    first: PlanSource,
+    second: PlanSource | None,
+    overrides: Overrides | None,
+) -> Comparison:
+    """Return a comparison that knows the arguments of `compare`, for `learn_command`."""
+    before = PlanOrigin.of(first, None if second is None else overrides)
+    return replace(comparison, _origins=(before, PlanOrigin.of(second or first, overrides)))
 
 
 def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:

@@ -96,6 +96,7 @@ class Comparison(ComparisonData, Tabular):
                 for difference in self.differences
             ],
             **({"costs": [cost.to_json() for cost in costs]} if costs else {}),
+            "learn_command": self.learn_command,
             "notes": describe_guesses(self.first, self.second),
             "totals": [
                 build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)

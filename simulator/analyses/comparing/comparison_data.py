@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -98,6 +99,18 @@ class ComparisonData:
     after: StepMetrics
     differences: tuple[Difference, ...]
     num_orders: int
+    _origins: tuple[PlanOrigin, PlanOrigin] = (UNSAVED, UNSAVED)
+
+    @property
+    def learn_command(self) -> str | None:
+        """The command that compares both schemes' time to a loss, if the faster one is relaxed.
+
+        It has the faster plan's other settings. Save a plan that has no file as `PLAN.toml`.
+        """
+        if (winner := find_winning_scheme(self)) is None:
+            return None
+        origin = self._origins[winner is self.second]
+        return build_learn_command(origin, winner, winner, (self.first, self.second))
 
     @cached_property
     def costs(self) -> tuple[RunCost, RunCost] | None:
@@ -110,3 +123,12 @@ class ComparisonData:
             return None
         before = estimate_run_cost(resolve_plan(self.first), self.before.step_time_s)
         return before, estimate_run_cost(resolve_plan(self.second), self.after.step_time_s)
+
+
+def find_winning_scheme(comparison: ComparisonData) -> Plan | None:
+    """Return the plan with more samples per second; None if both synchronize alike."""
+    first, second = comparison.first, comparison.second
+    if first.synchronization == second.synchronization:
+        return None
+    time_ratio = comparison.after.step_time_s / comparison.before.step_time_s
+    return second if time_ratio < second.batch.global_ / first.batch.global_ else first

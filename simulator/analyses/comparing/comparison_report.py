@@ -7,6 +7,7 @@ from dataclasses import fields
 from functools import partial
 from itertools import starmap
 from operator import attrgetter
+from textwrap import indent
 from typing import Any
 
 from rehearsal.simulator.analyses.comparing.comparison_data import (
@@ -14,8 +15,10 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     Difference,
     RunTotals,
     StepMetrics,
+    find_winning_scheme,
 )
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
+from rehearsal.simulator.analyses.learn_command import format_command_html, format_step_warning
 from rehearsal.simulator.analyses.point_columns import DURATION_INTERVAL, FITS, RELATIVE_ERROR
 from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
 from rehearsal.simulator.analyses.run_summary import (
@@ -94,7 +97,10 @@ def format_comparison(comparison: ComparisonData, points: Sequence[SweepPoint]) 
     lines = []
     for grid in filter(None, (_build_step_grid(comparison), _build_run_grid(comparison))):
         lines += [*align_columns(grid, num_left=1), ""]
-    return "\n".join([*lines, *_format_conclusion(comparison, points)])
+    lines += _format_conclusion(comparison, points)
+    if command := comparison.learn_command:
+        lines += ["", indent(command, "  ")]
+    return "\n".join(lines)
 
 
 def format_comparison_html(comparison: ComparisonData, points: Sequence[SweepPoint]) -> str:
@@ -105,7 +111,7 @@ def format_comparison_html(comparison: ComparisonData, points: Sequence[SweepPoi
     )
     if run_grid:
         html += format_html_table("Effect on the whole run", run_grid, conclusion)
-    return html
+    return html + format_command_html(comparison.learn_command)
 
 
 def _build_step_grid(comparison: ComparisonData) -> list[list[str]]:
@@ -156,6 +162,8 @@ def _format_contribution(column: Column[Item], change: Item) -> str:
 
 def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
     lines = [_format_summary(comparison), *_format_speedup(comparison, points)]
+    if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
+        lines.append(warning)
     for name, point in zip(("before", "after"), points, strict=False):
         if get_run(point):
             lines.append(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, overload
 
+from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
@@ -57,9 +59,10 @@ def scale(  # noqa: PLR0913 - public API
     """Predict `plan` for every combination of the values in `over`.
 
     By default the global batch size is fixed (strong scaling). The plan's
-    `parallelism.data` is ignored if the swept keys determine it, and ZeRO options are
-    ignored at stages where they do not apply. An invalid combination stays in the table
-    with its error. Ctrl-C returns the completed points and sets `is_interrupted`.
+    `parallelism.data` is ignored if the swept keys determine it, and options are ignored
+    at swept ZeRO stages and schemes where they do not apply. An invalid combination stays
+    in the table with its error. Two or more keys whose values are names give a grid, with
+    the first of them across. Ctrl-C returns the completed points and sets `is_interrupted`.
 
     Args:
         plan: the base plan. A list of plans gives a `ScalingStudy`.
@@ -78,7 +81,23 @@ def scale(  # noqa: PLR0913 - public API
 
     >>> scale(plan, {"nodes": [8, 16, 32]})  # doctest: +SKIP
     """
-    plans = [to_plan(source, overrides) for source in list_sources(plan)]
+    sources = list_sources(plan)
+    plans = [to_plan(source, overrides) for source in sources]
+    result: Scaling | ScalingStudy
     if isinstance(plan, Plan | str | os.PathLike | Mapping):
-        return sweep_plan(plans[0], over, engine, weak=weak, on=on, fresh=fresh, keep=keep)
-    return run_study(plans, over, engine, weak=weak, on=on, fresh=fresh, on_progress=keep)
+        result = sweep_plan(plans[0], over, engine, weak=weak, on=on, fresh=fresh, keep=keep)
+    else:
+        result = run_study(plans, over, engine, weak=weak, on=on, fresh=fresh, on_progress=keep)
+    return with_origins(result, sources, overrides)
+
+
+def with_origins(
+    result: Scaling | ScalingStudy, sources: Sequence[PlanSource], overrides: Overrides | None
+) -> Scaling | ScalingStudy:
+    """Return a result that knows where its plans came from, for `learn_command`."""
+    scalings = [result] if isinstance(result, Scaling) else result.scalings
+    named = tuple(
+        replace(scaling, _origin=PlanOrigin.of(source, overrides))
+        for scaling, source in zip(scalings, sources, strict=False)
+    )
+    return named[0] if isinstance(result, Scaling) else ScalingStudy(scalings=named)

@@ -23,8 +23,10 @@ from rehearsal.simulator.analyses.plot_elements import (
     set_device_ticks,
 )
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
+from rehearsal.simulator.analyses.scaling.grid_plot import draw_grids
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run, short_names
@@ -48,6 +50,8 @@ def draw_scaling_study(study: Iterable[Scaling]) -> Figure:
     """Plot scaling efficiency against the device count, with one row of panels per plan."""
     scalings = [scaling for scaling in study if scaling.points]
     swept_keys = scalings[0].keys if scalings else ()
+    if scalings and _SIZE_KEYS.isdisjoint(swept_keys) and all(SweepView(s).grid for s in scalings):
+        return draw_grids(scalings)
     non_size_keys = [key for key in swept_keys if key not in _SIZE_KEYS]
     device_noun = common_device_noun([point for scaling in scalings for point in scaling.points])
     num_line_keys = len(non_size_keys) - (len(non_size_keys) > 1)

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from rehearsal.simulator.analyses.learn_command import (
+    UNSAVED,
+    PlanOrigin,
+    build_learn_command,
+    format_step_warning,
+)
 from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.run_summary import (
     format_run_conclusion,
 )
 from rehearsal.simulator.analyses.scaling.scaling_summary import (
     format_conclusion,
+    rank_points,
 )
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.plan import Plan
@@ -31,6 +38,8 @@ class ScalingData:
     notes: tuple[str, ...]
     points: tuple[SweepPoint, ...]
     is_interrupted: bool = False
+    key_groups: tuple[tuple[str, ...], ...] = ()
+    _origin: PlanOrigin = UNSAVED
 
     @property
     def title(self) -> str:
@@ -42,6 +51,20 @@ class ScalingData:
     def answer(self) -> str:
         """The conclusion as text: how far each curve scales, its bottleneck, and the best runs."""
         scaling_text = format_conclusion(self.points, is_interrupted=self.is_interrupted)
+        if plans := self._rank_plans():
+            scaling_text = f"{scaling_text} {format_step_warning(plans[0])}".rstrip()
         outcomes = [(point.settings, point.is_feasible) for point in self.points if point.measures]
         limits = format_memory_limits(outcomes)
         return "\n".join([scaling_text, *limits, *format_run_conclusion(self.points)])
+
+    @property
+    def learn_command(self) -> str | None:
+        """The command that compares the swept schemes' time to a loss, if a relaxed one is fastest.
+
+        It has the fastest point's other settings. Save a plan that has no file as `PLAN.toml`.
+        """
+        plans = self._rank_plans()
+        return build_learn_command(self._origin, self.plan, plans[0], plans[1:]) if plans else None
+
+    def _rank_plans(self) -> list[Plan]:
+        return [point.plan for point, _ in rank_points(self.points) if point.plan]

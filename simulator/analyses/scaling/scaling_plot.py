@@ -1,7 +1,7 @@
 """Plot the result of a scaling sweep.
 
 If the device count varies, plot step time and efficiency against it, with one curve per combination
-of the other keys. Otherwise plot one stacked bar per point.
+of the other keys. Otherwise plot one stacked bar per point, unless the points form a grid.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from rehearsal.simulator.analyses.plot_elements import (
     set_device_ticks,
 )
 from rehearsal.simulator.analyses.run_summary import describe_run
+from rehearsal.simulator.analyses.scaling.grid_plot import draw_grids
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
@@ -39,6 +40,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 from rehearsal.simulator.analyses.scaling.scaling_summary import (
     common_device_noun,
 )
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     MUTED_COLOUR,
@@ -75,9 +77,11 @@ _Series = list[tuple[SweepPoint, PointMetrics]]
 
 
 def draw_scaling(scaling: ScalingData) -> Figure:
-    """Plot a sweep as curves over the device count, or as bars if that count is fixed."""
-    device_counts = {metrics.devices for _, metrics in _predicted_points(scaling)}
-    return _draw_curves(scaling) if len(device_counts) > 1 else _draw_bars(scaling)
+    """Plot a sweep as curves over the device count, as a grid, or else as bars."""
+    view = SweepView(scaling)
+    if view.has_curves:
+        return _draw_curves(scaling)
+    return draw_grids([scaling]) if view.grid else _draw_bars(scaling)
 
 
 def _predicted_points(scaling: ScalingData) -> _Series:

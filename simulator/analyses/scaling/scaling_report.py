@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from html import escape
 from math import inf
 from textwrap import wrap
 
+from rehearsal.simulator.analyses.learn_command import format_command_html
 from rehearsal.simulator.analyses.point_columns import (
     DEVICES,
     DP_SIZE,
@@ -18,8 +20,14 @@ from rehearsal.simulator.analyses.point_columns import (
     list_step_columns,
     metric_column,
 )
+from rehearsal.simulator.analyses.scaling.exchange_columns import EXCHANGE_COLUMNS
+from rehearsal.simulator.analyses.scaling.grid_tables import (
+    build_difference_tables,
+    build_time_table,
+)
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Table, all_are
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -32,6 +40,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 _DASH = "–"
 _INDENT = "  "
 _TABLE_WIDTH = REPORT_WIDTH - len(_INDENT)
+_GRID_WIDTH = 100 - len(_INDENT)
 _STEP_INTERVAL = metric_column(
     None,
     INTERVAL_HEADING,
@@ -42,41 +51,52 @@ _STEP_INTERVAL = metric_column(
 
 def format_scaling(scaling: ScalingData, *, energy: bool) -> str:
     """Format the heading, the tables of steps and of whole runs, and the conclusion as text."""
-    reasons = dict.fromkeys(reason for point in scaling.points for reason in _list_reasons(point))
-    footnote_numbers = {reason: number for number, reason in enumerate(reasons, 1)}
-    points = sorted(scaling.points, key=_row_sort_key)
-    step_table = Table.build(_list_columns(scaling, footnote_numbers), points, _DASH)
+    view = SweepView(scaling)
+    differences = []
+    if grid := view.grid:
+        caption, table = build_time_table(grid, scaling.points, view.cite)
+        step_lines = [f"{caption}:", *table.wrap(_GRID_WIDTH, len(grid.down))]
+        differences = [t.wrap(_GRID_WIDTH) for t in build_difference_tables(grid, scaling.points)]
+    else:
+        points = sorted(scaling.points, key=_row_sort_key)
+        step_lines = Table.build(_list_columns(scaling, view.cite), points, _DASH).fit(_TABLE_WIDTH)
     run_lines = _build_run_table(scaling, energy=energy).wrap(_TABLE_WIDTH, len(scaling.keys))
     sections = [
         _wrap([scaling.title]) + _wrap([*scaling.notes, f"engine {scaling.engine}"], _INDENT),
-        [_INDENT + line for line in step_table.fit(_TABLE_WIDTH)],
-        _wrap([f"[{number}] {reason}" for reason, number in footnote_numbers.items()], _INDENT),
-        [line and _INDENT + line for line in run_lines],
-        _wrap(_format_conclusion(scaling)),
+        _indent(step_lines),
+        _wrap(view.footnotes, _INDENT),
+        *map(_indent, [*differences, run_lines]),
+        _wrap(_format_conclusion(scaling, view)),
+        _indent((scaling.learn_command or "").splitlines()),
     ]
     return "\n\n".join("\n".join(section) for section in sections if section)
 
 
 def format_scaling_html(scaling: ScalingData) -> str:
     """Format the heading, the tables with all columns, and the conclusion as HTML."""
+    view, points = SweepView(scaling), scaling.points
     notes = "".join(f"<br><small>{escape(note)}</small>" for note in scaling.notes)
-    step_table = Table.build(_list_columns(scaling, {}), scaling.points, _DASH)
+    if grid := view.grid:
+        caption, table = build_time_table(grid, points, view.cite)
+        steps = table.to_html(caption, view.footnotes)
+        steps += "".join(other.to_html("") for other in build_difference_tables(grid, points))
+    else:
+        table = Table.build(_list_columns(scaling, lambda _: ""), points, _DASH)
+        steps = table.to_annotated_html(map(view.explain, points))
     run_table = _build_run_table(scaling, energy=True)
     return (
-        f"<p><b>{escape(scaling.title)}</b>{notes}</p>"
-        + step_table.to_annotated_html(point.reason for point in scaling.points)
+        f"<p><b>{escape(scaling.title)}</b>{notes}</p>{steps}"
         + (run_table.to_html("The whole run") if run_table.grid else "")
-        + f"<p>{'<br>'.join(map(escape, _format_conclusion(scaling)))}</p>"
+        + f"<p>{'<br>'.join(map(escape, _format_conclusion(scaling, view)))}</p>"
+        + format_command_html(scaling.learn_command)
     )
 
 
-def _list_columns(scaling: ScalingData, footnote_numbers: dict[str, int]) -> list[PointColumn]:
-    """Return the displayed columns; a point's status cites those of its reasons with a number."""
+def _list_columns(scaling: ScalingData, cite: Callable[[SweepPoint], str]) -> list[PointColumn]:
+    """Return the displayed columns; `cite` gives the footnote numbers that follow a status."""
 
     def format_status(point: SweepPoint) -> str:
-        status = point.status.replace("_", " ")
-        numbers = [footnote_numbers[r] for r in _list_reasons(point) if r in footnote_numbers]
-        return f"{status} {numbers}" if numbers else status
+        return point.status.replace("_", " ") + cite(point)
 
     points, names = scaling.points, short_names(scaling.keys)
     columns = [_setting_column(key, name) for key, name in names.items()]
@@ -91,6 +111,7 @@ def _list_columns(scaling: ScalingData, footnote_numbers: dict[str, int]) -> lis
         *columns,
         replace(DEVICES, heading=f"{common_device_noun(points)}s"),
         *list_step_columns(points),
+        *(column for column in EXCHANGE_COLUMNS if column.heading not in names.values()),
         Column(None, "status", format_status, is_redundant=all_are("completed")),
         _STEP_INTERVAL,
     ]
@@ -108,9 +129,9 @@ def _build_run_table(scaling: ScalingData, *, energy: bool) -> Table:
     return Table.build(settings, points, dash="None") | Table.build(figures, points)
 
 
-def _format_conclusion(scaling: ScalingData) -> list[str]:
+def _format_conclusion(scaling: ScalingData, view: SweepView) -> list[str]:
     """Return the answer, and the points that fit only narrowly unless the runs' table says so."""
-    lines = scaling.answer.split("\n")
+    lines = view.list_conclusions()
     names = [
         format_settings(point.settings)
         for point in scaling.points
@@ -129,8 +150,8 @@ def _row_sort_key(point: SweepPoint) -> tuple[float, float]:
     return point.devices or inf, -point.measures.samples_per_s
 
 
-def _list_reasons(point: SweepPoint) -> list[str]:
-    return point.reason.split(" | ") if point.reason else []
+def _indent(lines: list[str]) -> list[str]:
+    return [line and _INDENT + line for line in lines]
 
 
 def _wrap(paragraphs: list[str], indent: str = "") -> list[str]:

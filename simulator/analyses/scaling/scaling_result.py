@@ -15,11 +15,13 @@ from rehearsal.simulator.analyses.point_columns import (
     list_outcome_columns,
     list_verdict_columns,
 )
+from rehearsal.simulator.analyses.scaling.exchange_columns import EXCHANGE_COLUMNS
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import format_scaling, format_scaling_html
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.table import build_row
+from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     SweepPoint,
@@ -42,6 +44,10 @@ class Scaling(ScalingData, Tabular):
     compared. Rows give the 90 % range of each ratio as `speedup_low`, `speedup_high`,
     `efficiency_low` and `efficiency_high`.
 
+    A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
+    `cables_per_node`, `period`, `workers`, the mean `staleness`, and `tie`: why a step
+    time is within 1 % of another.
+
     Fields:
         plan: the base plan.
         keys: the swept keys; the last one varies fastest.
@@ -50,6 +56,7 @@ class Scaling(ScalingData, Tabular):
         notes: descriptions of other keys that the sweep adjusted.
         points: the predictions, in sweep order.
         is_interrupted: whether Ctrl-C ended the sweep early.
+        key_groups: the swept keys, with those that vary together in one tuple.
     """
 
     @property
@@ -73,14 +80,17 @@ class Scaling(ScalingData, Tabular):
     def _list_columns(self) -> list[PointColumn]:
         """Return the columns that follow the swept values."""
         has_run = self.plan.run is not None or any(key.startswith("run.") for key in self.keys)
-        return [*list_outcome_columns(self.points), *list_verdict_columns(has_run=has_run)]
+        columns = [*list_outcome_columns(self.points), *list_verdict_columns(has_run=has_run)]
+        if any(point.measures and point.measures.exchange for point in self.points):
+            columns += [*EXCHANGE_COLUMNS, Column("tie", None, SweepView(self).explain_ties)]
+        return columns
 
     def relative(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
         return Baselines(self.points).compare(point)
 
     def text(self, *, energy: bool = False) -> str:
-        """Return the report that `simulate scale` prints, at most 80 columns wide.
+        """Return the report that `simulate scale` prints, at most 80 columns wide, a grid 100.
 
         Columns that do not fit are omitted; `rows` has all of them. Points are sorted
         by GPU count, then by throughput. With `[run]`, a second table gives each whole
@@ -104,6 +114,7 @@ class Scaling(ScalingData, Tabular):
             ],
             "stops_paying": self._scaling_limit_to_json(),
             "answer": self.answer,
+            "learn_command": self.learn_command,
         }
 
     def _scaling_limit_to_json(self) -> dict[str, Any] | None:
@@ -125,7 +136,7 @@ class Scaling(ScalingData, Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot the scaling curves, and save the figure to `path` if given.
+        """Plot the scaling curves or the grid, and save the figure to `path` if given.
 
         Raises:
             UnknownFormat: the file extension of `path` is not supported.

@@ -8,6 +8,7 @@ from itertools import chain, product
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
+from rehearsal.simulator.analyses.scaling.sweep_axes import is_categorical
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -16,10 +17,15 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
+from rehearsal.simulator.planning.tables.synchronization_schemes import (
+    SCHEME_SPECS,
+    schemes_accepting,
+)
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import (
     CLUSTER_SIZE_KEYS,
@@ -31,7 +37,8 @@ from rehearsal.simulator.process.progress import Progress
 SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together."""
 
-_ZERO_KEY = "parallelism.zero"
+_ZERO_KEY, _SCHEME_KEY = "parallelism.zero", "synchronization.scheme"
+_SCHEME_PREFIX = "synchronization."
 _DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
 _DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
     "parallelism.tensor",
@@ -55,8 +62,12 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     swept_keys = tuple(settings[0])
     common_changes, notes = _common_plan_overrides(plan, swept_keys, weak=weak)
     notes += _dropped_option_notes(plan, settings)
+    compares_exchanges = plan.is_run or any(
+        key.startswith(_SCHEME_PREFIX) or is_categorical(key, settings) for key in swept_keys
+    )
+    method = WithExchange(engine) if compares_exchanges else engine
     requests_or_points = [
-        _build_request(plan, point_settings, common_changes, engine, weak=weak)
+        _build_request(plan, point_settings, common_changes, method, weak=weak)
         for point_settings in settings
     ]
     points = {
@@ -71,6 +82,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
         return Scaling(
             plan=plan,
             keys=swept_keys,
+            key_groups=tuple(map(_canonical_keys, over)),
             engine=engine,
             is_weak=weak,
             notes=tuple(notes),
@@ -218,29 +230,46 @@ def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> 
     return {key: value for key, value in changes.items() if key not in settings}
 
 
+def _drop_other_schemes_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return plan overrides that unset the options which the point's swept scheme lacks."""
+    scheme = str(settings.get(_SCHEME_KEY))
+    if scheme not in SCHEME_SPECS:
+        return {}
+    written = (_SCHEME_PREFIX + name for name in sorted(plan.synchronization.model_fields_set))
+    return {
+        key: None
+        for key in (*written, *settings)
+        if scheme not in (schemes_accepting(key.removeprefix(_SCHEME_PREFIX)) or SCHEME_SPECS)
+    }
+
+
 def _dropped_option_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return one note for each key that is ignored at some ZeRO stage."""
-    stages_by_key: dict[str, dict[str, None]] = {}
+    """Return one note for each key that is ignored at some ZeRO stage or scheme."""
+    values_by_note: dict[str, dict[str, None]] = {}
     for setting in settings:
-        for key in _drop_inapplicable_zero_options(plan, setting):
-            stages_by_key.setdefault(key, {})[str(setting[_ZERO_KEY])] = None
-    return [
-        f"the plan's {key} is ignored where it does not apply, at zero = {', '.join(stages)}"
-        for key, stages in stages_by_key.items()
-    ]
+        for cause, dropped in (
+            (_ZERO_KEY, _drop_inapplicable_zero_options(plan, setting)),
+            (_SCHEME_KEY, _drop_other_schemes_options(plan, setting)),
+        ):
+            for key in dropped:
+                subject = key if key in setting else f"the plan's {key}"
+                note = f"{subject} is ignored where it does not apply, at {cause.split('.')[1]}"
+                values_by_note.setdefault(note, {})[str(setting[cause])] = None
+    return [f"{note} = {', '.join(values)}" for note, values in values_by_note.items()]
 
 
 def _build_request(
     plan: Plan,
     settings: Mapping[str, Any],
     common_changes: Mapping[str, Any],
-    engine: Engine,
+    method: PredictionMethod,
     *,
     weak: bool,
 ) -> PointRequest | SweepPoint:
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
     num_devices = _num_devices(plan, settings)
     changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
+    changes |= _drop_other_schemes_options(plan, settings)
     if settings.get("rollout.gpus") == 0:  # colocated generation has no staleness
         changes.setdefault("rollout.max_staleness", None)
     if weak and num_devices is not None:
@@ -256,7 +285,7 @@ def _build_request(
                     reason=reason,
                 )
             changes[key] = int(per_device * num_devices)
-    return PointRequest(plan, settings, changes, engine, num_devices)
+    return PointRequest(plan, settings, changes, method, num_devices)
 
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:

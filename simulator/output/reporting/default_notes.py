@@ -41,6 +41,8 @@ def _iter_automatic_defaults(plan: Plan) -> Iterator[str]:
     if parallelism.zero and not ("zero" in parallelism.model_fields_set or plan.training.library):
         scope = " within each node" if parallelism.shard < parallelism.num_replicas else ""
         yield f"parallelism.zero = {parallelism.zero}{scope}, the fastest layout that fits"
+    if "period" in plan.synchronization.spec.keys and not plan.is_written("synchronization.period"):
+        yield f"synchronization.period = 1, so {plan.synchronization.scheme} averages in every step"
     has_topology_file = cluster.topology_file is not None
     if _recomputes_to_fit(plan):
         yield "full activation checkpointing (parallelism.recompute), to avoid OOM"

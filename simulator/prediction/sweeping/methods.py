@@ -17,6 +17,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     count_cross_site_bytes,
 )
+from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio
 
@@ -47,13 +48,22 @@ class FastEstimate(NamedTuple):
         return replace(extract_metrics(result).scale_times(self.correction), is_estimate=True)
 
 
-PredictionMethod = Engine | FastEstimate
+class WithExchange(NamedTuple):
+    """A prediction method that also measures the `Exchange`, which takes up to a third longer."""
+
+    engine: Engine
+
+
+PredictionMethod = Engine | FastEstimate | WithExchange
 
 
 def predict_metrics(plan: ResolvedPlan, method: PredictionMethod) -> PointMetrics:
     """Predict the metrics of a plan by the given method."""
     if isinstance(method, FastEstimate):
         metrics = method.try_estimate(plan) or extract_metrics(predict(plan))
+    elif isinstance(method, WithExchange):
+        result = predict(plan, engine=method.engine)
+        metrics = replace(extract_metrics(result), exchange=measure_exchange(result))
     else:
         metrics = extract_metrics(predict(plan, engine=method))
     return with_run_figures(metrics, plan)

@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
+from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
@@ -164,7 +165,13 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
         breakdown = Breakdown(**stored_metrics["breakdown"])
         interval = tuple(stored_metrics["interval_s"])
         run = stored_metrics["run"] and RunFigures(*stored_metrics["run"])
-        restored = {"breakdown": breakdown, "interval_s": interval, "run": run}
+        exchange = stored_metrics["exchange"] and Exchange(*stored_metrics["exchange"])
+        restored = {
+            "breakdown": breakdown,
+            "interval_s": interval,
+            "run": run,
+            "exchange": exchange,
+        }
         metrics = PointMetrics(**{**stored_metrics, **restored})
     return SweepPoint(
         settings=request.settings,

@@ -11,6 +11,7 @@ from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
+from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
@@ -57,6 +58,7 @@ class PointMetrics:
         memory_verdict: Whether the job fits, allowing for the prediction error.
         has_measured_rates: Whether the rates of the GPU and its links come from measurements.
         standard_error_s: Noise of a simulated run's step time. None unless it was estimated.
+        exchange: Traffic, period, workers and cables. None unless the sweep compares them.
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
     """
@@ -75,6 +77,7 @@ class PointMetrics:
     memory_verdict: FitVerdict = "yes"
     has_measured_rates: bool = True
     standard_error_s: Seconds | None = None
+    exchange: Exchange | None = None
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
 

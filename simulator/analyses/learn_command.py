@@ -1,0 +1,114 @@
+"""The warning that goes with a relaxed scheme, and the `simulate learn` command that tests it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from html import escape
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.table import REPORT_WIDTH
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource
+from rehearsal.simulator.planning.tables.section_registry import plan_keys
+from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+_TABLE = "synchronization"
+
+
+class PlanOrigin(NamedTuple):
+    """The file and the overrides from which a command can load a plan again."""
+
+    path: str
+    overrides: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, source: PlanSource, overrides: Overrides | None) -> PlanOrigin:
+        """Return the origin of `to_plan(source, overrides)`; a plan object has no file."""
+        path = os.fspath(source) if isinstance(source, str | os.PathLike) else UNSAVED.path
+        return cls(path, {override.key: override.value for override in to_overrides(overrides)})
+
+
+UNSAVED = PlanOrigin("PLAN.toml", {})
+
+
+def format_step_warning(plan: Plan) -> str:
+    """Warn that the step time of a relaxed scheme overstates its progress; empty for others."""
+    if not plan.synchronization.spec.has_independent_workers:
+        return ""
+    warning = (
+        f"A step of {plan.synchronization.scheme} is not worth as much as a synchronous one,"
+        " because workers use stale or diverging weights."
+    )
+    if problem := _find_unsupported_setting(plan):
+        return f"{warning} {problem}, so it cannot compare the time to a loss."
+    return f"{warning} `simulate learn` compares the time to a loss."
+
+
+def build_learn_command(
+    origin: PlanOrigin, base: Plan, winner: Plan, rivals: Iterable[Plan]
+) -> str | None:
+    """Return the command that trains `winner` with its scheme, all-reduce and those of `rivals`.
+
+    Returns None if the winner is synchronous, or `learn` cannot train it.
+
+    Args:
+        origin: The origin of `base`.
+        base: The plan from which `winner` is derived.
+    """
+    if not winner.synchronization.spec.has_independent_workers or _find_unsupported_setting(winner):
+        return None
+    before, after = (plan.model_dump(by_alias=True, exclude_unset=True) for plan in (base, winner))
+    changes = dict(origin.overrides) | {
+        key: get_by_dotted_key(after, key)
+        for key in plan_keys()
+        if get_by_dotted_key(before, key) != get_by_dotted_key(after, key)
+    }
+    # `--scheme` replaces the whole table.
+    settings = _format_assignments({k: v for k, v in changes.items() if not k.startswith(_TABLE)})
+    parts = [
+        f"simulate learn {shlex.quote(origin.path)}",
+        *(f"--set {setting}" for setting in settings),
+        *(f"--scheme {shlex.quote(s)}" for s in dict.fromkeys(_iter_schemes(winner, rivals))),
+    ]
+    lines = parts[:1]
+    for part in parts[1:]:
+        if len(f"{lines[-1]} {part} \\") > REPORT_WIDTH:
+            lines.append(" ")
+        lines[-1] += f" {part}"
+    return " \\\n".join(lines)
+
+
+def format_command_html(command: str | None) -> str:
+    """Format a command, if there is one, as HTML."""
+    return f"<pre>{escape(command)}</pre>" if command else ""
+
+
+def _iter_schemes(winner: Plan, rivals: Iterable[Plan]) -> Iterator[str]:
+    """Yield the values of `--scheme`, except those that are invalid in the winner's plan."""
+    sections = [plan.synchronization for plan in (winner, *rivals)]
+    tables = [section.model_dump(by_alias=True, exclude_unset=True) for section in sections]
+    if all(section.spec.has_independent_workers for section in sections):
+        tables.append({})
+    for table in tables:
+        with suppress(PlanError):
+            if not _find_unsupported_setting(winner.replace({_TABLE: table})):
+                yield " ".join([table.pop("scheme", "all-reduce"), *_format_assignments(table)])
+
+
+def _format_assignments(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each `KEY=VALUE` as one word of a shell, which `parse_override` reads back."""
+    for key, value in values.items():
+        plain = "" if value is None else str(value)
+        yield shlex.quote(f"{key}={plain if parse_value(plain) == value else toml_value(value)}")
+
+
+def _find_unsupported_setting(plan: Plan) -> str:
+    from rehearsal.simulator.analyses.learning.schemes.registry import iter_unsupported_settings  # noqa: PLC0415 - NumPy
+
+    return next((issue.problem for issue in iter_unsupported_settings(plan)), "")

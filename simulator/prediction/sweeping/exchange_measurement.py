@@ -1,0 +1,81 @@
+"""Derive the `Exchange` of a sweep point from its prediction."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from math import isclose
+
+from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.simulator.prediction.results.exchange import Exchange
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
+from rehearsal.topologies.units import Bytes
+
+
+def measure_exchange(result: Prediction) -> Exchange:
+    """Return what a prediction's workers exchange, how often, and over which links."""
+    plan, run, cluster = result.plan, result.run, result.cluster
+    sync, sent = plan.synchronization, _count_sent_bytes(result)
+    staleness = result.rollout.staleness if result.rollout else run and run.all_staleness
+    exchange = Exchange(
+        bytes_per_step=None if result.rollout else sum(sent.values()),
+        op=max(sent, key=sent.__getitem__, default=""),
+        period=max(sync.period, sync.n_push),
+        workers=run.workers.num_workers
+        if run and sync.spec.has_independent_workers
+        else plan.parallelism.data,
+        staleness=staleness.mean if staleness else 0.0,
+    )
+    if plan.cluster.nodes == 1:
+        return exchange
+    bandwidth = cluster.adapters_per_node * cluster.network.bandwidth
+    return _add_link_load(exchange._replace(nic_bandwidth=bandwidth, cables_per_node=1.0), result)
+
+
+def _count_sent_bytes(result: Prediction) -> dict[Pattern, Bytes]:
+    """Return the bytes per GPU and step by pattern, within workers and between them."""
+    step_plan = result.job.plan
+    dims = step_plan.parallelism.parallel_dims
+    has_own_servers = not result.plan.synchronization.dedicated_servers
+    sent: dict[Pattern, Bytes] = defaultdict(float)
+
+    def add(op: Pattern, num_ranks: float, size: Bytes, num_devices: int) -> None:
+        # A worker's shard for the server on its own node stays there, as in a reduce-scatter.
+        pattern = "reduce-scatter" if op in SERVER_PATTERNS and has_own_servers else op
+        sent[op] += num_ranks * size * bus_factor(pattern, num_ranks) / num_devices
+
+    for row in result.ledger:
+        add(row.op, dims.group_layout(row.axis).ranks, row.bytes, step_plan.world_size)
+    if run := result.run:
+        for stats in run.messages:
+            kind = stats.kind
+            num_groups = run.workers.num_workers / kind.ranks
+            add(kind.op, kind.ranks, num_groups * stats.count * kind.bytes, result.world_size)
+    return sent
+
+
+def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
+    """Add the cables and the busiest link between nodes, if the plan has a topology graph."""
+    usage = result.run and result.run.link_usage
+    if not (usage or result.routed):
+        return exchange
+    import numpy as np  # noqa: PLC0415 - only graphs need it
+
+    from rehearsal.simulator.engines.mapping.node_bandwidth import _whole_network  # noqa: PLC0415 - NumPy
+
+    if usage:
+        network, loads = usage.links.routed_network.network, usage.rates * result.step_time_s
+    else:
+        assert result.routed is not None
+        network, loads = _whole_network(result.routed.builder.router).network, result.link_bytes
+    times = loads[: network.num_links] / network.bandwidth
+    cables = np.bincount(network.source)
+    is_port = (cables == 1)[network.source] | (cables == 1)[network.target]
+    # The hosts of a rail-optimized graph are GPUs, which share their node's NICs.
+    has_rails = network.name.startswith("rails,")
+    return exchange._replace(
+        cables_per_node=1.0 if has_rails else float(cables[: network.num_hosts].mean()),
+        link_bytes=float(loads[times.argmax()]),
+        link_time_s=float(times.max()),
+        is_port_busiest=isclose(times.max(where=is_port, initial=0.0), times.max()),
+    )
