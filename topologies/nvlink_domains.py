@@ -76,7 +76,7 @@ class NvlinkDomainGraph:
         """Return the link from each GPU to its node's NVLink switch."""
         graph = self.graph
         if isinstance(graph, SiteNetwork):
-            return graph.first_link(graph.site_of_host[gpus]) + 4 * graph.local_host[gpus]
+            return graph.first_links[graph.site_of_host[gpus]] + 4 * graph.local_host[gpus]
         if isinstance(graph, RoutedNetwork):
             return 4 * gpus  # the first of each host's two cables
         node, local_rank = np.divmod(gpus, self.gpus_per_node)

@@ -30,10 +30,15 @@ class ComponentSlowdowns(NamedTuple):
     host: Ratio = 1.0
     cpu_optimizer: Ratio = 1.0
     host_copy: Ratio = 1.0
+    wan: Ratio = 1.0
+    wan_latency: Ratio = 1.0
 
 
 COMPONENT_PARAMETERS = tuple(f"site.{name}" for name in ComponentSlowdowns._fields)
 """The parameters behind `ComponentSlowdowns`. They apply to every profile, layered or not."""
+
+WAN_PARAMETERS = ("site.wan", "site.wan_latency")
+"""Those of the link between sites."""
 
 
 def component_slowdowns(values: ParameterValues) -> ComponentSlowdowns:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from re import fullmatch
+from re import fullmatch, split
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -64,7 +64,7 @@ def _iter_key_issues(
 
 
 def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> Iterator[PlanIssue]:
-    key, value_texts = "+".join(keys), values.split(",")
+    key, value_texts = "+".join(keys), _split_values(values)
     if not all(value_text.strip() for value_text in value_texts):
         example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))
         yield PlanIssue(key, "has no values", f"write --over {key}={example}", override=option_text)
@@ -86,13 +86,22 @@ def _iter_values(text: str, num_keys: int) -> Iterator[Any]:
     """Yield the comma-separated values of an `--over` option, expanding ranges like `4..64`."""
     from rehearsal.simulator.planning.text.overrides import parse_value
 
-    for value_text in map(str.strip, text.split(",")):
+    for value_text in map(str.strip, _split_values(text)):
         if num_keys > 1:
             yield tuple(parse_value(value.strip()) for value in value_text.split("+"))
         elif _is_range(value_text):
             yield from parse_int_range(value_text) or ()
         else:
             yield parse_value(value_text)
+
+
+def _split_values(text: str) -> list[str]:
+    """Split at the commas that are outside arrays.
+
+    >>> _split_values("[16, 8],[12,12],4")
+    ['[16, 8]', '[12,12]', '4']
+    """
+    return split(r",(?![^\[\]]*\])", text)
 
 
 def _is_range(text: str) -> bool:

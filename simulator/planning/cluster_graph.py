@@ -18,7 +18,13 @@ import numpy as np
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.pcie_hosts import on_typical_host
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME, build_host_memory_link
-from rehearsal.simulator.planning.sites import PlacedPlan, count_sites, locate_sites, one_site
+from rehearsal.simulator.planning.sites import (
+    PlacedPlan,
+    Sites,
+    list_site_clusters,
+    locate_cluster_sites,
+    locate_sites,
+)
 from rehearsal.simulator.planning.tables.cluster import (
     ClusterSection,
     NetworkSection,
@@ -40,6 +46,7 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_pa
 from rehearsal.topologies.graphs.site_network import connect_sites
 from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
 from rehearsal.topologies.node_files.node_topology import connected_components
+from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond
 
 _RAIL_OPTIMIZED = "rail-optimized"
@@ -63,21 +70,19 @@ class NodePlacement(NamedTuple):
     """Where a job's nodes are in the network.
 
     Fields:
-        nodes_per_block: Consecutive nodes that are at the same site; 0 for all of a site's.
+        sites: None for consecutive nodes at each site, and the stated link between them.
         num_servers: Dedicated parameter servers, on hosts that follow the job's nodes.
     """
 
-    nodes_per_block: int = 0
+    sites: Sites | None = None
     num_servers: int = 0
 
     @classmethod
-    def from_plan(cls, plan: PlacedPlan) -> NodePlacement:
+    def from_plan(cls, plan: PlacedPlan, profile: Profile) -> NodePlacement:
         """Return the placement of a training plan's nodes and servers."""
-        sites, sync = locate_sites(plan), plan.synchronization
-        return cls(
-            sites.devices_per_block // plan.cluster.devices_per_node if sites else 0,
-            (sync.servers or plan.cluster.nodes) if sync.dedicated_servers else 0,
-        )
+        sync = plan.synchronization
+        num_servers = (sync.servers or plan.cluster.nodes) if sync.dedicated_servers else 0
+        return cls(locate_sites(plan, profile), num_servers)
 
 
 DEFAULT_PLACEMENT = NodePlacement()
@@ -149,22 +154,22 @@ def build_routed_network(
     if section is None or cluster.nodes < 2:
         return single_node_network()
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
-    if count_sites(cluster) == 1:
+    if (sites := placement.sites or locate_cluster_sites(cluster)) is None:
         return _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
-    site = one_site(cluster)
-    assert cluster.sites is not None
-    nodes_per_site = site.nodes
+    site_clusters = list_site_clusters(cluster)
     if section.topology == "switch":  # a star, with as many hosts as are needed
         section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
-        num_hosts = site.nodes + ceil(placement.num_servers / cluster.sites.count)
-        site = site.with_derived(nodes=max(num_hosts, 2))
+        num_spare = ceil(placement.num_servers / sites.num_sites)
+        site_clusters = [s.with_derived(nodes=max(s.nodes + num_spare, 2)) for s in site_clusters]
+    networks = {
+        site.nodes: _route_network_cached(build_network(site, section, bandwidths), section, seed)
+        for site in {site.nodes: site for site in site_clusters}.values()
+    }
     return _connect_sites_cached(
-        _route_network_cached(build_network(site, section, bandwidths), section, seed),
-        cluster.sites.count,
-        bandwidth=cluster.sites.bandwidth,
-        latency=cluster.sites.latency,
-        nodes_per_site=nodes_per_site,
-        nodes_per_block=placement.nodes_per_block or nodes_per_site,
+        tuple(networks[site.nodes] for site in site_clusters),
+        sites.list_node_sites(cluster.devices_per_node),
+        bandwidth=sites.bandwidth,
+        latency=sites.latency,
         hosts_per_node=cluster.devices_per_node if section.topology == _RAIL_OPTIMIZED else 1,
     )
 

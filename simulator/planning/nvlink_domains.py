@@ -10,9 +10,9 @@ with them NVLink does not extend beyond a node.
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, gcd
 
-from rehearsal.simulator.planning.sites import one_site
+from rehearsal.simulator.planning.sites import list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies import catalogue
 
@@ -24,14 +24,16 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     """Return the nodes per NVLink domain, from `cluster.nvlink_domain` or the rack size.
 
     The default is the largest divisor of the node count that fills more than half a
-    rack, as Slurm's `--segment` allocates: 64 nodes get 16 of each rack's 18.
+    rack, as Slurm's `--segment` allocates: 64 nodes get 16 of each rack's 18. Sites of
+    different sizes count as their greatest common divisor, since all domains are equal.
     """
-    num_nodes, devices_per_node = one_site(cluster).nodes, cluster.devices_per_node
+    site_nodes, devices_per_node = list_site_nodes(cluster), cluster.devices_per_node
     if cluster.nvlink_domain is not None:
-        return max(min(cluster.nvlink_domain // devices_per_node, num_nodes), 1)
+        return max(min(cluster.nvlink_domain // devices_per_node, max(site_nodes)), 1)
     nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node
     if nodes_per_rack < 2 or not 1 < devices_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
         return 1
+    num_nodes = gcd(*site_nodes)
     domain_sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
     divisors = (size for size in domain_sizes if num_nodes % size == 0)
     # Without such a divisor, the nodes are spread evenly over the fewest racks.

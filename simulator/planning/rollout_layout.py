@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import accumulate
 from math import ceil, lcm
 from typing import Any
 
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.sites import count_sites, list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -21,8 +22,8 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
     the last GPUs of every node.
     """
     nodes, per_node, gpus = cluster.nodes, cluster.devices_per_node, rollout.gpus
-    num_sites = count_sites(cluster)
-    if gpus >= cluster.num_devices or (num_sites > 1 and gpus * num_sites % cluster.num_devices):
+    splits_site = count_sites(cluster) > 1 and gpus not in {0, *list_generator_gpu_counts(cluster)}
+    if gpus >= cluster.num_devices or splits_site:
         return None
     if gpus % per_node == 0:
         return nodes - gpus // per_node, per_node
@@ -31,10 +32,10 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
 
 def list_generator_gpu_counts(cluster: ClusterSection) -> list[int]:
     """Return the values of `rollout.gpus` above 0; nodes are shared only for a finer split."""
-    nodes, per_node, num_sites = cluster.nodes, cluster.devices_per_node, count_sites(cluster)
+    nodes, per_node = cluster.nodes, cluster.devices_per_node
+    if count_sites(cluster) > 1:
+        return [per_node * total for total in accumulate(list_site_nodes(cluster)[:0:-1])]
     units = [per_node, nodes] if nodes < per_node else [per_node]
-    if num_sites > 1:
-        units = [cluster.num_devices // num_sites]
     return sorted({count for unit in units for count in range(unit, cluster.num_devices, unit)})
 
 
@@ -43,8 +44,11 @@ def trainer_cluster(cluster: ClusterSection, rollout: RolloutSection | None) -> 
     size = find_trainer_size(cluster, rollout) if rollout and rollout.gpus else None
     if size is None:
         return cluster
-    num_sites = max(count_sites(cluster) * size[0] // cluster.nodes, 1)
-    sites = cluster.sites and cluster.sites.with_derived(count=num_sites)
+    sites = None
+    if cluster.sites:
+        site_nodes = list_site_nodes(cluster)
+        kept = site_nodes[: sum(end <= size[0] for end in accumulate(site_nodes))] or size[:1]
+        sites = cluster.sites.with_derived(count=len(kept), nodes=kept)
     return cluster.with_derived(nodes=size[0], devices_per_node=size[1], sites=sites)
 
 

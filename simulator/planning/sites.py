@@ -1,16 +1,21 @@
 """The placement of a job's nodes at several sites (data centres).
 
-Ranks keep their order. Blocks of consecutive ranks go to the sites in turn, and the size of a block
-decides which process groups span sites. With one block per site, the outermost axis does.
+Ranks keep their order. Blocks of consecutive ranks go to the sites in turn, in proportion to the
+sites' sizes, and the size of the blocks decides which process groups span sites. With one block per
+site, the outermost axis does. Separate RL generators follow the trainer, at sites of their own.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from itertools import accumulate
+from math import gcd
 from typing import NamedTuple, Protocol
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
+from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 
@@ -20,21 +25,47 @@ class Sites(NamedTuple):
     Fields:
         bandwidth: Per direction, shared by all traffic between two sites.
         latency: One way.
-        devices_per_block: Consecutive ranks that are at the same site.
+        device_ends: For each site, the devices at that site and at all earlier ones.
+        num_ranks: The devices that train, which fill the first sites.
+        period: Consecutive training ranks among which each of their sites has one block.
     """
 
-    num_sites: int
     bandwidth: BytesPerSecond
     latency: Seconds
-    devices_per_block: int
+    device_ends: tuple[int, ...]
+    num_ranks: int
+    period: int
+
+    @property
+    def num_sites(self) -> int:
+        """The number of sites."""
+        return len(self.device_ends)
+
+    @property
+    def block_ends(self) -> list[int]:
+        """The rank that follows the first block of each site that trains."""
+        ends = (end for end in self.device_ends if end <= self.num_ranks)
+        return [end * self.period // self.num_ranks for end in ends]
 
     def site_of(self, device: int) -> int:
         """Return the site of a global rank.
 
-        >>> [Sites(2, 1.0, 0.0, 2).site_of(rank) for rank in range(8)]
-        [0, 0, 1, 1, 0, 0, 1, 1]
+        >>> [Sites(1.0, 0.0, (4, 6, 8), num_ranks=6, period=3).site_of(rank) for rank in range(8)]
+        [0, 0, 1, 0, 0, 1, 2, 2]
         """
-        return device // self.devices_per_block % self.num_sites
+        if device < self.num_ranks:
+            device = device % self.period * self.num_ranks // self.period
+        return bisect_right(self.device_ends, device)
+
+    def select_last(self, num_devices: int) -> Sites:
+        """Return the sites of the last devices, numbered from 0, such as those of RL generators."""
+        first_device = self.device_ends[-1] - num_devices
+        ends = tuple(end - first_device for end in self.device_ends if end > first_device)
+        return self._replace(device_ends=ends, num_ranks=num_devices, period=num_devices)
+
+    def list_node_sites(self, devices_per_node: int) -> tuple[int, ...]:
+        """Return the site of each node."""
+        return tuple(map(self.site_of, range(0, self.device_ends[-1], devices_per_node)))
 
 
 class PlacedPlan(Protocol):
@@ -58,46 +89,85 @@ def count_sites(cluster: ClusterSection) -> int:
     return cluster.sites.count if cluster.sites else 1
 
 
+def list_site_nodes(cluster: ClusterSection) -> tuple[int, ...]:
+    """Return the number of nodes at each site."""
+    if cluster.sites is None:
+        return (cluster.nodes,)
+    count = cluster.sites.count
+    return cluster.sites.nodes or (max(cluster.nodes // count, 1),) * count
+
+
+def count_shares(cluster: ClusterSection) -> int:
+    """Return the fewest equal parts of a cluster that each lie at one site.
+
+    Whatever is split over the sites, such as stages or workers, must come in a multiple of this.
+    Sites of 16 and 8 nodes have three parts.
+    """
+    site_nodes = list_site_nodes(cluster)
+    return sum(site_nodes) // gcd(*site_nodes)
+
+
+def list_site_clusters(cluster: ClusterSection) -> list[ClusterSection]:
+    """Return the cluster whose network each site has.
+
+    Beside larger sites, one of a single node gets a spare host, which any topology needs.
+    """
+    site_nodes = list_site_nodes(cluster)
+    min_nodes = min(max(site_nodes), 2)
+    return [cluster.with_derived(nodes=max(nodes, min_nodes), sites=None) for nodes in site_nodes]
+
+
 def one_site(cluster: ClusterSection) -> ClusterSection:
-    """Return the part of a cluster that is at one site."""
+    """Return the part of a cluster that is at its largest site."""
     if cluster.sites is None:
         return cluster
-    return cluster.with_derived(nodes=max(cluster.nodes // cluster.sites.count, 1), sites=None)
+    return cluster.with_derived(nodes=max(list_site_nodes(cluster)), sites=None)
 
 
-def count_devices_per_block(
-    cluster: ClusterSection, parallelism: ParallelismSection, *, has_workers: bool
-) -> int:
-    """Return how many consecutive ranks are at the same site.
-
-    Args:
-        has_workers: Whether the replicas are independent workers, which are always outermost.
-    """
-    num_devices, axis = cluster.num_devices, parallelism.site_axis
+def find_period(parallelism: ParallelismSection, num_ranks: int) -> int:
+    """Return `Sites.period` for a synchronous job of `num_ranks` training ranks."""
     is_pp_before_dp = parallelism.order == "tensor-pipeline-data"
-    if axis == "data" and not (is_pp_before_dp or has_workers):
-        num_devices //= parallelism.pipeline
-    elif axis == "pipeline" and is_pp_before_dp:
-        num_devices = parallelism.tensor * parallelism.pipeline
-    return max(num_devices // count_sites(cluster), 1)
+    if parallelism.site_axis == "data" and not is_pp_before_dp:
+        return max(num_ranks // parallelism.pipeline, 1)
+    if parallelism.site_axis == "pipeline" and is_pp_before_dp:
+        return parallelism.tensor * parallelism.pipeline
+    return num_ranks
 
 
-def locate_sites(plan: PlacedPlan) -> Sites | None:
-    """Return the sites of a training plan, or None if it has only one."""
-    section = plan.cluster.sites
+def locate_cluster_sites(cluster: ClusterSection) -> Sites | None:
+    """Return a cluster's sites with consecutive ranks at each, or None if it has only one."""
+    section = cluster.sites
     if section is None or section.count == 1:
         return None
-    has_workers = plan.synchronization.spec.has_independent_workers
-    block_size = count_devices_per_block(plan.cluster, plan.parallelism, has_workers=has_workers)
-    return Sites(section.count, section.bandwidth, section.latency, block_size)
+    ends = tuple(nodes * cluster.devices_per_node for nodes in accumulate(list_site_nodes(cluster)))
+    return Sites(section.bandwidth, section.latency, ends, num_ranks=ends[-1], period=ends[-1])
+
+
+def locate_sites(plan: PlacedPlan, profile: Profile | None = None) -> Sites | None:
+    """Return the sites of a training plan, or None if it has only one.
+
+    Args:
+        profile: Corrects the stated bandwidth and latency by what calibration has learned.
+    """
+    if (sites := locate_cluster_sites(plan.cluster)) is None:
+        return None
+    if profile:
+        bandwidth = sites.bandwidth / profile.components.wan
+        latency = sites.latency * profile.components.wan_latency
+        sites = sites._replace(bandwidth=bandwidth, latency=latency)
+    if plan.synchronization.spec.has_independent_workers:  # which are always outermost
+        return sites
+    dims = plan.parallelism.parallel_dims
+    num_ranks = int(dims.ranks_per_stage * dims.pipeline)
+    return sites._replace(num_ranks=num_ranks, period=find_period(plan.parallelism, num_ranks))
 
 
 def count_replicas_per_site(plan: PlacedPlan) -> int | None:
-    """Return the DP x CP ranks at each site, if they are split equally over several sites."""
+    """Return the largest equal groups of DP x CP ranks that each lie at one of several sites."""
     sites, dims = locate_sites(plan), plan.parallelism.parallel_dims
     if sites is None:
         return None
     num_replicas, stride = map(int, dims.device_layout("data"))
-    per_site, remainder = divmod(sites.devices_per_block, stride)
+    per_site, remainder = divmod(gcd(*sites.block_ends), stride)
     is_split = per_site and not remainder and per_site < num_replicas
     return per_site if is_split and num_replicas % per_site == 0 else None

@@ -175,7 +175,7 @@ _ALWAYS_USED = {
     "synchronization": "scheme",
     "cluster": "device nodes devices_per_node profile topology_file",
     "cluster.network": "link",
-    "cluster.sites": "count bandwidth latency",
+    "cluster.sites": "count nodes bandwidth latency",
     "expect": "step_time memory_peak mfu samples_per_s tokens_per_s",
     "imported": "transport guesses dropped",
 }

@@ -95,7 +95,7 @@ class VariantRanking:
     def _get_partitioned(self, variant: ResolvedPlan) -> ScheduledPlan:
         if (key := _get_key(variant)) not in self._partitioned:
             job = partition_plan(_on_ideal_cluster(variant))
-            if sites := locate_sites(variant):  # timed in closed form, without a graph
+            if sites := locate_sites(variant, variant.profile):  # in closed form, without a graph
                 job = replace(job, cost_model=replace(job.cost_model, sites=sites))
             self._partitioned[key] = job
         return self._partitioned[key]

@@ -3,12 +3,14 @@
 Predictions route these messages on a graph. This estimate ranks the candidates of a search, of the
 automatic micro-batch size and of a pipeline schedule.
 
-Limits: different messages do not contend, and pushes to parameter servers are not estimated.
+Limits: different messages do not contend, and pushes to parameter servers are not estimated. If
+only some groups of an axis span sites, all are taken to.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import product, starmap
 from math import ceil, log2
 
 from rehearsal.simulator.planning.sites import Sites
@@ -33,18 +35,24 @@ def busiest_link_time(site_bytes: SiteBytes, sites: Sites) -> Seconds:
 
 
 def count_spanned_sites(sites: Sites, dims: ParallelDims, axis: Axis, pair: tuple[int, int]) -> int:
-    """Return the number of sites at which the first process group of an axis has ranks."""
+    """Return the largest number of sites at which a process group of an axis has ranks."""
     last_stage = int(dims.pipeline) - 1
     stages_by_axis = {
         "pipeline": pair,
         "embedding": (0, last_stage),
         "model": range(last_stage + 1),
     }
-    ranks = find_group(dims.group_layout(axis), 0)
-    devices = (
-        dims.device_index(stage, rank) for stage in stages_by_axis.get(axis, (0,)) for rank in ranks
-    )
-    return len(set(map(sites.site_of, devices)))
+    # If any group spans the end of a block, so does that of one of the two devices next to it.
+    ends = sites.block_ends[:-1]
+    num_spanned = 1
+    for stage, index in map(dims.locate_device, (0, *ends, *(end - 1 for end in ends))):
+        ranks = find_group(dims.group_layout(axis), index)
+        stages = stages_by_axis.get(axis, (stage,))
+        devices = starmap(dims.device_index, product(stages, ranks))
+        num_spanned = max(num_spanned, len(set(map(sites.site_of, devices))))
+        if num_spanned > len(ends):
+            break
+    return num_spanned
 
 
 def count_serial_crossings(algorithm: str, num_sites: int) -> int:
@@ -90,5 +98,5 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     num_groups = dims.ranks_per_stage
     if message.axis not in {"pipeline", "embedding"}:
         # The groups of all stages that span the same sites send at about the same time.
-        num_groups = num_groups * dims.pipeline / num_ranks * num_sites / sites.num_sites
+        num_groups = num_groups * dims.pipeline / num_ranks * num_sites / len(sites.block_ends)
     return crossings * sites.latency + num_groups * buffers * message.num_bytes / sites.bandwidth

@@ -136,6 +136,14 @@ class ParallelDims:
         tp_group_index = replica * int(self.pipeline) + pp_rank
         return tp_group_index * int(self.tensor) + tp_rank
 
+    def locate_device(self, device: int) -> tuple[int, int]:
+        """Return a device's stage and its index in that stage; the inverse of `device_index`."""
+        if not self.is_pp_before_dp:
+            return divmod(device, int(self.ranks_per_stage))
+        tp_group_index, tp_rank = divmod(device, int(self.tensor))
+        replica, pp_rank = divmod(tp_group_index, int(self.pipeline))
+        return pp_rank, replica * int(self.tensor) + tp_rank
+
 
 def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ...]]:
     """Return the member ranks of every process group of one layout in a pipeline stage.

@@ -71,6 +71,11 @@ def test_weights_that_cross_sites_are_reported():
     ("changes", "num_links"),
     [
         ({"cluster.nodes": 3, "cluster.sites.count": 3}, 1),
+        ({"cluster.sites.nodes": [4, 1]}, 1),
+        (
+            {"cluster.sites.nodes": [2, 4], "rollout.gpus": 32, "cluster.network.topology": "ring"},
+            1,
+        ),
         ({"cluster.nodes": 3, "cluster.sites.count": 3, "rollout.gpus": 16}, 2),
         (
             {
@@ -89,3 +94,15 @@ def test_broadcast_reaches_each_site_of_generators_once(changes, num_links):
     broadcast_bytes = bytes_by_message(result)["weight-sync", "broadcast"]
     assert broadcast_bytes == pytest.approx(num_links * WEIGHT_BYTES)
     assert LINE_TIME < result.rollout.weight_sync.collectives[-1].time_s < 1.05 * LINE_TIME
+
+
+def test_only_a_generator_that_spans_sites_waits_for_their_link():
+    plan = SEPARATE.replace({"cluster.gpus_per_node": 1, "cluster.nodes": 4, "rollout.gpus": 2})
+    plan = plan.replace({"rollout.tensor": 2})
+
+    def generation_time(changes):
+        return simulate(plan.replace(changes)).rollout.phases.generation_s
+
+    at_one_site = generation_time({"cluster.sites": None, "cluster.nodes": 3})
+    assert generation_time({"cluster.sites.nodes": [1, 2]}) == pytest.approx(at_one_site)
+    assert generation_time({"cluster.sites.nodes": [1, 1, 1]}) > 10 * at_one_site

@@ -1,4 +1,4 @@
-"""Identical networks at several sites, with one wide-area cable between every two sites.
+"""Networks at several sites, with one wide-area cable between every two sites.
 
 Each site has a gateway. A message to another site climbs to the top tier of its own network,
 crosses the cable between the two gateways, and descends to its receiver.
@@ -9,6 +9,7 @@ a torus or rails, a message to another site uses only the cables of its two host
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -24,18 +25,20 @@ from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class SiteNetwork(RoutedNetwork):
-    """Copies of one routed network, joined by wide-area cables.
+    """The routed networks of several sites, joined by wide-area cables.
 
     The links of site 0 are numbered first, then those of site 1 and so on, then the wide-area ones.
 
     Fields:
-        site: The network of each site.
-        site_of_host, local_host: For each host, its site and its index in `site`.
+        sites: The network of each site. Sites of the same size share one.
+        first_links: The index of each site's first link, and then of the first wide-area link.
+        site_of_host, local_host: For each host, its site and its index in that site's network.
         hosts_per_node: More than 1 if the hosts are GPUs, as on rails.
         wide_area_links: The link from each site (row) to each other site (column).
     """
 
-    site: RoutedNetwork
+    sites: tuple[RoutedNetwork, ...]
+    first_links: IntArray = field(repr=False)
     site_of_host: IntArray = field(repr=False)
     local_host: IntArray = field(repr=False)
     hosts_per_node: int
@@ -45,20 +48,19 @@ class SiteNetwork(RoutedNetwork):
     def __post_init__(self) -> None:
         """Repeat the bundles of equally loaded links for every site."""
         representative = np.arange(self.network.num_links)
-        first_links = self.first_link(np.arange(self.num_sites))[:, None]
-        site_links = (first_links + self.site.representative).ravel()
-        representative[: len(site_links)] = site_links
+        for first_link, site in zip(self.first_links, self.sites, strict=False):
+            representative[first_link:][: site.network.num_links] = first_link + site.representative
         object.__setattr__(self, "representative", representative)
 
     @property
-    def num_sites(self) -> int:
-        """The number of sites."""
-        return len(self.wide_area_links)
+    def site(self) -> RoutedNetwork:
+        """The network of the largest site."""
+        return max(self.sites, key=lambda site: site.num_endpoints)
 
     @property
     def between_sites(self) -> slice:
         """The indices of the wide-area links; those among the first k sites come first."""
-        return slice(self.num_sites * self.site.network.num_links, self.network.num_links)
+        return slice(int(self.first_links[-1]), self.network.num_links)
 
     @property
     @override
@@ -66,15 +68,12 @@ class SiteNetwork(RoutedNetwork):
         """Always true: the graph has no links that lead to the gateways."""
         return True
 
-    def first_link(self, sites: IntArray) -> IntArray:
-        """Return the index of each site's first link."""
-        return sites * self.site.network.num_links
-
     @override
     def describe(self) -> str:
-        """Return a summary of one site's topology, and the rate between sites."""
+        """Return a summary of the sites' topologies, and the rate between sites."""
         rate = format_quantity(float(self.bandwidth[-1]), "B/s")
-        return f"{self.num_sites} sites, {rate} between any two, each a {self.site.describe()}"
+        networks = " or a ".join(site.describe() for site in dict.fromkeys(self.sites))
+        return f"{len(self.sites)} sites, {rate} between any two, each a {networks}"
 
     @override
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
@@ -86,26 +85,23 @@ class SiteNetwork(RoutedNetwork):
         is_remote = sites[:, 0] != sites[:, 1]
         local, remote = np.flatnonzero(~is_remote), np.flatnonzero(is_remote)
         # The way to and from a gateway is half of a route to and from the far end of the site.
-        sender, receiver = hosts[remote].T
-        leg_ends = [
-            hosts[local],
-            np.stack([sender, self._opposite_host(sender)], 1),
-            np.stack([self._opposite_host(receiver), receiver], 1),
-        ]
-        legs = self.site.routes(np.concatenate(leg_ends), bundled=bundled)
         leg_pair = np.concatenate([local, remote, remote])
-        leg_site = np.concatenate([sites[local, 0], sites[remote, 0], sites[remote, 1]])
-        leg_host = np.concatenate([hosts[local, 0], sender, receiver])
-        direction = np.repeat([0, 1, -1], list(map(len, leg_ends)))
-        leg = np.repeat(np.arange(len(leg_pair)), np.diff(legs.offsets))
-        is_used = self._is_on_leg(legs.link, leg_host[leg], direction[leg])
-        leg = leg[is_used]
+        leg_site = np.concatenate([sites[local, 0], *sites[remote].T])
+        leg_ends = np.concatenate([hosts[local], hosts[remote].T.reshape(-1, 1).repeat(2, 1)])
+        direction = np.repeat([0, 1, -1], [len(local), len(remote), len(remote)])
         wide_area_link = self.wide_area_links[sites[remote, 0], sites[remote, 1]]
-        pair = np.append(leg_pair[leg], remote)
-        link = np.append(legs.link[is_used] + self.first_link(leg_site[leg]), wide_area_link)
-        fraction = np.append(legs.fraction[is_used], np.ones(len(remote)))
+        hops = [(remote, wide_area_link, np.ones(len(remote)))]
         latency = np.zeros(len(endpoints))
-        latency[local] = legs.latency[: len(local)]
+        for site in dict.fromkeys(self.sites):
+            legs = np.flatnonzero(np.array([other is site for other in self.sites])[leg_site])
+            routes, is_used = self._route_legs(
+                site, leg_ends[legs], direction[legs], bundled=bundled
+            )
+            leg = np.repeat(legs, np.diff(routes.offsets))[is_used]
+            link = routes.link[is_used] + self.first_links[leg_site[leg]]
+            hops.append((leg_pair[leg], link, routes.fraction[is_used]))
+            latency[leg_pair[legs]] = routes.latency * (direction[legs] == 0)
+        pair, link, fraction = map(np.concatenate, zip(*hops, strict=True))
         is_wide_area = is_remote[pair]
         hop_latency = self.network.latency[link[is_wide_area]] * fraction[is_wide_area]
         np.add.at(latency, pair[is_wide_area], hop_latency)
@@ -113,79 +109,81 @@ class SiteNetwork(RoutedNetwork):
         offsets = np.searchsorted(pair[order], np.arange(len(endpoints) + 1))
         return Routes(offsets, link[order], fraction[order], latency)
 
-    def _opposite_host(self, hosts: IntArray) -> IntArray:
-        """Return the host that is half of the site's nodes further on."""
-        num_hosts = self.site.num_endpoints
-        return (hosts + num_hosts // self.hosts_per_node // 2 * self.hosts_per_node) % num_hosts
+    def _route_legs(
+        self, site: RoutedNetwork, ends: IntArray, direction: IntArray, *, bundled: bool
+    ) -> tuple[Routes, BoolArray]:
+        """Return routes in a site's network, and which of their links the legs use.
 
-    def _is_on_leg(self, link: IntArray, host: IntArray, direction: IntArray) -> BoolArray:
-        """Return which links lead from `host` to the gateway (direction 1) or back (-1).
-
-        Direction 0 is a route within a site, which keeps all its links.
+        A leg leads from its host to the gateway (direction 1) or back (-1). Direction 0 is a route
+        between two hosts of the site, which keeps all its links.
         """
-        network = self.site.network
-        source, target = network.source[link], network.target[link]
+        network, num_hosts = site.network, site.num_endpoints
+        half = num_hosts // self.hosts_per_node // 2 * self.hosts_per_node
+        is_far_end = np.stack([direction < 0, direction > 0], 1)
+        routes = site.routes((ends + half * is_far_end) % num_hosts, bundled=bundled)
+        host, direction = np.repeat([ends[:, 0], direction], np.diff(routes.offsets), axis=1)
+        source, target = network.source[routes.link], network.target[routes.link]
         if network.levels:
             levels = np.array(network.levels)
-            return np.asarray(direction * (levels[target] - levels[source]) >= 0)
-        return np.asarray((direction == 0) | (np.where(direction > 0, source, target) == host))
+            return routes, direction * (levels[target] - levels[source]) >= 0
+        return routes, (direction == 0) | (np.where(direction > 0, source, target) == host)
 
 
-def connect_sites(  # noqa: PLR0913 - the sites, their cable and the order of their nodes
-    site: RoutedNetwork,
-    num_sites: int,
+def connect_sites(
+    sites: tuple[RoutedNetwork, ...],
+    node_sites: tuple[int, ...],
     *,
     bandwidth: BytesPerSecond,
     latency: Seconds,
-    nodes_per_site: int,
-    nodes_per_block: int,
     hosts_per_node: int = 1,
 ) -> SiteNetwork:
-    """Join copies of a network with one cable between every two.
+    """Join the networks of several sites with one cable between every two.
 
     Args:
-        nodes_per_site: The nodes that the job uses at each site.
-        nodes_per_block: Blocks of this many consecutive nodes go to the sites in turn. The nodes
-            that the job does not use follow, and go to the sites one by one.
+        node_sites: The site of each of the job's nodes. The nodes that the job does not use follow,
+            and go to the sites one by one.
     """
-    inner = site.network
-    host = np.arange(inner.num_hosts)
-    is_used = host < nodes_per_site * hosts_per_node
-    block_size = np.where(is_used, nodes_per_block, 1) * hosts_per_node
-    sites = np.arange(num_sites)[:, None]
-    hosts = (host // block_size * num_sites + sites) * block_size + host % block_size
-    switches = hosts.size + sites * inner.num_switches + np.arange(inner.num_switches)
-    vertices = np.hstack([hosts, switches])
-    second, first = np.tril_indices(num_sites, -1)
-    cables = [
-        CableArray(
-            vertices[:, inner.source[::2]],
-            vertices[:, inner.target[::2]],
-            inner.bandwidth[::2],
-            inner.latency[::2],
-        ),
-        CableArray(vertices.size + first, vertices.size + second, bandwidth, latency),
+    networks, num_sites = [site.network for site in sites], len(sites)
+    num_spare = [
+        network.num_hosts // hosts_per_node - node_sites.count(index)
+        for index, network in enumerate(networks)
     ]
+    _, spare_sites = np.nonzero(np.arange(max(num_spare))[:, None] < num_spare)
+    site_of_host = np.append(node_sites, spare_sites).repeat(hosts_per_node)
+    local_host = np.zeros_like(site_of_host)
+    cables, num_vertices = [], len(site_of_host)
+    for index, inner in enumerate(networks):
+        hosts = np.flatnonzero(site_of_host == index)
+        local_host[hosts] = np.arange(len(hosts))
+        vertices = np.append(hosts, num_vertices + np.arange(inner.num_switches))
+        ends = vertices[inner.source[::2]], vertices[inner.target[::2]]
+        cables.append(CableArray(*ends, inner.bandwidth[::2], inner.latency[::2]))
+        num_vertices += inner.num_switches
+    second, first = np.tril_indices(num_sites, -1)
+    cables.append(CableArray(num_vertices + first, num_vertices + second, bandwidth, latency))
+    first_links = np.cumsum([0, *(inner.num_links for inner in networks)])
     wide_area_links = np.zeros((num_sites, num_sites), np.int64)
-    wide_area_links[first, second] = num_sites * inner.num_links + 2 * np.arange(len(first))
+    wide_area_links[first, second] = first_links[-1] + 2 * np.arange(len(first))
     wide_area_links[second, first] = wide_area_links[first, second] + 1
-    site_of_host, local_host = np.divmod(np.argsort(hosts.ravel()), inner.num_hosts)
     network = build_network(
-        f"{num_sites} sites of a {inner.name}",
-        hosts.size,
+        f"{num_sites} sites of a {networks[0].name}",
+        len(site_of_host),
         cables,
-        num_switches=switches.size + num_sites,
-        labels=_list_labels(inner, num_sites, hosts_per_node),
+        num_switches=num_vertices - len(site_of_host) + num_sites,
+        labels=_list_labels(networks, hosts_per_node),
     )
     return SiteNetwork(
         network=network,
-        paths=site.paths,
-        spread=site.spread,
-        seed=site.seed,
+        paths=sites[0].paths,
+        spread=sites[0].spread,
+        seed=sites[0].seed,
         failed=tuple(
-            index * inner.num_links + link for index in range(num_sites) for link in site.failed
+            int(first_links[index]) + link
+            for index, site in enumerate(sites)
+            for link in site.failed
         ),
-        site=site,
+        sites=sites,
+        first_links=first_links,
         site_of_host=site_of_host,
         local_host=local_host,
         hosts_per_node=hosts_per_node,
@@ -193,12 +191,13 @@ def connect_sites(  # noqa: PLR0913 - the sites, their cable and the order of th
     )
 
 
-def _list_labels(inner: Network, num_sites: int, hosts_per_node: int) -> list[str]:
+def _list_labels(networks: Sequence[Network], hosts_per_node: int) -> list[str]:
     """Name all hosts by their node index, then each site's switches, then the gateways."""
-    hosts = (divmod(host, hosts_per_node) for host in range(num_sites * inner.num_hosts))
-    sites = [f"site {index}" for index in range(num_sites)]
+    num_hosts = sum(network.num_hosts for network in networks)
+    hosts = (divmod(host, hosts_per_node) for host in range(num_hosts))
+    sites = {f"site {index}": network for index, network in enumerate(networks)}
     return [
         *(f"host {node}" + f".{gpu}" * (hosts_per_node > 1) for node, gpu in hosts),
-        *(f"{site} {label}" for site in sites for label in inner.labels[inner.num_hosts :]),
+        *(f"{site} {name}" for site, net in sites.items() for name in net.labels[net.num_hosts :]),
         *sites,
     ]

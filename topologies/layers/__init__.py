@@ -38,7 +38,7 @@ class LayerParameter:
         bounds: The range that measurements of the component allow. The fit stays within it.
         between: Log standard deviation between sites, which is the prior for calibrating one site.
         off: The value that disables the effect.
-        needs: Whether it matters only with several `gpus`, several `nodes`, MoE `experts`, or
+        needs: Whether it matters only with several `gpus`, `nodes` or `sites`, MoE `experts`, or
             a `rollout`.
         reason: Justification of the prior.
     """
@@ -51,7 +51,7 @@ class LayerParameter:
     between: float
     off: float
     unit: Literal["1", "s"] = "1"
-    needs: Literal["", "gpus", "nodes", "experts", "rollout"] = ""
+    needs: Literal["", "gpus", "nodes", "sites", "experts", "rollout"] = ""
     reason: str
 
 

@@ -90,7 +90,7 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
             Control("rollout.response_length", "mean response", (), "from the file"),
         ]
     if plan.cluster.sites:
-        names = ("count", "bandwidth", "latency")
+        names = ("nodes" if plan.cluster.sites.nodes else "count", "bandwidth", "latency")
         groups["Sites"] = [Control(f"cluster.sites.{name}", name) for name in names]
     offered = {control.key for controls in groups.values() for control in controls}
     keys = {expand_value_key(key): key for key in extra_keys}

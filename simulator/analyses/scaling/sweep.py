@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from fractions import Fraction
 from itertools import chain, product
 from typing import Any
@@ -131,7 +132,11 @@ def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any
         [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in values]
         for group, values in values_by_group.items()
     )
-    return [dict(chain(*assignments)) for assignments in product(*assignments_by_group)]
+    # Points are grouped by their settings, which must be hashable.
+    return [
+        {key: tuple(value) if isinstance(value, list) else value for key, value in chain(*pairs)}
+        for pairs in product(*assignments_by_group)
+    ]
 
 
 def _canonical_keys(group: str | Iterable[str]) -> tuple[str, ...]:
@@ -290,7 +295,10 @@ def _build_request(
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
     """Return the device count of a point, or None if its settings are invalid."""
-    num_nodes = settings.get("cluster.nodes", plan.cluster.nodes)
+    num_nodes = plan.cluster.nodes
+    with suppress(KeyError, TypeError):
+        num_nodes = sum(settings["cluster.sites.nodes"])
+    num_nodes = settings.get("cluster.nodes", num_nodes)
     devices_per_node = settings.get("cluster.devices_per_node", plan.cluster.devices_per_node)
     if not (isinstance(num_nodes, int) and isinstance(devices_per_node, int)):
         return None

@@ -240,9 +240,9 @@ class LayoutEstimator:
         if cache_key not in self._mesh_cost_models:
             plan = self.space.build_unvalidated_plan(layout)
             dims = plan.parallelism.parallel_dims
-            self._mesh_cost_models[cache_key] = replace(
-                self._get_cost_model(plan), dims=dims, sites=locate_sites(plan)
-            )
+            cost_model = self._get_cost_model(plan)
+            sites = locate_sites(plan, cost_model.profile)
+            self._mesh_cost_models[cache_key] = replace(cost_model, dims=dims, sites=sites)
         return self._mesh_cost_models[cache_key]
 
     def _freeze_layout(self, layout: Layout) -> ResolvedPlan:

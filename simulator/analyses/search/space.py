@@ -39,7 +39,7 @@ from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     num_experts,
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
-from rehearsal.simulator.planning.sites import count_devices_per_block, count_sites
+from rehearsal.simulator.planning.sites import count_shares, find_period
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
@@ -389,8 +389,8 @@ class SearchSpace:
     def _site_axes(self, layout: Layout) -> list[str | None]:
         """Return the axes that can cross the sites; None gives each site consecutive ranks."""
         cluster = self._sections["cluster"]
-        num_sites = count_sites(cluster)
-        if num_sites == 1:
+        num_shares = count_shares(cluster)
+        if num_shares == 1:
             return [None]
         parallelism = self._request.plan.parallelism.with_derived(
             tensor=layout.tensor, pipeline=layout.pipeline, order=layout.order
@@ -398,8 +398,8 @@ class SearchSpace:
         axes: list[str | None] = []
         for axis, size in (("pipeline", layout.pipeline), ("data", layout.data)):
             crossing = parallelism.with_derived(site_axis=axis)
-            block_size = count_devices_per_block(cluster, crossing, has_workers=False)
-            if size % num_sites == 0 and block_size % self._domain_size == 0:
+            block_size = find_period(crossing, cluster.num_devices) // num_shares
+            if size % num_shares == 0 and block_size % self._domain_size == 0:
                 axes.append(axis)
         return axes or [None]
 
@@ -480,7 +480,7 @@ class SearchSpace:
                 if size >= _SHARD_SIZE_RATIO * selected_sizes[-1]:
                     selected_sizes.append(size)
             if layout.site_axis == "data":  # shard within each site
-                site_size = all_replicas // count_sites(self._sections["cluster"])
+                site_size = all_replicas // count_shares(self._sections["cluster"])
                 selected_sizes += {site_size} & {*shard_group_sizes} - {*selected_sizes}
             self._shardings[cache_key] = self._supported_shardings(
                 layout, [all_replicas, *selected_sizes]

@@ -5,13 +5,19 @@ Ranks are numbered node by node, or row by row.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.exchange import pairwise_partners
 from rehearsal.simulator.cost_models.collectives.rings import build_ring_pass
-from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep, IntArray, make_step
+from rehearsal.simulator.cost_models.collectives.rounds import (
+    CollectiveStep,
+    IntArray,
+    Round,
+    make_step,
+)
 
 
 def all_reduce(num_ranks: int, size: float, *, per_node: int) -> list[CollectiveStep]:
@@ -34,6 +40,32 @@ def all_reduce(num_ranks: int, size: float, *, per_node: int) -> list[Collective
         *inter_node_pass(accumulate=False),
         *intra_node_pass(accumulate=False),
     ]
+
+
+def build_site_all_reduce(ranks_by_site: Sequence[int], size: float) -> list[Round]:
+    """Build the rounds of a two-level all-reduce over sites that may differ in their ranks.
+
+    Each site reduce-scatters over its own ring. Every slice of the buffer that has one owner at
+    each site is then all-reduced among those, and each site all-gathers.
+
+    Assumes: the smaller rings send their bytes in as many steps as the largest.
+
+    >>> [round_.size.tolist() for round_ in build_site_all_reduce([2, 1], 8.0)]
+    [[4.0, 4.0], [2.0, 2.0, 2.0, 2.0], [4.0, 4.0]]
+    """
+    sizes = np.array(ranks_by_site)
+    first_ranks, num_steps = sizes.cumsum() - sizes, int(sizes.max()) - 1
+    ring_size, first_rank = sizes.repeat(sizes), first_ranks.repeat(sizes)
+    rank = np.arange(sizes.sum())
+    next_rank = first_rank + (rank - first_rank + 1) % ring_size
+    step_size = size * (1 - 1 / ring_size) / max(num_steps, 1)
+    sends = ring_size > 1
+    within = Round(rank[sends], next_rank[sends], step_size[sends], num_steps)
+    cuts = np.unique(np.append((rank - first_rank) / ring_size, 1.0))
+    owners = first_ranks + np.outer((cuts[:-1] + cuts[1:]) / 2, sizes).astype(np.int64)
+    slice_sizes = (size * np.diff(cuts) / len(sizes)).repeat(len(sizes))
+    between = Round(owners.ravel(), np.roll(owners, -1, 1).ravel(), slice_sizes, 2 * len(sizes) - 2)
+    return [round_ for round_ in (within, between, within) if round_.count]
 
 
 def torus_all_reduce(num_ranks: int, size: float, *, columns: int) -> list[CollectiveStep]:

@@ -24,6 +24,7 @@ import numpy as np
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective, fixed_algorithm
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.hierarchical import build_site_all_reduce
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.cost_models.formulas.all_reduces import nccl_tree_cost, nvls_tree_cost
@@ -158,6 +159,7 @@ class MessageLayout(NamedTuple):
         algorithm: Empty for a point-to-point `send`.
         groups: Devices of each group in participant order; all groups run at once.
         size: Bytes per group, in NCCL's convention for the pattern.
+        ranks_by_site: A group's ranks at each site, if an all-reduce reduces within sites first.
     """
 
     pattern: CollectivePattern | Literal["send"]
@@ -165,6 +167,7 @@ class MessageLayout(NamedTuple):
     groups: tuple[DeviceGroup, ...]
     size: Bytes
     options: CollectiveOptions = DEFAULT_OPTIONS
+    ranks_by_site: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -302,12 +305,14 @@ class TrafficBuilder:
     def _route_layout(
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
     ) -> Traffic:
-        pattern, algorithm, groups, size, options = layout
+        pattern, algorithm, groups, size, options, ranks_by_site = layout
         base_latency = self.endpoint_costs.slowest_link_fit(groups).start
         ranks_per_node = options.per_node
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
-        if ideal_estimate and is_pipelined and has_switches(self.router):
+        # Chunks stream between sites; as rounds, each of them would wait for the latency.
+        is_steady = is_pipelined and (has_switches(self.router) or self._spans_sites(groups))
+        if ideal_estimate and is_steady:
             devices, flow = self._steady_flow(layout)
             latency = ideal_estimate.latency + self._repeated_site_latency(layout)
             traffic = self._route_rounds([devices], [flow], 0.0, latency)
@@ -329,7 +334,10 @@ class TrafficBuilder:
             self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
         )
         collective_algorithm = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send
-        rounds = collective_algorithm.build_rounds(len(groups[0]), size, options)
+        if ranks_by_site:
+            rounds = build_site_all_reduce(ranks_by_site, size)
+        else:
+            rounds = collective_algorithm.build_rounds(len(groups[0]), size, options)
         latency = self.endpoint_costs.mean_hop_latency(groups[0])
         total_latency = base_latency + latency * sum(round_.count for round_ in rounds)
         # Adjust the latencies so that they sum to the ideal-switch latency.
@@ -368,10 +376,14 @@ class TrafficBuilder:
     def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
         return Counter(map(self.sites.site_of, group)) if self.sites else Counter({0: len(group)})
 
-    def _ranks_per_site(self, groups: Sequence[DeviceGroup]) -> int:
-        """Return the ranks that all groups have at each of several sites; 0 if they differ."""
-        counts = {count for group in groups for count in self._count_ranks_by_site(group).values()}
-        return counts.pop() if len(counts) == 1 and counts != {len(groups[0])} else 0
+    def _spans_sites(self, groups: Sequence[DeviceGroup]) -> bool:
+        return any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
+
+    def _common_ranks_by_site(self, groups: Sequence[DeviceGroup]) -> tuple[int, ...]:
+        """Return the ranks that all groups have at each of several sites; empty if they differ."""
+        counters = map(self._count_ranks_by_site, groups)
+        counts, *others = {tuple(ranks[site] for site in sorted(ranks)) for ranks in counters}
+        return counts if len(counts) > 1 and not others else ()
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
         """Return the devices and inter-node sends of a tree or chain collective as one round.
@@ -423,7 +435,7 @@ class TrafficBuilder:
         one_process: bool = False,
     ) -> Traffic:
         """Route a collective's rounds of sends over the topology, within the hosts' limits."""
-        spans_sites = any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
+        spans_sites = self._spans_sites(groups)
         traffic = Traffic.from_rounds(
             self._server_router if one_process else self._gpu_router,
             groups,
@@ -451,10 +463,10 @@ class TrafficBuilder:
         num_rings = 1
         # Across sites, the two levels of a hierarchical all-reduce are sites and not nodes.
         is_hierarchical = (pattern, algorithm) == ("all-reduce", "hierarchical")
-        ranks_per_site = self._ranks_per_site(groups) if is_hierarchical else 0
-        if algorithm in _RING_ALGORITHMS or ranks_per_site:
+        ranks_by_site = self._common_ranks_by_site(groups) if is_hierarchical else ()
+        if algorithm in _RING_ALGORITHMS or ranks_by_site:
             orders = self.ring_planner.order_groups(groups)
-            if self.sites and ranks_per_site:
+            if self.sites and ranks_by_site:
                 orders = [tuple(sorted(order, key=self.sites.site_of)) for order in orders]
             rings = [self.ring_planner.rings_per_nic(order) for order in orders]
             num_rings = len(rings[0])
@@ -462,9 +474,9 @@ class TrafficBuilder:
         elif algorithm in _RING_ORDERED_ALGORITHMS:
             groups = tuple(self.ring_planner.order_groups(groups))
         options = self.group_options(groups[0])
-        if ranks_per_site:
-            options = replace(options, per_node=ranks_per_site)
-        default_layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options)
+        default_layout = MessageLayout(
+            pattern, algorithm, groups, size / num_rings, options, ranks_by_site
+        )
         if algorithm == "multi-ring" and self.ring_planner.node_order == "auto":
             shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
             snake_orders = iter_snake_orders(groups, shape, devices_per_node)

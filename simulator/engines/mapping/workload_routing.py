@@ -297,7 +297,7 @@ def make_traffic_builder(
         ideal_estimate=ideal_estimate,
         host_limits=placement.host_limits,
         bundled=bundled,
-        sites=locate_sites(plan),
+        sites=locate_sites(plan, plan.profile),
         traffic_cache=topology_cache.traffic,
     )
 

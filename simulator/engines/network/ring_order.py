@@ -316,7 +316,7 @@ def _is_healthy_clos(router: Router) -> bool:
         is_star = node.num_switches == 1 and node.num_links == 2 * node.num_hosts
         return is_star and _is_healthy_clos(router.inter_node)
     if isinstance(router, SiteNetwork):
-        return _is_healthy_clos(router.site)
+        return all(map(_is_healthy_clos, router.sites))
     return (
         isinstance(router, RoutedNetwork)
         and isinstance(router.network.layout, ClosRouting)
@@ -371,7 +371,7 @@ def _site_by_site_order(network: SiteNetwork, ring: IntArray) -> IntArray:
     for site in dict.fromkeys(sites.tolist()):
         members = np.flatnonzero(sites == site)
         member_by_host = dict(zip(hosts[members].tolist(), members.tolist(), strict=True))
-        best_hosts = best_ring_order(network.site, list(member_by_host)).hosts
+        best_hosts = best_ring_order(network.sites[site], list(member_by_host)).hosts
         order += [member_by_host[host] for host in best_hosts]
     return np.array(order)
 

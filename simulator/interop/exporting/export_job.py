@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import groupby
 from textwrap import wrap
 from typing import Any
 
@@ -149,13 +150,15 @@ class ExportJob:
         sites = locate_sites(self.plan)
         if sites is None:
             return []
-        block_size = sites.devices_per_block // self.gpus_per_node
+        blocks_by_site: list[list[str]] = [[] for _ in range(sites.num_sites)]
+        node_sites = sites.list_node_sites(self.gpus_per_node)
+        for site, block in groupby(range(len(node_sites)), node_sites.__getitem__):
+            first, *others = block
+            blocks_by_site[site].append(f"{first}-{others[-1]}" if others else str(first))
         lines = ["The prediction assumes these node ranks at each site:"]
         if self.has_slurm:
             lines.insert(0, "The c10d rendezvous numbers nodes in the order of their host names.")
-        for site in range(sites.num_sites):
-            firsts = range(site * block_size, self.num_nodes, sites.num_sites * block_size)
-            blocks = (f"{n}-{n + block_size - 1}" if block_size > 1 else str(n) for n in firsts)
+        for site, blocks in enumerate(blocks_by_site):
             text = f"site {site}: {', '.join(blocks)}"
             lines += wrap(text, _COMMENT_WIDTH, initial_indent="  ", subsequent_indent="    ")
         return lines

@@ -23,7 +23,7 @@ from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import one_site
+from rehearsal.simulator.planning.sites import list_site_clusters, one_site
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
@@ -283,7 +283,7 @@ def plot_network(
 
     Links are coloured by `utilization`. Without it, the colour is the load of a ring over all nodes
     in the plan's ring order. For a single node, the plot shows the intra-node topology and a ring
-    over its devices. Of several sites, it shows the first.
+    over its devices. Of several sites, it shows the largest.
 
     Args:
         plan: a training or collective plan with a topology graph.
@@ -307,10 +307,17 @@ def plot_network(
         network, failed = routed_network.network, routed_network.failed
         loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
-        loads = np.asarray(utilization, np.float64)[: network.num_links]
+        loads = np.asarray(utilization, np.float64)[_find_first_link(plan) :][: network.num_links]
         span = "collective" if isinstance(plan, CollectivePlan) else "step"
         label = f"link utilization over the {span}"
     return draw_network(network, loads, file, label=label, failed=failed)
+
+
+def _find_first_link(plan: Plan | CollectivePlan) -> int:
+    """Return the index of the plotted site's first link among the links of all sites."""
+    sites = list_site_clusters(plan.cluster)
+    largest = sites.index(max(sites, key=lambda site: site.nodes))
+    return sum(build_routed_network(site).network.num_links for site in sites[:largest])
 
 
 def check_network(plan: Plan | CollectivePlan) -> None:

@@ -69,10 +69,11 @@ def _format_grouped_gemm(result: Prediction) -> list[str]:
 def _format_profile_parameters(result: Prediction) -> list[str]:
     """List the calibration profile's parameters for the software stack and the site."""
     profile = result.job.profile
+    is_listed = {"rollout": result.rollout, "sites": result.plan.cluster.sites}
     return [
         f"{name} = {format_quantity(profile.parameters[name], parameter.unit)}: {parameter.meaning}"
         for name, parameter in layer_parameters().items()
-        if profile.is_layered and (parameter.needs != "rollout" or result.rollout)
+        if profile.is_layered and is_listed.get(parameter.needs, True)
     ]
 
 

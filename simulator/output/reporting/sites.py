@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS
-from rehearsal.simulator.planning.sites import count_replicas_per_site
+from rehearsal.simulator.planning.sites import (
+    count_replicas_per_site,
+    count_shares,
+    list_site_nodes,
+)
 from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
 from rehearsal.simulator.prediction.results.site_traffic import SiteTraffic
@@ -24,9 +28,11 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     sites = traffic.sites
     bandwidth = format_quantity(sites.bandwidth, "B/s")
     latency = format_quantity(sites.latency, "s")
-    nodes = result.plan.cluster.nodes // sites.num_sites
+    site_nodes = list_site_nodes(result.plan.cluster)
+    is_equal, largest = len(set(site_nodes)) == 1, max(site_nodes)
+    sizes = f"{sites.num_sites} x {largest}" if is_equal else " + ".join(map(str, site_nodes))
     link_text = f"{bandwidth} and {latency} between {'them' if sites.num_sites == 2 else 'any two'}"
-    yield "sites", f"{sites.num_sites} x {nodes} node{'s' * (nodes > 1)}, {link_text}"
+    yield "sites", f"{sizes} node{'s' * (largest > 1)}, {link_text}"
     total = format_quantity(traffic.total_bytes, "B")
     names = ", ".join(_name_crossing_messages(traffic)) or "between workers"
     yield "", f"{total} cross per step ({names}); busiest link {traffic.utilization:.0%} utilized"
@@ -43,8 +49,8 @@ def crosses_sites(result: Prediction, stats: MessageStats) -> bool:
     if result.run is not None and any(stats is row for row in result.run.messages):
         # Groups of workers also average among themselves.
         num_workers = result.run.workers.num_workers
-        workers_per_site = num_workers // traffic.sites.num_sites
-        return stats.kind.op != "all-reduce" or bool(workers_per_site % stats.kind.ranks)
+        workers_per_share = num_workers // count_shares(result.plan.cluster)
+        return stats.kind.op != "all-reduce" or bool(workers_per_share % stats.kind.ranks)
     return (stats.kind.op, stats.kind.axis) in traffic.bytes_by_kind
 
 

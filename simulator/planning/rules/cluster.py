@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.rules.background_traffic import (
 )
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
-from rehearsal.simulator.planning.sites import count_sites, one_site
+from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
 from rehearsal.simulator.planning.text.suggestions import (
@@ -37,6 +37,7 @@ from rehearsal.topologies.profile_file import (
 from rehearsal.topologies.validation_errors import InvalidFileError
 
 _SITE_COUNT_KEY = "cluster.sites.count"
+_SITE_NODES_KEY = "cluster.sites.nodes"
 _GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
 _CALIBRATE_HINT = "`simulate calibrate --out FILE.toml` creates such a file"
 
@@ -104,22 +105,31 @@ def check_cluster_topology(cluster: ClusterSection, load_job: JobLoader) -> Iter
 
 
 def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    """Check that all sites get the same number of nodes, in whole NVLink domains."""
-    num_sites, num_nodes = count_sites(cluster), cluster.nodes
-    if num_sites == 1:
-        return
-    nodes_per_site = one_site(cluster).nodes
-    if num_nodes % num_sites:
+    """Check that the sites hold all nodes between them, in whole NVLink domains."""
+    num_sites, num_nodes, site_nodes = count_sites(cluster), cluster.nodes, list_site_nodes(cluster)
+    num_shares = count_shares(cluster)
+    if len(site_nodes) != num_sites:
+        problem = f"is {num_sites}, but {_SITE_NODES_KEY} lists {len(site_nodes)}"
+        hint = f"use {len(site_nodes)}, or remove it"
+        yield PlanIssue(_SITE_COUNT_KEY, problem, hint, related_keys=(_SITE_NODES_KEY,))
+    elif cluster.sites and cluster.sites.nodes and sum(site_nodes) != num_nodes:
+        problem = f"is {num_nodes}, but the sites have {sum(site_nodes)}: {list(site_nodes)}"
+        hint = f"remove it, or change {_SITE_NODES_KEY}; an override that is a multiple of"
+        hint += f" {num_shares} resizes the sites in proportion"
+        yield PlanIssue("cluster.nodes", problem, hint, related_keys=(_SITE_NODES_KEY,))
+    elif sum(site_nodes) != num_nodes:
         problem = f"cluster.nodes = {num_nodes} cannot be split equally over {num_sites} sites"
         hint = f"nodes counts all sites; try nodes = {-(-num_nodes // num_sites) * num_sites}"
+        hint += f", or list the nodes of each site in {_SITE_NODES_KEY}"
         yield PlanIssue(_SITE_COUNT_KEY, problem, hint, related_keys=("cluster.nodes",))
-    elif nodes_per_site % (domain_nodes := nodes_per_domain(cluster)):
-        problem = (
-            f"the {nodes_per_site} nodes of a site do not fill NVLink domains of {domain_nodes}"
-        )
-        hint = f"set nvlink_domain to a divisor of {one_site(cluster).num_devices} GPUs"
+    elif num_sites == 1:
+        return
+    elif num_nodes // num_shares % (domain_nodes := nodes_per_domain(cluster)):
+        nodes = next(nodes for nodes in site_nodes if nodes % domain_nodes)
+        problem = f"the {nodes} nodes of a site do not fill NVLink domains of {domain_nodes}"
+        hint = f"set nvlink_domain to a divisor of {cluster.num_devices // num_shares} GPUs"
         yield PlanIssue("cluster.nvlink_domain", problem, hint, related_keys=(_SITE_COUNT_KEY,))
-    elif nodes_per_site == 1 and cluster.network and cluster.network.topology != "switch":
+    elif num_nodes == num_sites and cluster.network and cluster.network.topology != "switch":
         problem = "describes the network of one site, but each site has a single node"
         related_keys = (_SITE_COUNT_KEY, "cluster.nodes")
         yield PlanIssue("cluster.network.topology", problem, "remove it", related_keys=related_keys)

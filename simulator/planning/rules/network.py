@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.sites import count_sites, one_site
+from rehearsal.simulator.planning.sites import count_sites, list_site_clusters
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.topology_defaults import (
@@ -42,8 +42,9 @@ _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
 
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield the errors of the inter-node topology; devices and links must be valid."""
-    for issue in _check_site_network(one_site(cluster)):
-        note = f" (the network is that of one site, of {count_sites(cluster)})"
+    note = f" (the network is that of one site, of {count_sites(cluster)})"
+    issues_by_site = (list(_check_site_network(site)) for site in list_site_clusters(cluster))
+    for issue in next(filter(None, issues_by_site), []):
         yield replace(issue, problem=issue.problem + note * (count_sites(cluster) > 1))
 
 
@@ -253,8 +254,7 @@ def num_network_nodes(cluster: ClusterSection) -> int:
         return cluster.nodes
     from rehearsal.simulator.planning.cluster_graph import build_network, datasheet_bandwidths
 
-    site = one_site(cluster)
-    num_hosts = build_network(site, network, datasheet_bandwidths(site)).num_hosts
-    num_hosts *= count_sites(cluster)
+    bandwidths, sites = datasheet_bandwidths(cluster), list_site_clusters(cluster)
+    num_hosts = sum(build_network(site, network, bandwidths).num_hosts for site in sites)
     is_rail_optimized = network.topology == "rail-optimized"
     return num_hosts // (cluster.devices_per_node if is_rail_optimized else 1)

@@ -13,7 +13,7 @@ from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
-from rehearsal.simulator.planning.rollout_layout import find_trainer_size
+from rehearsal.simulator.planning.rollout_layout import find_trainer_size, list_generator_gpu_counts
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, sorted_divisors
 from rehearsal.simulator.planning.sites import count_sites
@@ -111,9 +111,9 @@ def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> It
     if rollout.gpus >= cluster.num_devices:
         problem = f"{rollout.gpus} leaves none of the {cluster.num_devices} GPUs for training"
         hint = "use fewer, or remove it to colocate generation and training"
-    elif (num_sites := count_sites(cluster)) > 1:
+    elif count_sites(cluster) > 1:
         problem = f"{rollout.gpus} GPUs are not whole sites"
-        hint = f"use a multiple of {cluster.num_devices // num_sites}"
+        hint = f"the last sites have {' or '.join(map(str, list_generator_gpu_counts(cluster)))}"
     else:
         problem = f"{rollout.gpus} GPUs are neither whole nodes nor equally many on each node"
         hint = f"use a multiple of {cluster.devices_per_node} or of {cluster.nodes}"

@@ -7,7 +7,12 @@ from collections.abc import Iterator
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.rules.cluster import check_cluster, check_sites
-from rehearsal.simulator.planning.sites import count_devices_per_block, count_sites
+from rehearsal.simulator.planning.sites import (
+    count_shares,
+    count_sites,
+    find_period,
+    list_site_nodes,
+)
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
@@ -23,22 +28,22 @@ def check_site_axis(
     dp_size: int,
 ) -> Iterator[PlanIssue]:
     """Check that the crossing axis divides among the sites, if the cluster itself is valid."""
-    num_sites, axis = count_sites(cluster), parallelism.site_axis
-    if num_sites == 1 or any(check_cluster(cluster)) or any(check_sites(cluster)):
+    num_shares, axis = count_shares(cluster), parallelism.site_axis
+    if num_shares == 1 or any(check_cluster(cluster)) or any(check_sites(cluster)):
         return
     if synchronization.spec.has_independent_workers:
-        yield from _check_workers(synchronization, axis, num_sites, dp_size)
+        yield from _check_workers(synchronization, axis, cluster, dp_size)
         return
     if axis is None:
         return
     name, size = ("DP", dp_size) if axis == "data" else ("PP", parallelism.pipeline)
     related_keys = (_COUNT_KEY, f"parallelism.{axis}")
-    if size % num_sites:
-        problem = f"{name} size {size} cannot be split equally over {num_sites} sites"
-        hint = f"use a {name} size that is a multiple of {num_sites}, or remove site_axis"
+    if size % num_shares:
+        problem = f"{name} size {size} cannot be split {_describe_split(cluster)}"
+        hint = f"use a {name} size that is a multiple of {num_shares}, or remove site_axis"
         yield PlanIssue(_AXIS_KEY, problem, hint, related_keys=related_keys)
         return
-    block_size = count_devices_per_block(cluster, parallelism, has_workers=False)
+    block_size = find_period(parallelism, cluster.num_devices) // num_shares
     domain_nodes = nodes_per_domain(cluster)
     if block_size % (domain_size := domain_nodes * cluster.devices_per_node):
         whole, other_order = ("stage", "tensor-pipeline-data")
@@ -46,24 +51,30 @@ def check_site_axis(
             whole, other_order = ("replica", "tensor-data-pipeline")
         unit = "node" if domain_nodes == 1 else "NVLink domain"
         problem = (
-            f"each site would hold {block_size} GPUs of a {whole}, which is not a multiple of the"
-            f" {domain_size} GPUs of one {unit}"
+            f"the sites would hold a {whole} in parts of {block_size} GPUs, which is not a multiple"
+            f" of the {domain_size} GPUs of one {unit}"
         )
         hint = f'set order = "{other_order}", or use more nodes'
         yield PlanIssue(_AXIS_KEY, problem, hint, related_keys=(*related_keys, "parallelism.order"))
 
 
+def _describe_split(cluster: ClusterSection) -> str:
+    if count_shares(cluster) == (num_sites := count_sites(cluster)):
+        return f"equally over {num_sites} sites"
+    return f"in proportion to sites of {list(list_site_nodes(cluster))} nodes"
+
+
 def _check_workers(
-    synchronization: SynchronizationSection, axis: str | None, num_sites: int, dp_size: int
+    synchronization: SynchronizationSection, axis: str | None, cluster: ClusterSection, dp_size: int
 ) -> Iterator[PlanIssue]:
     """Check that every worker of an asynchronous or local-update scheme is at one site."""
     if axis == "pipeline":
         problem = f"with the {synchronization.scheme} scheme, only workers can cross sites"
         related_keys = ("synchronization.scheme",)
         yield PlanIssue(_AXIS_KEY, problem, 'use "data"', related_keys=related_keys)
-    if (num_workers := synchronization.workers or dp_size) % num_sites:
-        problem = f"the number of workers, {num_workers}, is not a multiple of {num_sites} sites"
-        hint = f"use workers = {num_sites} for one worker per site"
+    if (num_workers := synchronization.workers or dp_size) % (num_shares := count_shares(cluster)):
+        problem = f"{num_workers} cannot be split {_describe_split(cluster)}"
+        hint = f"use a multiple of {num_shares}, such as workers = {num_shares}"
         yield PlanIssue("synchronization.workers", problem, hint, related_keys=(_COUNT_KEY,))
     if synchronization.bandwidth is not None:
         problem = "cannot be combined with [cluster.sites], which sets the rate between sites"

@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.tables.network_value_types import (
     Topology,
 )
 from rehearsal.simulator.planning.tables.section import (
+    DERIVED,
     PositiveCount,
     Section,
     SettledSection,
@@ -33,6 +34,7 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
+from rehearsal.topologies.toml_section import InvalidValueError
 
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})
 NIC_KEYS = _SITE_FABRIC_KEYS | {"link", "adapters_per_node", "bandwidth", "latency"}
@@ -187,13 +189,24 @@ class NetworkSection(Section):
     )
 
 
-class SitesSection(Section):
-    """Several data centres that hold equal shares of the nodes."""
+class SitesSection(SettledSection):
+    """Several data centres, each with some of the nodes."""
 
     count: Annotated[int, Field(ge=1, le=_MAX_SITES)] = Field(
-        description="Number of sites. `cluster.nodes` counts the nodes of all of them, and"
-        " `[cluster.network]` describes the network of each.",
+        default=DERIVED,
+        description="Number of sites, which share `cluster.nodes` equally unless `nodes` lists"
+        " their sizes. `[cluster.network]` describes the network of each. Default: the length of"
+        " `nodes`.",
         examples=[2],
+        json_schema_extra=remove_schema_default,
+    )
+    nodes: Annotated[tuple[PositiveCount, ...], Field(strict=False)] | None = Field(
+        default=None,
+        min_length=1,
+        max_length=_MAX_SITES,
+        description="Number of nodes at each site, in rank order. `cluster.nodes` defaults to"
+        " their sum, and an override of it resizes the sites in proportion. Default: equal sites.",
+        examples=[[16, 8]],
     )
     bandwidth: Annotated[float, Quantity("B/s")] = Field(
         description="One-way bandwidth between any two sites, shared by all their traffic.",
@@ -203,6 +216,16 @@ class SitesSection(Section):
         description="One-way latency between any two sites: half of the ping time.",
         examples=["10 ms"],
     )
+
+    @override
+    def _derive_values(self) -> None:
+        """Count the listed sites."""
+        if self.count != DERIVED:
+            return
+        if self.nodes is None:
+            hint = "add count = 2 for equal sites, or nodes = [16, 8]"
+            raise InvalidValueError("needs the number of sites or their sizes", hint)
+        object.__setattr__(self, "count", len(self.nodes))
 
 
 class NodeSection(Section):
@@ -421,6 +444,8 @@ class ClusterSection(SettledSection):
         except (UnknownHardwareError, NodeFileError):
             topology = None  # validation reports it
         # Bypassing the frozen model is safe: no caller has seen the instance yet.
+        if self.sites and self.sites.nodes and "nodes" not in self.model_fields_set:
+            object.__setattr__(self, "nodes", sum(self.sites.nodes))
         if topology:
             if "devices_per_node" not in self.model_fields_set:
                 object.__setattr__(self, "devices_per_node", topology.node_topology.num_devices)

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, resolve_
 from rehearsal.simulator.planning.tables.short_keys import expand_key, expand_value_key
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
+from rehearsal.simulator.planning.text.site_overrides import follow_site_overrides
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
 """Values by key, or `KEY=VALUE` strings as for `--set`."""
@@ -89,6 +90,7 @@ def apply_overrides(
     Aliases are resolved, so an override replaces a key under any of its names.
     """
     content = resolve_aliases(mapping)
+    original_cluster = content.get("cluster")
     issues: list[PlanIssue] = []
     first_by_key: dict[str, Override] = {}
     for override in overrides:
@@ -115,7 +117,9 @@ def apply_overrides(
             else:
                 section[name] = override.value
     # Resolve aliases again: an override's value may be a table or a boolean.
-    return resolve_aliases(content), issues
+    content = resolve_aliases(content)
+    follow_site_overrides(original_cluster, content.get("cluster"), first_by_key)
+    return content, issues
 
 
 def attribute_to_overrides(

@@ -61,7 +61,6 @@ _EXAMPLE_BY_REQUIRED_KEY = {
     "batch.micro": "micro = 2",
     "cluster.device": 'device = "a100-sxm4-80gb"',
     "cluster.network.link": 'link = "infiniband-hdr"',
-    "cluster.sites.count": "count = 2",
     "cluster.sites.bandwidth": 'bandwidth = "400 Gbit/s"',
     "cluster.sites.latency": 'latency = "10 ms"',
     "cluster.pauses.every": 'every = "10 min"',
@@ -75,6 +74,7 @@ _ARRAY_EXAMPLES = {
     "parallelism.recompute_modules": '["mlp", "layernorm"]',
     "model.widths": "[784, 512, 10]",
     "cluster.stragglers.nodes": "[0, 3]",
+    "cluster.sites.nodes": "[16, 8]",
     "cluster.network.shape": "[4, 4]",
     "cluster.network.failed": '[["host 3", "host 4"]]',
 }

@@ -12,6 +12,7 @@ from math import exp, log
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -99,6 +100,7 @@ def applicable_parameters(plan: ResolvedPlan) -> list[str]:
         "": True,
         "gpus": plan.world_size > 1,
         "nodes": plan.cluster.nodes > 1,
+        "sites": count_sites(plan.cluster) > 1,
         "experts": num_experts(plan.built_model) > 0,
         "rollout": plan.source.rollout is not None,
     }

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
 from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
-from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement
-from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -16,7 +13,7 @@ from rehearsal.simulator.prediction.results.step_prediction import build_predict
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.job import partition_plan, place_on_network
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio
 
@@ -40,10 +37,7 @@ def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
         return None
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
-    hardware = (plan.cluster, partitioned.cluster, partitioned.profile)
-    placement = build_network_placement(*hardware, 0, NodePlacement.from_plan(plan))
-    placement = with_nvlink_domains(placement, *hardware)
-    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placement)
+    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, place_on_network(plan, 0))
     on_ideal_network = replace(plan, source=ideal_network_plan)
     timed_step = time_step(replace(partitioned, resolved=on_ideal_network, cost_model=cost_model))
     _, timeline = timed_step.extrapolation.longer

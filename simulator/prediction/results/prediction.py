@@ -13,7 +13,7 @@ from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, peak_in
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
@@ -198,6 +198,7 @@ class Prediction:
         """Return the object that `--json` prints, in SI base units."""
         network, rollout, step = {}, {}, self
         messages, slowdown_time = self.messages
+        sites = get_site_traffic(self)
         if self.rollout:
             step = self.rollout.update
             rollout = {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
@@ -237,7 +238,7 @@ class Prediction:
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **network,
-            **({"sites": sites.to_json()} if (sites := get_site_traffic(self)) else {}),
+            **({"sites": sites.to_json(list_site_nodes(self.plan.cluster))} if sites else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **rollout,
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
@@ -301,7 +302,7 @@ def get_link_load(result: Prediction) -> LinkLoad:
 
 def get_site_traffic(result: Prediction) -> SiteTraffic | None:
     """Return a prediction's traffic between sites; None for one site, or if it was not routed."""
-    if (sites := locate_sites(result.plan)) is None:
+    if (sites := locate_sites(result.plan, result.job.profile)) is None:
         return None
     if result.rollout:
         return summarize_site_bytes(sites, result.rollout.site_bytes, result.step_time_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.planning.sites import Sites
@@ -30,10 +31,11 @@ class SiteTraffic(NamedTuple):
     utilization: Ratio
     bytes_by_kind: dict[MessageKind, Bytes]
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self, site_nodes: Sequence[int]) -> dict[str, Any]:
         """Return the `sites` object of a result's JSON, in SI base units."""
         return {
             "count": self.sites.num_sites,
+            "nodes": list(site_nodes),
             "cross_site_bytes": self.total_bytes,
             "utilization": self.utilization,
             "messages": [

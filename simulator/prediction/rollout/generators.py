@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import count_generator_gpus, list_generator_tp_sizes
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.prediction.freeze import build_plan_profile
@@ -159,7 +160,7 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
     }
     engine_plan = replace(plan, source=plan.source.model_copy(update=software), built_model=model)
     profile = plan.explicit_profile or build_plan_profile(engine_plan, {})
-    cluster = plan.built_cluster
+    cluster, sites = plan.built_cluster, locate_sites(plan, profile)
     return CostModel(
         cluster=cluster,
         profile=profile,
@@ -167,6 +168,7 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
         dims=dims,
         dp_algorithm="auto",
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
+        sites=sites and sites.select_last(int(dims.ranks_per_stage)),
     )
 
 

@@ -10,7 +10,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.sites import count_sites, list_site_nodes
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     simulate_update,
@@ -49,13 +49,15 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
         if getattr(cluster, name) != getattr(plan.cluster, name):
             changes[f"cluster.{name}"] = getattr(cluster, name)
     if cluster.sites != plan.cluster.sites:
-        changes["cluster.sites.count"] = count_sites(cluster)
+        changes["cluster.sites.nodes"] = list_site_nodes(cluster)
         if count_sites(cluster) == 1:
             changes["parallelism.site_axis"] = None
     try:
         update = plan.source.replace(changes)
     except PlanError:  # the trainer's nodes alone form no valid topology, as in part of a torus
-        update = with_ideal_switch(plan.source).replace({**changes, "cluster.topology_file": None})
+        sites = cluster.sites and cluster.sites.model_dump(exclude_none=True)
+        changes |= {"cluster.topology_file": None, "cluster.sites": sites}
+        update = with_ideal_switch(plan.source).replace(changes)
     return resolve_plan(update, plan.explicit_profile)
 
 

@@ -31,7 +31,7 @@ from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import one_site
+from rehearsal.simulator.planning.sites import list_site_nodes
 from rehearsal.simulator.prediction.rollout.generators import generator_dtype_bytes, get_rollout
 from rehearsal.simulator.prediction.step.job import build_cost_model, place_on_network
 from rehearsal.simulator.pricing.generation import get_parameter
@@ -152,7 +152,8 @@ def _iter_collectives(
     tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
     yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
     if generator_gpus := get_rollout(plan).gpus:
-        num_ranks = one_site(trainer.cluster).num_devices + generator_gpus
+        last_site_gpus = list_site_nodes(trainer.cluster)[-1] * trainer.cluster.devices_per_node
+        num_ranks = last_site_gpus + generator_gpus
         yield "broadcast", "generators", GroupLayout(num_ranks, 1), total_bytes
 
 

@@ -151,7 +151,7 @@ class RunContext:
         from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
         from rehearsal.simulator.prediction.runs.node_links import NodeLinks  # noqa: PLC0415 - NumPy
 
-        placement = NodePlacement.from_plan(self.plan)
+        placement = NodePlacement.from_plan(self.plan, self.profile)
         return NodeLinks.from_cluster(
             section,
             self.cluster,

@@ -233,10 +233,12 @@ class WorkerAllReduce:
             build_network_placement,
             make_traffic_builder,
         )
+        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
 
         context = self.context
-        plan, cluster = context.plan, context.cluster
-        placement = build_network_placement(plan.cluster, cluster, context.profile, context.seed)
+        plan, cluster, profile = context.plan, context.cluster, context.profile
+        nodes = NodePlacement.from_plan(plan, profile)
+        placement = build_network_placement(plan.cluster, cluster, profile, context.seed, nodes)
         cost_model = _inter_worker_cost_model(context, cluster, self._dims)
         return make_traffic_builder(plan, cost_model, placement)
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import simpy
 
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.results.message_stats import (
     MessageKind,
     RankMessageCount,
@@ -67,12 +67,12 @@ def mean_server_transfer_time(
     sync, num_nodes = context.sync, context.inter_worker_cluster.num_nodes
     num_colocated = 0 if sync.dedicated_servers else sync.servers or num_nodes
     server_hosts = set(place_servers(num_colocated, num_nodes))
-    num_sites = count_sites(context.plan.cluster)
+    sites = locate_sites(context.plan)
     workers_by_local_servers: dict[tuple[int, int], list[int]] = defaultdict(list)
     for worker_index in range(len(rates)):
         first_node = worker_index * context.nodes_per_worker // context.workers_per_port
         nodes = range(first_node, first_node + context.nodes_per_worker)
-        site = worker_index * num_sites // len(rates)
+        site = sites.site_of(worker_index * sites.num_ranks // len(rates)) if sites else 0
         workers_by_local_servers[site, len(server_hosts.intersection(nodes))].append(worker_index)
     groups = workers_by_local_servers.values()
     transfer_times = [uncontended_time(context, send, group[-1]) for group in groups]

@@ -158,7 +158,8 @@ def place_on_network(plan: ResolvedPlan, seed: int) -> NetworkPlacement:
     from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
 
     hardware = plan.cluster, plan.built_cluster, plan.profile
-    placement = build_network_placement(*hardware, seed, NodePlacement.from_plan(plan))
+    nodes = NodePlacement.from_plan(plan, plan.profile)
+    placement = build_network_placement(*hardware, seed, nodes)
     return with_nvlink_domains(placement, *hardware)
 
 
@@ -221,7 +222,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
         servers=build_parameter_servers(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
-        sites=locate_sites(plan),
+        sites=locate_sites(plan, profile),
     )
     return scale_to_measured_step(plan, cost_model)
 

@@ -16,7 +16,7 @@ from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
-CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node"})
+CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
 
 PointStatus = Status | Literal["invalid", "infeasible"]
