@@ -33,7 +33,7 @@ PROFILE_FORMAT_VERSION = 2
 
 # Only profiles that need a later version get it, so that the others open in older releases.
 RL_PROFILE_FORMAT_VERSION = 3  # adds calibration.rl_runs
-FABRIC_PROFILE_FORMAT_VERSION = 4  # adds a link's ring_step and bus_bandwidth
+FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and site.wan_latency
 
 
 def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:

@@ -201,7 +201,10 @@ def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterVal
 
     usual = {**default_parameter_values(), **prior_means}
     fit = fit_rl_phases(
-        runs, usual, lambda values: make_base_absolute(format_profile(values), plan)
+        runs,
+        usual,
+        lambda values: make_base_absolute(format_profile(values), plan),
+        known=base.cautious_parameters,
     )
     return replace(
         base,

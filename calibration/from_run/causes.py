@@ -24,11 +24,13 @@ class SiteCause(NamedTuple):
         subject: Its plural name, as the subject of a report's sentence.
         parameters: The parameters that it scales, all by the same factor.
         median_slowdown: The median factor if the component is slower.
+        prior: Its probability.
     """
 
     subject: str
     parameters: tuple[str, ...]
     median_slowdown: Ratio
+    prior: float = 0.05
 
 
 SITE_CAUSES = {
@@ -43,9 +45,12 @@ SITE_CAUSES = {
     "pcie": SiteCause("transfers over PCIe", ("site.host_copy", "site.fabric"), 2.0),
     "nvlink": SiteCause("transfers over NVLink", ("site.nvlink",), 2.0),
     "network": SiteCause("transfers between nodes", ("site.network", "site.tcp"), 2.0),
+    # A plan's figures for a wide-area link are rarely measured, and other traffic shares the link.
+    "wan": SiteCause("transfers over the link between sites", ("site.wan",), 1.6, prior=0.3),
+    "wan_latency": SiteCause("round trips between sites", ("site.wan_latency",), 1.6, prior=0.15),
 }
-SITE_CAUSE_PRIOR = 0.05
-"""The probability of each entry of `SITE_CAUSES`."""
+WAN_CAUSES = frozenset({"wan", "wan_latency"})
+"""The causes that are considered only if a run spans several data centres."""
 
 _FASTER_SHARE = 0.15  # of anomalous components; the others are slower
 _TYPICAL_SPEEDUP: Ratio = 1.35

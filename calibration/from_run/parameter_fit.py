@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import NO_CAUSE
+from rehearsal.calibration.from_run.causes import NO_CAUSE, WAN_CAUSES
 from rehearsal.calibration.from_run.explanations import (
     iter_observed_faults,
     list_explanations,
@@ -202,6 +202,9 @@ class _Solver:
         self._observations, self._start = posterior.observations, weights @ posterior.positions
         variances = np.array([np.diag(draw.covariance) for draw in posterior.draws])
         self._variances = weights @ (posterior.positions**2 + variances)
+        if (cause := list_explanations(posterior)[0].cause) in WAN_CAUSES:
+            # The link takes the whole error, since any other share would slow jobs at one site.
+            self._variances += _MAX_MOVE**2 * cause_direction(cause)
         # Noise only balances runs that disagree. A single run is reproduced exactly.
         noise = float(weights @ [draw.background.noise for draw in posterior.draws])
         noise *= (1 - 1 / len(self._responses)) ** 0.5

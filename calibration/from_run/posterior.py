@@ -28,8 +28,8 @@ from rehearsal.calibration.from_run.causes import (
     BACKGROUNDS,
     NO_CAUSE,
     NO_CAUSE_PRIOR,
-    SITE_CAUSE_PRIOR,
     SITE_CAUSES,
+    WAN_CAUSES,
     Background,
     factor_prior,
 )
@@ -42,6 +42,7 @@ from rehearsal.calibration.from_run.responses import (
     stack_log_ratios,
     stack_slopes,
 )
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
@@ -189,7 +190,7 @@ class _GridBlock(NamedTuple):
 
 def infer_posterior(responses: Sequence[Response]) -> Posterior:
     """Weigh all hypotheses by their prior and by how well they explain the runs."""
-    observations, grid = _collect_observations(responses), _build_site_grid()
+    observations, grid = _collect_observations(responses), _build_site_grid(responses)
     site_shifts = stack_log_ratios(responses, grid.positions)
     blocks = list(_iter_blocks(responses, observations, grid, site_shifts))
     log_weights = np.concatenate([block.log_weights for block in blocks])
@@ -238,15 +239,17 @@ def _collect_observations(responses: Sequence[Response]) -> Observations:
     return Observations(np.array(runs), list(quantities), errors, np.array(is_upper_bound))
 
 
-def _build_site_grid() -> _SiteGrid:
-    causes = [NO_CAUSE, *(name for name in SITE_CAUSES for _ in _LOG_FACTORS)]
-    log_factors = np.concatenate([[0.0], *[_LOG_FACTORS] * len(SITE_CAUSES)])
-    priors = [factor_prior(_LOG_FACTORS, cause.median_slowdown) for cause in SITE_CAUSES.values()]
-    positions = [np.outer(_LOG_FACTORS, cause_direction(name)) for name in SITE_CAUSES]
+def _build_site_grid(responses: Sequence[Response]) -> _SiteGrid:
+    has_wan = any(count_sites(response.plan.cluster) > 1 for response in responses)
+    possible = {name: c for name, c in SITE_CAUSES.items() if has_wan or name not in WAN_CAUSES}
+    causes = [NO_CAUSE, *(name for name in possible for _ in _LOG_FACTORS)]
+    log_factors = np.concatenate([[0.0], *[_LOG_FACTORS] * len(possible)])
+    priors = [c.prior * factor_prior(_LOG_FACTORS, c.median_slowdown) for c in possible.values()]
+    positions = [np.outer(_LOG_FACTORS, cause_direction(name)) for name in possible]
     return _SiteGrid(
         causes,
         log_factors,
-        np.concatenate([[NO_CAUSE_PRIOR], SITE_CAUSE_PRIOR * np.concatenate(priors)]),
+        np.concatenate([[NO_CAUSE_PRIOR], *priors]),
         np.vstack([cause_direction(NO_CAUSE), *positions]),
     )
 

@@ -15,7 +15,12 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, iter_toml_
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
-from rehearsal.topologies.profile_schema import PROFILE_FORMAT_VERSION, RL_PROFILE_FORMAT_VERSION
+from rehearsal.topologies.profile_schema import (
+    FABRIC_PROFILE_FORMAT_VERSION,
+    PROFILE_FORMAT_VERSION,
+    RL_PROFILE_FORMAT_VERSION,
+)
+from rehearsal.topologies.step_components import WAN_PARAMETERS
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
 
@@ -44,6 +49,8 @@ def format_calibrated_profile(
     """
     name = get_profile_name(plan)
     version = RL_PROFILE_FORMAT_VERSION if runs.rl_runs else PROFILE_FORMAT_VERSION
+    if (runs.start.keys() | values.keys()) & {*WAN_PARAMETERS}:
+        version = FABRIC_PROFILE_FORMAT_VERSION
     document: Any
     if is_toml_path(name):
         document = _read_document(Path(name))
@@ -54,7 +61,7 @@ def format_calibrated_profile(
             document["basis"] += f", and {_BASIS_NOTE}"
         # A file without a version may have unknown keys, which a version would turn into errors.
         if "format" in document or not find_unknown_profile_keys(name):
-            document["format"] = version
+            document["format"] = max(version, document.get("format", version))
     else:
         header_fields = {"format": version, "basis": _BASIS_NOTE, "base": name}
         document = tomlkit.parse(to_toml(header_fields, _HEADER_LINES))
@@ -94,6 +101,8 @@ def merge_links(profile: Path, links: Path) -> str:
     """Return the TOML of the profile file `profile`, with link constants from `links`."""
     document, links_document = _read_document(profile), _read_document(links)
     document.setdefault("links", {}).update(links_document["links"].unwrap())
+    if "format" in document:
+        document["format"] = max(document["format"], links_document["format"])
     document["fit"] = links_document["fit"].unwrap()
     document["basis"] = f"{links_document['basis']}, and {document['basis']}"
     return tomlkit.dumps(document)

@@ -2,11 +2,12 @@
 
 The parameters of one phase move by one factor. A measured phase determines its own factor and no
 other. A step time alone cannot tell the phases apart, so the prior moves them nearly together.
+Across sites, the bandwidth and latency of their link are two more factors, which all phases share.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from math import exp, log
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,20 +18,27 @@ import numpy as np
 from rehearsal.calibration.from_run.responses import STEP
 from rehearsal.calibration.from_run.result import CalibratedStep, ComponentTimes
 from rehearsal.calibration.from_run.stored_runs import MeasuredRun
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.step_components import WAN_PARAMETERS
 from rehearsal.topologies.units import Ratio, Seconds
 
 _PARAMETERS_BY_PHASE = {
-    "generation": ("rl_generation", "decode_host", "sequence_host"),
-    "logprob": ("rl_scoring",),
-    "update": ("rl_update", "rl_update_host"),
-    "weight_sync": ("weight_sync_host", "generator_wake", "weight_handover"),
+    "generation": ("software.rl_generation", "software.decode_host", "software.sequence_host"),
+    "logprob": ("software.rl_scoring",),
+    "update": ("software.rl_update", "software.rl_update_host"),
+    "weight_sync": (
+        "software.weight_sync_host",
+        "software.generator_wake",
+        "software.weight_handover",
+    ),
 }
 # Log standard deviations: of each phase's factor, of what they share, and of a measured time.
 _PHASE_SPREAD, _SHARED_SPREAD, _NOISE = 0.3, 0.6, 0.005
+_WAN_SPREAD = 2.0  # wide, so that the link takes the error of whatever time it dominates
 _MAX_MOVE, _MAX_STEP, _SLOPE_STEP, _TOLERANCE = 3.0, 1.0, 0.1, 0.003  # in log factor
 _MAX_ITERATIONS = 8
 _MIN_WAIT_SHARE: Ratio = 0.05  # of the step; above it, generation is the bottleneck
@@ -52,20 +60,27 @@ def fit_rl_phases(
     runs: Sequence[MeasuredRun],
     prior_values: ParameterValues,
     format_profile: Callable[[ParameterValues], str],
+    known: Container[str] = (),
 ) -> PhaseFit:
     """Fit the RL parameters to runs with a `[rollout]`.
 
     Args:
         format_profile: Returns the profile with some values, as a text that is valid in any folder.
+        known: The parameters that ordinary runs have determined.
     """
     targets = [_list_targets(run.record) for run in runs]
     measured = np.log([time for times in targets for time in times.values()])
-    covariance = _PHASE_SPREAD**2 * np.eye(len(_PARAMETERS_BY_PHASE))
+    groups: list[tuple[str, ...]] = [*_PARAMETERS_BY_PHASE.values()]
+    num_phases = len(groups)
+    if any(count_sites(run.plan.cluster) > 1 for run in runs):
+        groups += [(name,) for name in WAN_PARAMETERS if name not in known]
+    spreads = np.where(np.arange(len(groups)) < num_phases, _PHASE_SPREAD, _WAN_SPREAD)
+    covariance = np.diag(spreads**2)
     if not any(run.record.phases_s for run in runs):
-        covariance += _SHARED_SPREAD**2
+        covariance[:num_phases, :num_phases] += _SHARED_SPREAD**2
 
     def simulate(position: FloatArray) -> list[_Times]:
-        return _predict_runs(runs, format_profile(_get_values(position, prior_values)))
+        return _predict_runs(runs, format_profile(_get_values(groups, position, prior_values)))
 
     def select(predictions: Sequence[_Times]) -> FloatArray:
         pairs = zip(predictions, targets, strict=True)
@@ -91,7 +106,8 @@ def fit_rl_phases(
         if np.abs(select(after) - measured).max() < _TOLERANCE:
             break
     steps = tuple(map(_describe_run, runs, before, after))
-    return PhaseFit(_get_values(position, prior_values), steps, [[*_iter_notes(s)] for s in steps])
+    values = _get_values(groups, position, prior_values)
+    return PhaseFit(values, steps, [[*_iter_notes(s)] for s in steps])
 
 
 def _list_targets(run: CalibratedRun) -> _Times:
@@ -107,10 +123,12 @@ def _list_targets(run: CalibratedRun) -> _Times:
     return times or {STEP: run.step_time_s}
 
 
-def _get_values(position: FloatArray, prior_values: ParameterValues) -> dict[str, float]:
+def _get_values(
+    groups: Sequence[Sequence[str]], position: FloatArray, prior_values: ParameterValues
+) -> dict[str, float]:
     return {
-        f"software.{name}": float(f"{prior_values[f'software.{name}'] * exp(offset):.4g}")
-        for names, offset in zip(_PARAMETERS_BY_PHASE.values(), position, strict=True)
+        name: float(f"{prior_values[name] * exp(offset):.4g}")
+        for names, offset in zip(groups, position, strict=True)
         for name in names
     }
 

@@ -7,6 +7,11 @@ from rehearsal import Plan, PlanError, simulate
 from tests.oracles.simulator_access import to_toml
 
 FEATURES = ("plain", "automatic", "lora", "offload", "moe", "capture")
+TWO_SITES = {
+    "cluster.sites.count": 2,
+    "cluster.sites.bandwidth": "50 Gbit/s",
+    "cluster.sites.latency": "1 ms",
+}
 _CAPTURE = Path(__file__).parents[1] / "oracles" / "captures" / "llama.json"
 _MAX_DRAWS = 50
 
@@ -33,6 +38,8 @@ def draw_job(rng, device, feature, nodes):
 def with_nodes(job, nodes):
     """Return the job on another number of nodes, with the same batch per GPU."""
     batch = job["batch.global"] * nodes // job["cluster.nodes"]
+    if nodes == 1:
+        job = {key: value for key, value in job.items() if key not in TWO_SITES}
     return job | {"cluster.nodes": nodes, "batch.global": batch}
 
 

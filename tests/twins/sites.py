@@ -27,6 +27,7 @@ SLOWDOWN_RANGES = {
     "tcp_fallback": (1.0, 1.0),
     "slow_node": (1.2, 1.8),
     "input_stalls": (1.2, 2.0),
+    "wan": (1.3, 3.0),
 }
 """By cause: how many times slower its component is."""
 
@@ -63,6 +64,8 @@ class Site:
         """Return a resolved plan on this site's hardware."""
         if self.cause in {"none", *FAULTS}:
             return plan
+        if self.cause == "wan":
+            return self._slow_down_wan(plan) if plan.cluster.sites else plan
         profile = self.slow_down_profile(plan.profile, plan.built_cluster)
         return replace(plan, built_cluster=self.slow_down_links(plan.built_cluster)).with_profile(
             profile
@@ -103,6 +106,11 @@ class Site:
         if self.cause in {"nvlink", "pcie"} and cluster.fabric.name.startswith(self.cause):
             return replace(cluster, fabric=self._slow_down_link(cluster.fabric))
         return cluster
+
+    def _slow_down_wan(self, plan):
+        bandwidth = f"{plan.cluster.sites.bandwidth / self.slowdown} B/s"
+        changes = automatic_values(plan) | {"cluster.sites.bandwidth": bandwidth}
+        return resolve_plan(plan.source.replace(changes))
 
     def _slow_down_pass(self, rate):
         slowdown = self.slowdown

@@ -10,7 +10,7 @@ from rehearsal import PlanError, calibrate, simulate
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
-from tests.twins.jobs import FEATURES, draw_job, draw_other_jobs, load
+from tests.twins.jobs import FEATURES, TWO_SITES, draw_job, draw_other_jobs, load
 from tests.twins.measurements import measure, write_nccl_tests
 from tests.twins.sites import FAULTS, SLOWDOWN_RANGES, Site
 
@@ -56,7 +56,7 @@ def generate_twin(seed):
     device = rng.choice(["h100", "a100"] + ["l40s"] * (cause != "nvlink"))
     needs_offload = cause == "cpu_optimizer" or (cause == "pcie" and device != "l40s")
     feature = "offload" if needs_offload else rng.choice(FEATURES)
-    sizes = [2, 4] if cause in {"network", "tcp_fallback", "slow_node"} else [1, 1, 2]
+    sizes = [2, 4] if cause in {"network", "tcp_fallback", "slow_node", "wan"} else [1, 1, 2]
     runs = [_draw_affected_job(rng, site, device, feature, sizes)]
     runs += [
         draw_job(rng, device, rng.choice([feature, "plain"]), rng.choice([1, 2]))
@@ -78,6 +78,8 @@ def _draw_affected_job(rng, site, device, feature, sizes):
     effects = []
     for _ in range(_MAX_DRAWS):
         job = draw_job(rng, device, feature, rng.choice(sizes))
+        if site.cause == "wan":
+            job |= TWO_SITES
         plan = load(job)
         effect = site.run(plan, has_fault=True).step_time_s / simulate(plan).step_time_s
         if effect > _MIN_EFFECT or site.cause == "none":
