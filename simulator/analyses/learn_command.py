@@ -71,22 +71,30 @@ def build_learn_command(
     }
     # `--scheme` replaces the whole table.
     settings = _format_assignments({k: v for k, v in changes.items() if not k.startswith(_TABLE)})
-    parts = [
-        f"simulate learn {shlex.quote(origin.path)}",
+    options = [
         *(f"--set {setting}" for setting in settings),
         *(f"--scheme {shlex.quote(s)}" for s in dict.fromkeys(_iter_schemes(winner, rivals))),
     ]
-    lines = parts[:1]
-    for part in parts[1:]:
-        if len(f"{lines[-1]} {part} \\") > REPORT_WIDTH:
-            lines.append(" ")
-        lines[-1] += f" {part}"
-    return " \\\n".join(lines)
+    return " ".join(["simulate learn", shlex.quote(origin.path), *options])
+
+
+def wrap_command(command: str | None) -> list[str]:
+    """Return a `learn` command, if there is one, as indented lines that a shell can run."""
+    if command is None:
+        return []
+    _, _, path, *words = map(shlex.quote, shlex.split(command))
+    lines = [f"  simulate learn {path}"]
+    for option, value in zip(words[::2], words[1::2], strict=True):
+        if len(f"{lines[-1]} {option} {value} \\") > REPORT_WIDTH:
+            lines[-1:] = f"{lines[-1]} \\", "   "
+        lines[-1] += f" {option} {value}"
+    return [f'  # after plan.save("{path}")', *lines] if path == UNSAVED.path else lines
 
 
 def format_command_html(command: str | None) -> str:
-    """Format a command, if there is one, as HTML."""
-    return f"<pre>{escape(command)}</pre>" if command else ""
+    """Format a `learn` command, if there is one, as HTML."""
+    text = "\n".join(wrap_command(command))
+    return text and f"<pre>{escape(text)}</pre>"
 
 
 def _iter_schemes(winner: Plan, rivals: Iterable[Plan]) -> Iterator[str]:

@@ -108,7 +108,7 @@ def test_json_csv_and_html_have_the_differences_and_the_ties(grid):
     assert names <= json.loads(json.dumps(grid.to_json()))["points"][0].keys()
     assert names <= set(grid.to_csv().splitlines()[0].split(","))
     html = grid._repr_html_()
-    assert all(part in html for part in ("<th>wheel", "cables/node", "a cycle", "<pre>simulate"))
+    assert all(part in html for part in ("<th>wheel", "cables/node", "a cycle", "<pre>"))
 
 
 def test_a_cached_point_keeps_its_exchange(plan, monkeypatch):
@@ -188,6 +188,7 @@ def test_keys_that_vary_together_are_one_axis(plan):
 def test_only_a_relaxed_winner_comes_with_the_warning_and_the_command(plan, grid):
     assert WARNING in grid.answer
     assert grid.to_json()["learn_command"].startswith("simulate learn PLAN.toml --set")
+    assert '# after plan.save("PLAN.toml")' in grid.text()
     synchronous = scale(plan, {"scheme": ["all-reduce", "parameter-server"]})
     assert (synchronous.learn_command, WARNING in synchronous.answer) == (None, False)
     relaxed = plan.replace(scheme="local-sgd", period=8)

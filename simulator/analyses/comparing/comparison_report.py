@@ -7,7 +7,6 @@ from dataclasses import fields
 from functools import partial
 from itertools import starmap
 from operator import attrgetter
-from textwrap import indent
 from typing import Any
 
 from rehearsal.simulator.analyses.comparing.comparison_data import (
@@ -18,7 +17,11 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     find_winning_scheme,
 )
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
-from rehearsal.simulator.analyses.learn_command import format_command_html, format_step_warning
+from rehearsal.simulator.analyses.learn_command import (
+    format_command_html,
+    format_step_warning,
+    wrap_command,
+)
 from rehearsal.simulator.analyses.point_columns import DURATION_INTERVAL, FITS, RELATIVE_ERROR
 from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
 from rehearsal.simulator.analyses.run_summary import (
@@ -98,8 +101,8 @@ def format_comparison(comparison: ComparisonData, points: Sequence[SweepPoint]) 
     for grid in filter(None, (_build_step_grid(comparison), _build_run_grid(comparison))):
         lines += [*align_columns(grid, num_left=1), ""]
     lines += _format_conclusion(comparison, points)
-    if command := comparison.learn_command:
-        lines += ["", indent(command, "  ")]
+    if command := wrap_command(comparison.learn_command):
+        lines += ["", *command]
     return "\n".join(lines)
 
 

@@ -9,6 +9,8 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import PointColumn, metric_column
 from rehearsal.topologies.units import format_quantity
 
+DASH = "–"
+
 
 def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str]) -> PointColumn:
     """Declare a column of a point's `Exchange`."""
@@ -18,7 +20,7 @@ def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str])
         lambda metrics: getattr(metrics.exchange, key, None),
         format=format_value,
         is_optional=True,
-        is_redundant=lambda cells: len(cells) == 1,
+        is_redundant=lambda cells: len(cells - {DASH}) == 1,
         priority=11,
     )
 

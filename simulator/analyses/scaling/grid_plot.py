@@ -11,6 +11,7 @@ from matplotlib.colors import LogNorm, to_hex
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
+from rehearsal.simulator.analyses.scaling.exchange_columns import DASH
 from rehearsal.simulator.analyses.scaling.grid_tables import build_time_table, list_differences
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_summary import rank_points
@@ -74,7 +75,7 @@ def _add_differences(table: Table, grid: Grid, points: Sequence[SweepPoint]) -> 
     differences = list_differences(grid, points)
     below = differences.pop(grid.across, [])
     beside = [column for columns in differences.values() for column in columns]
-    rows = (table | Table.build(beside, list(grid.rows.values()), "–")).grid
+    rows = (table | Table.build(beside, list(grid.rows.values()), DASH)).grid
     left, right = [""] * (len(grid.down) - 1), [""] * len(beside)
     return [[cell.strip() for cell in row] for row in rows] + [
         [*left, str(figure.heading), *map(figure.format_cell, grid.columns.values()), *right]

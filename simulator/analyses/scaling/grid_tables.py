@@ -14,13 +14,14 @@ from rehearsal.simulator.analyses.point_columns import (
     PointColumn,
     list_step_columns,
 )
-from rehearsal.simulator.analyses.scaling.exchange_columns import EXCHANGE_COLUMNS
+from rehearsal.simulator.analyses.scaling.exchange_columns import DASH, EXCHANGE_COLUMNS
 from rehearsal.simulator.analyses.scaling.sweep_axes import Grid, SweepAxis, group_points
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio
 
+_SCHEME_KEY = "synchronization.scheme"
 _MIN_SHOWN_ERROR: Ratio = 0.01
 
 GroupColumn = Column[Sequence[SweepPoint | None]]
@@ -64,7 +65,7 @@ def build_difference_tables(grid: Grid, points: Sequence[SweepPoint]) -> list[Ta
     for axis, columns in list_differences(grid, points).items():
         groups = group_points(points, [axis])
         labels = Table.build([Column(None, axis.name, itemgetter(0))], list(groups))
-        tables.append(labels | Table.build(columns, list(groups.values()), "–"))
+        tables.append(labels | Table.build(columns, list(groups.values()), DASH))
     return tables
 
 
@@ -72,7 +73,8 @@ def list_differences(
     grid: Grid, points: Sequence[SweepPoint]
 ) -> dict[SweepAxis, list[GroupColumn]]:
     """Assign each figure that varies to the axis within whose values it varies least."""
-    axes = [*reversed(grid.down), grid.across]
+    # A figure that never varies goes to the first axis, which is that of the scheme.
+    axes = sorted([*grid.down, grid.across], key=lambda axis: _SCHEME_KEY not in axis.keys)
     is_relaxed = any(
         point.plan and point.plan.synchronization.spec.has_independent_workers for point in points
     )

@@ -8,7 +8,7 @@ from html import escape
 from math import inf
 from textwrap import wrap
 
-from rehearsal.simulator.analyses.learn_command import format_command_html
+from rehearsal.simulator.analyses.learn_command import format_command_html, wrap_command
 from rehearsal.simulator.analyses.point_columns import (
     DEVICES,
     DP_SIZE,
@@ -20,7 +20,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_step_columns,
     metric_column,
 )
-from rehearsal.simulator.analyses.scaling.exchange_columns import EXCHANGE_COLUMNS
+from rehearsal.simulator.analyses.scaling.exchange_columns import DASH, EXCHANGE_COLUMNS
 from rehearsal.simulator.analyses.scaling.grid_tables import (
     build_difference_tables,
     build_time_table,
@@ -37,7 +37,6 @@ from rehearsal.simulator.prediction.sweeping.points import (
     short_names,
 )
 
-_DASH = "–"
 _INDENT = "  "
 _TABLE_WIDTH = REPORT_WIDTH - len(_INDENT)
 _GRID_WIDTH = 100 - len(_INDENT)
@@ -59,7 +58,7 @@ def format_scaling(scaling: ScalingData, *, energy: bool) -> str:
         differences = [t.wrap(_GRID_WIDTH) for t in build_difference_tables(grid, scaling.points)]
     else:
         points = sorted(scaling.points, key=_row_sort_key)
-        step_lines = Table.build(_list_columns(scaling, view.cite), points, _DASH).fit(_TABLE_WIDTH)
+        step_lines = Table.build(_list_columns(scaling, view.cite), points, DASH).fit(_TABLE_WIDTH)
     run_lines = _build_run_table(scaling, energy=energy).wrap(_TABLE_WIDTH, len(scaling.keys))
     sections = [
         _wrap([scaling.title]) + _wrap([*scaling.notes, f"engine {scaling.engine}"], _INDENT),
@@ -67,7 +66,7 @@ def format_scaling(scaling: ScalingData, *, energy: bool) -> str:
         _wrap(view.footnotes, _INDENT),
         *map(_indent, [*differences, run_lines]),
         _wrap(_format_conclusion(scaling, view)),
-        _indent((scaling.learn_command or "").splitlines()),
+        wrap_command(scaling.learn_command),
     ]
     return "\n\n".join("\n".join(section) for section in sections if section)
 
@@ -81,7 +80,7 @@ def format_scaling_html(scaling: ScalingData) -> str:
         steps = table.to_html(caption, view.footnotes)
         steps += "".join(other.to_html("") for other in build_difference_tables(grid, points))
     else:
-        table = Table.build(_list_columns(scaling, lambda _: ""), points, _DASH)
+        table = Table.build(_list_columns(scaling, lambda _: ""), points, DASH)
         steps = table.to_annotated_html(map(view.explain, points))
     run_table = _build_run_table(scaling, energy=True)
     return (
@@ -96,7 +95,10 @@ def _list_columns(scaling: ScalingData, cite: Callable[[SweepPoint], str]) -> li
     """Return the displayed columns; `cite` gives the footnote numbers that follow a status."""
 
     def format_status(point: SweepPoint) -> str:
-        return point.status.replace("_", " ") + cite(point)
+        numbers = cite(point)
+        return (
+            "tie" if numbers and point.is_feasible else point.status.replace("_", " ")
+        ) + numbers
 
     points, names = scaling.points, short_names(scaling.keys)
     columns = [_setting_column(key, name) for key, name in names.items()]

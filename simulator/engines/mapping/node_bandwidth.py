@@ -129,17 +129,18 @@ def _relative_link_bandwidths(
 
 def find_site_network(router: Router) -> SiteNetwork | None:
     """Return the inter-node network of a topology with several sites, or else None."""
-    network = _whole_network(router)
+    network = get_whole_network(router)
     return network if isinstance(network, SiteNetwork) else None
 
 
 def _inter_node_network(router: Router) -> RoutedNetwork:
     """Return the network between the nodes of one site."""
-    network = _whole_network(router)
+    network = get_whole_network(router)
     return network.site if isinstance(network, SiteNetwork) else network
 
 
-def _whole_network(router: Router) -> RoutedNetwork:
+def get_whole_network(router: Router) -> RoutedNetwork:
+    """Return the network between the nodes of all sites, whose links are numbered first."""
     router = router.graph if isinstance(router, NvlinkDomainGraph) else router
     routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
     assert isinstance(routed_network, RoutedNetwork), "plans have no other networks"

@@ -42,7 +42,8 @@ def _count_sent_bytes(result: Prediction) -> dict[Pattern, Bytes]:
     def add(op: Pattern, num_ranks: float, size: Bytes, num_devices: int) -> None:
         # A worker's shard for the server on its own node stays there, as in a reduce-scatter.
         pattern = "reduce-scatter" if op in SERVER_PATTERNS and has_own_servers else op
-        sent[op] += num_ranks * size * bus_factor(pattern, num_ranks) / num_devices
+        factor = 1.0 if pattern == "send" else bus_factor(pattern, num_ranks)
+        sent[op] += num_ranks * size * factor / num_devices
 
     for row in result.ledger:
         add(row.op, dims.group_layout(row.axis).ranks, row.bytes, step_plan.world_size)
@@ -61,13 +62,14 @@ def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
         return exchange
     import numpy as np  # noqa: PLC0415 - only graphs need it
 
-    from rehearsal.simulator.engines.mapping.node_bandwidth import _whole_network  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
 
     if usage:
         network, loads = usage.links.routed_network.network, usage.rates * result.step_time_s
     else:
-        assert result.routed is not None
-        network, loads = _whole_network(result.routed.builder.router).network, result.link_bytes
+        routed, link_bytes = result.routed, result.link_bytes
+        assert routed and link_bytes is not None  # noqa: PT018 - narrows types
+        network, loads = get_whole_network(routed.builder.router).network, link_bytes
     times = loads[: network.num_links] / network.bandwidth
     cables = np.bincount(network.source)
     is_port = (cables == 1)[network.source] | (cables == 1)[network.target]
