@@ -149,7 +149,7 @@ def test_a_period_that_defaults_to_one_is_stated(plan, grid):
         (
             {"cluster.network.latency": "1 s"},
             {"cluster.network.bandwidth": ["100 Gbit/s", "200 Gbit/s"]},
-            "the hosts or the latency",
+            "within the nodes or in the latency",
         ),
         ({"nodes": 1}, {"link": ["ethernet-1", "infiniband-ndr"]}, "it has no effect"),
     ],
@@ -186,6 +186,8 @@ def test_keys_that_vary_together_are_one_axis(plan):
 
 
 def test_only_a_relaxed_winner_comes_with_the_warning_and_the_command(plan, grid):
+    assert "tied with: topology = " in grid.answer
+    assert grid.answer.count("scheme = local-sgd") == 1
     assert WARNING in grid.answer
     assert grid.to_json()["learn_command"].startswith("simulate learn PLAN.toml --set")
     assert '# after plan.save("PLAN.toml")' in grid.text()

@@ -206,7 +206,7 @@ def _format_bottleneck(increase: SizeIncrease) -> str:
 
 
 def _format_fastest(points: Sequence[SweepPoint]) -> str:
-    """Name the sweep point with the highest throughput, any ties, and the runner-up."""
+    """Name the point with the highest throughput, and how ties and the runner-up differ."""
     ranked = rank_points(points)
     fastest_point, fastest = ranked[0]
     tied_points = [
@@ -214,6 +214,11 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         for point, metrics in ranked[1:]
         if isclose(metrics.flop_per_s, fastest.flop_per_s, rel_tol=_TIE_TOLERANCE)
     ]
+
+    def format_change(point: SweepPoint) -> str:
+        changes = {k: v for k, v in point.settings.items() if v != fastest_point.settings[k]}
+        return format_settings(changes or point.settings)
+
     time = format_quantity(fastest.step_time_s, "s")
     if tied_points and all(key.startswith("run.") for key in fastest_point.settings):
         return f"These keys leave the step at {time}."
@@ -223,13 +228,13 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         f"{pluralize(fastest.devices, common_device_noun([fastest_point]))}"
     )
     if tied_points:
-        names = " | ".join(format_settings(point.settings) for point in tied_points)
+        names = " | ".join(map(format_change, tied_points))
         # Equal steps can still make runs of different length.
         text += f"; {'same throughput as' if fastest.run else 'tied with'}: {names}"
     if len(ranked) > 1 + len(tied_points):
         runner_up_point, runner_up = ranked[1 + len(tied_points)]
         advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
-        text += f"; {format_speedup(advantage)} {format_settings(runner_up_point.settings)}"
+        text += f"; {format_speedup(advantage)} {format_change(runner_up_point)}"
         text += f" (speedup's {speedup_range(runner_up_point, fastest_point).describe('.2f')})"
         if is_too_close(fastest_point, runner_up_point, 1, 1 + advantage):
             text += ", which is too close to call"

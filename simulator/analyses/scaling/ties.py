@@ -20,6 +20,7 @@ _MAX_HIDDEN_SHARE: Ratio = 0.05  # of the step; less exposed communication count
 _COMMUNICATION = "exposed_communication_s"
 _TOPOLOGY_KEY = "cluster.network.topology"
 _EQUAL_LOAD = "they wait for equal bytes on equally loaded links"
+_NOT_THE_LINKS = "the limit is within the nodes or in the latency, not in the links"
 _RING_PATTERNS = frozenset({"all-reduce", "all-gather", "reduce-scatter"})
 
 
@@ -56,7 +57,7 @@ def _find_reason(axis: SweepAxis, a: PointMetrics, b: PointMetrics) -> str:
     if has_same_nics and _are_close(x.link_time_s, y.link_time_s):
         return _describe_equal_load(x, y) if graphs_differ else _EQUAL_LOAD
     # Other routes can take about as long by coincidence, but not exactly as long.
-    return "the hosts or the latency set the pace, not the links" * (is_exact or not has_same_nics)
+    return _NOT_THE_LINKS if is_exact or not has_same_nics else ""
 
 
 def _describe_equal_load(x: Exchange, y: Exchange) -> str:
