@@ -300,6 +300,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.variant_ranking",
     "simulator.prediction.peak_memory",
     "simulator.prediction.oom_remedies",
+    "simulator.analyses.ratio_range",
     "simulator.analyses.scaling.scaling_summary",
     *(
         f"simulator.analyses.search.{name}"

@@ -44,7 +44,9 @@ class Baselines:
 
     def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
         metrics, settings = point.measures, get_non_size_settings(point)
-        return metrics and find_reference(
+        if metrics is None:
+            return None
+        return find_reference(
             other
             for other in self._points
             if other.measures

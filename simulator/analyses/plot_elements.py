@@ -47,7 +47,8 @@ def draw_efficiency_band(
         if (ends := baselines.estimate_ranges(point)[1])
     )
     if band:
-        axes.fill_between(*zip(*band, strict=True), color=colour, **BAND_STYLE)
+        devices, low, high = zip(*band, strict=True)
+        axes.fill_between(devices, low, high, color=colour, **BAND_STYLE)
 
 
 def draw_step_bar(

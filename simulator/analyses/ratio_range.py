@@ -9,13 +9,17 @@ the plans gives the other end of the range.
 from __future__ import annotations
 
 from dataclasses import astuple
-from math import exp, hypot, inf, isclose, log, log2, sqrt
+from functools import lru_cache
+from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.sweeping.methods import estimate_fabric_slowdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.kernel_rates.references import measured_vendor
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Ratio, Seconds
 
 RANGE_HEADING = "90 % range"
 SERIES_SIZE_RATIO = 4
@@ -102,7 +106,8 @@ class SlowdownBound(NamedTuple):
     """The terms of the bound on the log of measured ÷ predicted time, relative to a baseline.
 
     Fields:
-        independent: Errors that are not fitted, which add in quadrature.
+        independent: The errors that are not fitted, added in quadrature: a shared fabric, hardware
+            without measurements, and the noise of a simulated run.
         limit: The most that is physically plausible, unless `independent` alone exceeds it.
     """
 
@@ -155,7 +160,10 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
         other_kernels=float(change == "kernels"),
         other_gpu=float(change in {"gpu", "unmeasured gpu"}),
     )
-    independent = [_OTHER_HARDWARE_ERROR * (change == "unmeasured gpu")]
+    independent = [
+        max(0.0, log(_get_fabric_slowdown(point) / _get_fabric_slowdown(baseline))),
+        _OTHER_HARDWARE_ERROR * (change == "unmeasured gpu"),
+    ]
     if before.step_time_s != after.step_time_s:  # equal steps have the same noise
         independent += [
             _Z_SCORE * (metrics.standard_error_s or 0.0) / metrics.step_time_s
@@ -166,6 +174,20 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     lead = log(after.samples_per_s / after.devices * before.devices / before.samples_per_s)
     is_limited = change is None and doublings <= 0 <= lead
     return SlowdownBound(differences, hypot(*independent), lead if is_limited else inf)
+
+
+def _get_fabric_slowdown(point: SweepPoint) -> Ratio:
+    """Return a point's slowdown on a shared fabric; a search estimates it only when it is read."""
+    metrics = point.measures
+    assert metrics
+    if metrics.fabric_slowdown or point.plan is None:
+        return metrics.fabric_slowdown or 1.0
+    return _estimate_fabric_slowdown(point.plan, metrics.step_time_s)
+
+
+@lru_cache(maxsize=256)
+def _estimate_fabric_slowdown(plan: Plan, step_time: Seconds) -> Ratio:
+    return estimate_fabric_slowdown(freeze_plan(plan), step_time)  # a point's plan has its choices
 
 
 def _classify_change(first: SweepPoint, second: SweepPoint) -> _Change | None:
@@ -204,4 +226,4 @@ def _added_overhead(before: PointMetrics, after: PointMetrics) -> Ratio:
     """
     scale = after.breakdown.compute_s / before.breakdown.compute_s
     components = zip(astuple(before.breakdown), astuple(after.breakdown), strict=True)
-    return sum(max(0.0, new - scale * old) for old, new in components) / after.breakdown.total
+    return fsum(max(0.0, new - scale * old) for old, new in components) / after.breakdown.total

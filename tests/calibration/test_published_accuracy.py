@@ -10,6 +10,7 @@ Every test that needs the scores of whole tables belongs here, so that they are 
 
 from collections import defaultdict
 from itertools import permutations
+from math import log1p
 from pathlib import Path
 from statistics import median
 
@@ -21,6 +22,7 @@ from rehearsal.calibration.scoring.memory_accuracy import (
     peak_error_interval,
     peak_ratios,
 )
+from rehearsal.calibration.scoring.ratio_ranges import load_ratios, score_held_out
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
@@ -119,6 +121,18 @@ def test_collective_median_error_is_within_8_percent(scores, name):
 
 def test_small_message_median_error_is_within_22_percent(scores):
     assert scores["nccl-tests-small"].errors.median <= 0.22
+
+
+def test_ranges_hold_85_to_95_percent_of_the_series_and_pairs_of_a_held_out_source(scores):
+    # The errors are current; `scoring.ratio_ranges` has stored how the plans differ.
+    ratios = []
+    for ratio in load_ratios():
+        errors = {row.row.id: row.time_error for row in scores[ratio.table].rows}
+        first, second = (errors[row_id] for row_id in ratio.row_ids)
+        is_timed = None not in (first, second)  # some tables are scored by memory or speedups
+        ratios.append(ratio._replace(error=log1p(second) - log1p(first)) if is_timed else ratio)
+    for score in score_held_out(ratios).values():
+        assert 0.85 <= score.inside <= 0.95
 
 
 def test_every_published_measurement_has_a_valid_plan(report):

@@ -47,6 +47,26 @@ def test_efficiency_reaches_further_down_than_up_and_never_above_linear(scaling)
         assert row["speedup_high"] == pytest.approx(high * row["devices"] / 8)
 
 
+def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):
+    def predict_efficiency(ring_step, bus_bandwidth):
+        network = {"ring_step": ring_step, "bus_bandwidth": bus_bandwidth}
+        return sweep(FSDP, {"cluster.nodes": [1, 128]}, {"cluster.network": network}, weak=True)
+
+    unknown = scaling.rows[-1]
+    shared = predict_efficiency("16 us", {"64": "33 GB/s"}).rows[-1]
+    assert unknown["efficiency_low"] <= shared["efficiency"] < 0.5 * unknown["efficiency"]
+    assert scaling.answer.startswith("May scale to the largest size")
+    tuned = predict_efficiency("5 us", {"64": "350 GB/s"})
+    assert tuned.rows[-1]["efficiency_low"] > 0.7 * tuned.rows[-1]["efficiency"]
+    assert tuned.answer.startswith("Scales to the largest size")
+
+
+def test_compare_reaches_the_shared_fabric_as_scale_does(scaling):
+    first, last = (scaling.points[index].plan for index in (0, -1))
+    data = compare(first, last, "analytical").to_json()
+    assert [data[end] for end in ENDS] == pytest.approx([scaling.rows[-1][end] for end in ENDS])
+
+
 def test_every_format_has_the_range(scaling):
     row = scaling.rows[-1]
     cell = f"{row['efficiency_low']:.0%} … {row['efficiency_high']:.0%}"

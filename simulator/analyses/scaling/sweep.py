@@ -290,7 +290,7 @@ def _build_request(
                     reason=reason,
                 )
             changes[key] = int(per_device * num_devices)
-    return PointRequest(plan, settings, changes, method, num_devices)
+    return PointRequest(plan, settings, changes, method, num_devices, needs_range=True)
 
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:

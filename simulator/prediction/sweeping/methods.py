@@ -9,6 +9,8 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
@@ -19,7 +21,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an estimate
 
@@ -67,6 +69,26 @@ def predict_metrics(plan: ResolvedPlan, method: PredictionMethod) -> PointMetric
     else:
         metrics = extract_metrics(predict(plan, engine=method))
     return with_run_figures(metrics, plan)
+
+
+def estimate_fabric_slowdown(plan: ResolvedPlan, step_time: Seconds) -> Ratio:
+    """Return a plan's step time on a shared fabric ÷ `step_time`, its predicted one.
+
+    Returns 1 if the plan describes its fabric, by keys, a fitted profile or a topology graph.
+    """
+    shared = None if plan.cluster.has_graph else on_shared_fabric(plan)
+    if shared is None:
+        return 1.0
+    if plan.is_run or plan.source.rollout:
+        shared_time = predict(shared, engine="analytical").step_time_s
+    else:
+        shared_time = step_time_with_profile(shared, shared.profile)
+    return max(1.0, shared_time / step_time)
+
+
+def with_fabric_slowdown(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:
+    """Add the slowdown on a shared fabric, which the range of a ratio reaches."""
+    return replace(metrics, fabric_slowdown=estimate_fabric_slowdown(plan, metrics.step_time_s))
 
 
 def with_run_figures(metrics: PointMetrics, plan: ResolvedPlan) -> PointMetrics:

@@ -18,7 +18,11 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
+from rehearsal.simulator.prediction.sweeping.methods import (
+    PredictionMethod,
+    predict_metrics,
+    with_fabric_slowdown,
+)
 from rehearsal.simulator.prediction.sweeping.points import (
     CLUSTER_SIZE_KEYS,
     PointMetrics,
@@ -36,6 +40,7 @@ class PointRequest(NamedTuple):
         settings: The swept values that label the configuration.
         changes: All overrides of `plan` by dotted key, including `settings`.
         devices: Devices in the cluster. None if the settings do not determine it.
+        needs_range: Whether to estimate `fabric_slowdown` now, while the lowering is cached.
     """
 
     plan: Plan
@@ -43,6 +48,7 @@ class PointRequest(NamedTuple):
     changes: Mapping[str, Any]
     method: PredictionMethod
     devices: int | None
+    needs_range: bool = False
 
 
 class PointEvaluator:
@@ -195,6 +201,8 @@ def predict_point(request: PointRequest) -> SweepPoint:
         resolved = resolve_plan(point_plan)
         point_plan = resolved.source
         metrics = predict_metrics(resolved, request.method)
+        if request.needs_range:
+            metrics = with_fabric_slowdown(metrics, resolved)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", " | ".join(_format_issue(issue) for issue in error.faults)

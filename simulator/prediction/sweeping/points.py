@@ -59,6 +59,7 @@ class PointMetrics:
         has_measured_rates: Whether the rates of the GPU and its links come from measurements.
         standard_error_s: Noise of a simulated run's step time. None unless it was estimated.
         exchange: Traffic, period, workers and cables. None unless the sweep compares them.
+        fabric_slowdown: The step time on a shared fabric ÷ this one. None unless it was estimated.
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
     """
@@ -78,6 +79,7 @@ class PointMetrics:
     has_measured_rates: bool = True
     standard_error_s: Seconds | None = None
     exchange: Exchange | None = None
+    fabric_slowdown: Ratio | None = None
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
 
