@@ -115,7 +115,8 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
         return link
     pcie_slot = catalogue.get_link(device.pcie_link_name)
     total_slot_bandwidth = pcie_slot.efficiency * pcie_slot.bandwidth * cluster.devices_per_node
-    bandwidth = min(link.bandwidth, total_slot_bandwidth / network.adapters_per_node)
+    # NICs share the slots only while they send, so another NIC does not slow the first.
+    bandwidth = min(link.bandwidth, total_slot_bandwidth)
     return replace(link, bandwidth=bandwidth, slot_rate=total_slot_bandwidth)
 
 

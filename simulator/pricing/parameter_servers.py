@@ -89,8 +89,7 @@ class ParameterServers:
         inter_node_time = 0.0
         if self.is_remote and not self._is_local(pp_rank):
             rate = node_bandwidth(cluster, self.profile, one_process=True)
-            if self.reduce_location != "host" and cluster.devices_per_node > 1:
-                # The sums are on GPUs, and one GPU per NIC sends through its own port.
+            if self.sends_from_gpus:
                 num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
                 rate = min(rate, num_senders * nic_bandwidth(cluster.fabric, self.profile))
             # A port carries either the other nodes' traffic or the node's own.
@@ -145,9 +144,9 @@ class ParameterServers:
 
     def _relative_load(self, pattern: str, pp_rank: int) -> Ratio:
         """Return the PP ranks' mean concurrent push or pull bytes relative to this rank's."""
-        if pattern not in self.bytes_by_stage:
+        stage_bytes = self.bytes_by_stage.get(pattern)
+        if not stage_bytes or not stage_bytes[pp_rank]:  # under LoRA, a stage may train nothing
             return 1.0
-        stage_bytes = self.bytes_by_stage[pattern]
         rank_bytes = stage_bytes[pp_rank]
         concurrent_bytes = sum(min(rank_bytes, peer_bytes) for peer_bytes in stage_bytes)
         return concurrent_bytes / (rank_bytes * len(stage_bytes))
@@ -156,6 +155,11 @@ class ParameterServers:
     def is_remote(self) -> bool:
         """Whether gradients must leave their node to reach the parameter servers."""
         return self.cluster.num_nodes > 1 or self.is_dedicated
+
+    @property
+    def sends_from_gpus(self) -> bool:
+        """Whether the sums are on GPUs, so that one GPU per NIC sends through its own port."""
+        return self.reduce_location != "host" and self.cluster.devices_per_node > 1
 
     @property
     def replicas_per_node(self) -> Count:

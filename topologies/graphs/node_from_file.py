@@ -8,6 +8,7 @@ without oversubscription.
 from __future__ import annotations
 
 from itertools import combinations
+from math import ceil, floor
 from typing import NamedTuple
 
 from rehearsal.topologies.graphs.network import Cable, build_network
@@ -87,7 +88,9 @@ def _with_num_nics(topology: NodeTopology, num_nics: int) -> NodeTopology:
     """Keep the `num_nics` nearest NICs, or add NICs beside the devices if none are listed."""
     if topology.num_nics:
         return topology.keep_nearest_nics(num_nics)
-    nic_devices = [index * topology.num_devices // num_nics for index in range(num_nics)]
+    # Fewer NICs than GPUs: each is next to the first of the GPUs that use it.
+    to_index = ceil if num_nics < topology.num_devices else floor
+    nic_devices = [to_index(index * topology.num_devices / num_nics) for index in range(num_nics)]
     endpoints = [*range(topology.num_devices), *nic_devices]
     distance = tuple(
         tuple(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, product
-from math import prod
+from math import ceil, prod
 from typing import NamedTuple
 
 import numpy as np
@@ -152,7 +152,7 @@ class RingPlanner:
 
 
 def _rotate_devices(devices: list[int], ring_index: int, num_rings: int) -> list[int]:
-    shift = ring_index * len(devices) // num_rings
+    shift = ceil(ring_index * len(devices) / num_rings)  # the first GPU of that ring's NIC
     return devices[shift:] + devices[:shift]
 
 

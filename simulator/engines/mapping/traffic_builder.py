@@ -142,7 +142,8 @@ def build_server_round(
     is_remote = (worker != server) & (size > 0)
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
     endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
-    nic_offsets = np.arange(num_nics) * endpoint_costs.devices_per_node // num_nics
+    # The first GPU of each NIC, also if the NICs do not divide the GPUs.
+    nic_offsets = (np.arange(num_nics) * endpoint_costs.devices_per_node + num_nics - 1) // num_nics
     endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
     used_devices, indices = np.unique(endpoints, return_inverse=True)
     sender, receiver = indices.reshape(2, -1)
@@ -553,6 +554,10 @@ class TrafficBuilder:
             )
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
             span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
+            if self.servers.sends_from_gpus and devices:
+                ends = (round_.sender, round_.receiver)
+                port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
+                span_time = max(span_time, port_bytes / self.endpoint_costs.fabric_limit)
             self._server_traffic_cache[cache_key] = replace(
                 traffic,
                 cpu_cost=cpu_cost,
@@ -566,7 +571,8 @@ class TrafficBuilder:
         costs = self.endpoint_costs
         local_rank_counts = set(Counter(costs.node_indices(group)).values())
         ranks_per_node = local_rank_counts.pop() if len(local_rank_counts) == 1 else 1
-        rate = costs.nic_bandwidth if costs.is_multi_node(group) else costs.intra_node_bandwidth
+        nic_rate = min(costs.nic_bandwidth, costs.rank_limit)
+        rate = nic_rate if costs.is_multi_node(group) else costs.intra_node_bandwidth
         grain = bandwidth_delay_product(costs.mean_hop_latency(group), rate)
         return replace(self.options, per_node=ranks_per_node, grain=grain)
 
