@@ -62,6 +62,11 @@ def test_node_with_another_gpu_need_not_have_the_links_of_the_file(plan_with_top
     assert simulate(mixed).step_time_s > simulate(plan_with_topology(NVSWITCH_NODE)).step_time_s
 
 
+def test_workers_may_divide_an_nvswitch_node_of_a_topology_file(plan_with_topology):
+    plan = plan_with_topology(NVSWITCH_NODE).replace({"synchronization.scheme": "local-sgd"})
+    assert len(simulate(plan).run.worker_rates) == 16
+
+
 def test_changing_the_node_count_keeps_the_topology_files_gpus_and_nics(plan_with_topology):
     changed = plan_with_topology(NVSWITCH_NODE, nodes=1).replace(nodes=4)
     assert (changed.cluster.num_devices, changed.cluster.network.adapters_per_node) == (32, 4)

@@ -27,6 +27,7 @@ from rehearsal.simulator.planning.node_devices import (
     node_device_names,
     with_uniform_device,
 )
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
 from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -100,20 +101,31 @@ def compute_node_slowdowns(
     step: Prediction,
     predict: WorkerStepPredictor,
 ) -> tuple[Ratio, ...]:
-    """Return each node's compute time relative to a node with the default device.
+    """Return the factor on the compute time of `step` that gives each node's step time.
 
-    `step` is the predicted step of the given worker plan.
+    `step` is the predicted step of the given worker plan. A node with another GPU takes as long as
+    a cluster of them. A slowdown also stretches the host work and copies that `step` hides behind
+    its messages, so it applies to the step on an ideal network.
     """
     device_names = node_device_names(cluster)
-    slowdown_by_device = {cluster.device: 1.0}
-    for name in set(device_names).difference(slowdown_by_device):
-        other_step = predict(replace(placed_plan, plan=with_uniform_device(placed_plan.plan, name)))
-        slowdown_by_device[name] = non_communication_time(other_step) / non_communication_time(step)
-    node_slowdowns = [slowdown_by_device[name] for name in device_names]
+    steps = {cluster.device: step}
+    for name in set(device_names).difference(steps):
+        steps[name] = predict(
+            replace(placed_plan, plan=with_uniform_device(placed_plan.plan, name))
+        )
+    delays = [steps[name].step_time_s - step.step_time_s for name in device_names]
     for straggler, nodes in iter_straggler_nodes(cluster):
+        if straggler.slowdown == 1:
+            continue
+        name = straggler.device or cluster.device
+        ideal_step = steps[name]
+        if placed_plan.plan.cluster.network:
+            plan = with_uniform_device(placed_plan.plan, name, ideal_step.plan)
+            ideal_step = predict(PlacedWorkerPlan(with_ideal_network(plan)))
         for node in nodes:
-            node_slowdowns[node] = straggler.slowdown * slowdown_by_device[device_names[node]]
-    return tuple(node_slowdowns)
+            delays[node] += (straggler.slowdown - 1) * non_communication_time(ideal_step)
+    compute_time = non_communication_time(step)
+    return tuple(max(1 + delay / compute_time, 0.0) for delay in delays)
 
 
 def apply_memory_settings(
@@ -149,6 +161,8 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
     }
     if workers.workers_per_node > 1:
         overrides["cluster.nvlink_domain"] = None
+        if plan.cluster.topology_file:  # it has more GPUs than a worker, on one switch
+            overrides |= {"cluster.topology_file": None, "cluster.fabric": plan.cluster.fabric}
     elif one_site(plan.cluster).has_graph and requested_nodes_per_domain(plan.cluster) > 1:
         # The graph that workers are placed on has no domains.
         overrides["cluster.nvlink_domain"] = plan.cluster.devices_per_node
