@@ -132,7 +132,7 @@ class MinNicTraffic:
 
     def __init__(self, plan):
         self.gpus_per_node = plan["cluster.devices_per_node"]
-        self.link_rate = _link_rate(plan)
+        self.link_rate = link_rate(plan)
         self.node_rates = [self.link_rate * count for count in _max_links_per_node(plan)]
         self.sent, self.received = Counter(), Counter()
         self.total_bytes = 0.0  # may exceed the per-node sum if any node could send it
@@ -175,7 +175,7 @@ class MinNicTraffic:
         return max(*node_times, self.total_bytes / sum(self.node_rates), self.server_time)
 
 
-def _link_rate(plan):
+def link_rate(plan):
     """Return the combined bandwidth of a node's NICs, treated as one network link [B/s]."""
     gbits = LINE_RATE_GBITS[plan["cluster.network.link"]]
     if "cluster.network.bandwidth" in plan:
@@ -203,7 +203,7 @@ def _max_links_per_node(plan):
 def nodes_by_site(plan):
     """Return the number of nodes of each site."""
     num_sites = plan.get("cluster.sites.count", 1)
-    return [plan["cluster.nodes"] // num_sites] * num_sites
+    return plan.get("cluster.sites.nodes") or [plan["cluster.nodes"] // num_sites] * num_sites
 
 
 def collective_bytes(plan):

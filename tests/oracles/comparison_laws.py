@@ -5,18 +5,23 @@ same bytes. As in `physical_laws.py`, a law yields a message for each violation,
 is marked "Exception:" with its reason.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
+from math import inf
 from random import Random
+from typing import NamedTuple
 
 from tests.oracles import bounds, transfer_bounds
-from tests.oracles.data_sheets import BETTER_GPUS, DTYPE_BYTES, FASTER_LINKS, RDMA_FOR_TCP
+from tests.oracles.data_sheets import BETTER_GPUS, DTYPE_BYTES, FABRICS, FASTER_LINKS, RDMA_FOR_TCP
 from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time
 from tests.oracles.plan_generator import default_node_file
 from tests.oracles.simulator_access import is_collective
 
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
 LAYOUT_SECTIONS = ("model", "batch", "parallelism", "training", "synchronization", "rollout")
-CONTENTION_RTOL = 0.02
+PROXY_STEP_TIME, MEASURED_KERNELS_RTOL = 3e-6, 0.02
+FITTED_LATENCY_ERROR = 0.1e-6
+MAX_CHAIN_FILL = 0.2  # of the message's time
+MIN_TREE_CORRECTION = 0.4  # treeCorrectionFactor in NCCL's src/graph/tuning.cc
 COMPARISONS = []
 
 
@@ -93,6 +98,19 @@ def faster_site_link(plan, rng):
     if plan["cluster.sites.latency"] != "0 s" and rng.random() < 0.3:
         key, factor = "cluster.sites.latency", 1 / 4
     return {}, {key: _scaled(plan[key], factor)}
+
+
+@never_slower
+def better_stated_fabric(plan, rng):
+    downgrades = []
+    if ring_step := plan.get("cluster.network.ring_step"):
+        downgrades.append({"cluster.network.ring_step": _scaled(ring_step, 2)})
+    table = transfer_bounds.stated_bandwidths(plan)
+    # A bandwidth beyond the NICs' line rate describes other hardware, and is not compared.
+    if table and max(map(transfer_bounds.to_rate, table.values())) <= bounds.link_rate(plan):
+        halved = {nodes: _scaled(bandwidth, 1 / 2) for nodes, bandwidth in table.items()}
+        downgrades.append({"cluster.network.bus_bandwidth": halved})
+    return downgrades and (rng.choice(downgrades), {})
 
 
 @never_slower
@@ -176,59 +194,153 @@ def _differing_keys(wanted, other):
 
 def _find_exception(worse, better):
     """Return the name of the exception that explains why better hardware is slower, or None."""
-    if is_collective(worse.plan):
-        # Exception: see `_retuned_time`.
-        before, after = (_nccl_choice(case.json["parts"][0]) for case in (worse, better))
-        is_tuned = "collective.algorithm" not in worse.plan or before[1] != after[1]
-        return "nccl_tuner" if is_tuned and before != after else None
-    profiles = [case.json["provenance"]["profile"] for case in (worse, better)]
-    if profiles[0] != profiles[1]:
-        # Exception: a GPU's profile also holds the measurements of its usual host CPU, software
-        # and site, which need not be better. With equal ones, the law holds.
-        worse = worse.with_overrides({"cluster.profile": profiles[1]})
-        holds = better.time <= worse.time * (1 + RTOL) or _find_exception(worse, better)
-        return "other_platform" if holds else None
-    if (retuned_time := _retuned_time(worse, better)) is None:
+    if name := _explain_by_allowances(worse, better):
+        return name
+    if _platform_keys(worse) != (platform := _platform_keys(better)):
+        # Exception: a GPU comes with its usual node, whose links may have a higher latency, and
+        # with a profile of that node's host CPU and software. On the same node, the law holds.
+        # A topology file counts the links of one generation, so both plans go without it.
+        name, keys = "other_platform", platform | {"cluster.topology_file": None}
+    elif _is_only_first_routed(worse, better):
+        # Exception: the non-blocking model assumes that messages which may share a NIC always do
+        # (see `star_equals_switch`). With both plans on a star, the law holds.
+        name, keys = "assumed_contention", {"cluster.network.topology": "star"}
+    elif _has_unnamed_algorithm(better):
+        # Exception: as for NCCL's tuner below. With a ring for both plans, the law holds.
+        name, keys = "nccl_tuner", {"synchronization.algorithm": "ring"}
+    else:
         return None
-    # From here on, no message is slower on idle links unless NCCL chose so.
-    excess = better.time - worse.time
-    if excess <= retuned_time * worse.settings.parallelism.pipeline * (1 + CONTENTION_RTOL):
-        return "nccl_tuner"
-    if worse.result.run and excess <= SAMPLING_RTOL * worse.time:
-        return "sampling"
-    if excess <= max_convoy_time(better, worse):
-        return "convoys"
-    return None
+    worse, better = worse.with_overrides(keys), better.with_overrides(keys)
+    holds = better.time <= worse.time * (1 + RTOL) or _explain_by_allowances(worse, better)
+    return name if holds else None
 
 
-def _nccl_choice(row):
-    return row["algorithm"], row["protocol"]
+def _has_unnamed_algorithm(case):
+    """Whether NCCL selects the algorithm of an average, which the report does not name."""
+    rows = case.json.get("messages", ())
+    is_unnamed = any(row["op"] == "all-reduce" and not row["algorithm"] for row in rows)
+    return is_unnamed and case.settings.synchronization.algorithm == "auto"
 
 
-def _retuned_time(worse, better):
-    """Return what NCCL's other choices add to the messages; None if one is slower without that.
+def _is_only_first_routed(first, second):
+    is_routed = ["network" in case.json for case in (first, second)]
+    return is_routed == [True, False] and first.plan["cluster.nodes"] > 1
 
-    Exception: NCCL selects algorithm and protocol from its own estimates, which know neither the
-    rates that TCP or a shared PCIe host achieve, nor a topology's links, nor sites. Better hardware
-    can thus tip it to a worse choice.
-    """
+
+def _explain_by_allowances(worse, better):
+    """Return the exception that adds most time, if all together cover the difference."""
+    allowances = _message_allowances(worse, better)
+    if allowances is None:
+        return None
+    # From here on, no message is slower on idle links without a reason.
+    if not is_collective(worse.plan):
+        allowances |= _step_allowances(worse, better)
+    if better.time - worse.time > sum(allowances.values()) + RTOL * worse.time:
+        return None
+    return max(allowances, key=allowances.get)
+
+
+def _platform_keys(case):
+    report = case.json.get("provenance", case.json)
+    fabric = case.plan.get("cluster.fabric", FABRICS.get(case.plan["cluster.device"]))
+    return {"cluster.profile": report["profile"], "cluster.fabric": fabric}
+
+
+def _differ_in(key, worse, better):
+    return worse.plan[key] != better.plan[key]
+
+
+def _message_allowances(worse, better):
+    """Return the time that slower messages add, by exception; None if one has no reason."""
     before, after = (_rows_by_message(case) for case in (worse, better))
-    total_time = 0.0
+    # The critical path of a pipeline has the messages of all stages, not those of the mean GPU.
+    num_stages = worse.plan.get("parallelism.pipeline", 1)
+    allowances = Counter()
     for kind in before.keys() & after.keys():
         old_time, new_time = (_mean_time(rows[kind]) for rows in (before, after))
         if new_time <= old_time * (1 + RTOL):
             continue
-        if set(map(_nccl_choice, before[kind])) == set(map(_nccl_choice, after[kind])):
+        limits = _iter_message_limits(worse, better, kind, (before[kind], after[kind]))
+        name = next((name for name, limit in limits if new_time - old_time <= limit), None)
+        if name is None:
             return None
-        total_time += (new_time - old_time) * sum(row["count"] for row in after[kind])
-    return total_time
+        count = sum(row["count"] for row in after[kind])
+        allowances[name] += (new_time - old_time) * count * num_stages
+    return dict(allowances)
+
+
+def _iter_message_limits(worse, better, kind, rows):
+    """Yield each exception that applies to a message, and the most time that it may add."""
+    old_choices, new_choices = map(_nccl_choices, rows)
+    old_time, algorithm = _mean_time(rows[0]), rows[1][0]["algorithm"]
+    has_other_gpu = _differ_in("cluster.device", worse, better)
+    if old_choices != new_choices:
+        # Exception: NCCL selects algorithm and protocol from its own estimates, which know neither
+        # what TCP or a shared PCIe host achieves, nor a topology's links, nor sites. Better
+        # hardware can thus tip it to a worse choice.
+        yield "nccl_tuner", inf
+    if has_other_gpu or _differ_in(NICS, worse, better):
+        # Exception: in each step the host posts a message per channel. More NICs have more
+        # channels, and NCCL takes longer on the AMD hosts of some GPUs.
+        yield "proxy_overhead", PROXY_STEP_TIME * 2 * kind.ranks
+    if _differ_in(LINK, worse, better):
+        # Exception: each link's latencies are fitted on their own, to about this precision.
+        yield "fitted_latency", FITTED_LATENCY_ERROR
+    if has_other_gpu and "b200" in better.plan["cluster.device"] and algorithm == "nvls-tree":
+        # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
+        # as other trees do, but not on Hopper.
+        yield "blackwell_nvls_tree", old_time * (1 / MIN_TREE_CORRECTION - 1)
+    if algorithm == "chain":
+        # Exception: faster or more NICs get more channels, each with a chunk in flight. If the
+        # host or the fabric limits their rate, the larger chunks take longer to fill the chain.
+        chunk_fraction = min(transfer_bounds.MAX_CHUNK_BYTES / kind.bytes, 1)
+        yield "chain_fill", old_time * min((kind.ranks - 1) * chunk_fraction, MAX_CHAIN_FILL)
+
+
+def _step_allowances(worse, better):
+    """Return the time that a step may gain without any slower message, by exception."""
+    allowances = {"convoys": max_convoy_time(better, worse)}
+    if worse.result.run:
+        allowances["sampling"] = SAMPLING_RTOL * worse.time
+    if _differ_in("cluster.device", worse, better):
+        # Exception: kernel rates are measured on each GPU. Small kernels do not gain from more
+        # SMs, and at the same power limit, faster memory leaves less to the tensor cores.
+        busy_time = worse.time - worse.json["breakdown"]["exposed_communication_s"]
+        allowances["measured_kernels"] = MEASURED_KERNELS_RTOL * busy_time
+    return allowances
+
+
+def _nccl_choices(rows):
+    return {(row["algorithm"], row["protocol"]) for row in rows}
+
+
+class MessageKind(NamedTuple):
+    """What identifies a message on any hardware."""
+
+    name: str
+    axis: str
+    ranks: int
+    bytes: float
 
 
 def _rows_by_message(case):
+    """Return the report's rows by kind of message; a collective benchmark has one."""
+    if is_collective(case.plan):
+        row = case.json["parts"][0] | {"alone_s": case.time, "count": 1}
+        return {MessageKind(row["pattern"], "", case.json["ranks"], case.json["size_bytes"]): [row]}
     rows = defaultdict(list)
     for row in case.json["messages"]:
-        rows[row["name"], row["axis"], row["ranks"], row["bytes"]].append(row)
+        rows[MessageKind(*map(row.get, MessageKind._fields))].append(row)
+    for row in _weight_sync_collectives(case):
+        kind = MessageKind(row["op"], row["group"], row["ranks"], row["bytes"] / row["calls"])
+        algorithm = "chain" if row["op"] == "broadcast" else "ring"
+        totals = {"alone_s": row["time_s"], "count": row["calls"]}
+        rows[kind].append(totals | {"algorithm": algorithm, "protocol": ""})
     return rows
+
+
+def _weight_sync_collectives(case):
+    return case.json["rollout"]["weight_sync"]["collectives"] if case.result.rollout else []
 
 
 def _mean_time(rows):
@@ -266,12 +378,14 @@ def _data_parallel_bytes(case, op):
     )
 
 
-def _stored_over_gradient_bytes(settings):
-    """Return the size of a stored parameter over that of its gradient."""
+def _stored_bytes(settings):
+    """Return the size of a stored parameter; FP8 and FP4 are formats of GEMM inputs only."""
     training = settings.training
-    # FP8 and FP4 are formats of GEMM inputs; parameters stay in 16 bits.
-    stored_bytes = max(DTYPE_BYTES[training.parameter_precision or training.precision], 2)
-    return stored_bytes / DTYPE_BYTES[training.gradient_precision]
+    return max(DTYPE_BYTES[training.parameter_precision or training.precision], 2)
+
+
+def _stored_over_gradient_bytes(settings):
+    return _stored_bytes(settings) / DTYPE_BYTES[settings.training.gradient_precision]
 
 
 def local_sgd_moves_all_reduce_bytes(case):
@@ -283,7 +397,16 @@ def local_sgd_moves_all_reduce_bytes(case):
     expected = _data_parallel_bytes(all_reduce, "all-reduce")
     expected *= _stored_over_gradient_bytes(all_reduce.settings)
     moved = sum(row["bytes"] for row in local.json["run"]["exchanged"])
-    if abs(moved - expected) > RTOL * expected:
+    if abs(moved - expected) <= RTOL * expected:
+        return
+    parallelism = all_reduce.settings.parallelism
+    model = bounds.model_size(bounds.with_dimensions(case.plan))
+    model_bytes = (model.dense_params + model.expert_params) * _stored_bytes(all_reduce.settings)
+    if parallelism.tensor * parallelism.pipeline > 1 and model_bytes <= moved < expected:
+        # Exception: several GPUs of a replica may hold a parameter (norms under TP, tied
+        # embeddings, DualPipe's stages). Each has a gradient of its own, but the same value.
+        case.exceptions["replicated_parameters"] = moved / expected
+    else:
         yield f"local SGD moves {moved:.9g} B, all-reduce {expected:.9g} B in that type"
 
 
@@ -327,6 +450,5 @@ def iter_transfers(case):
         bound = transfer_bounds.message_seconds(plan, case.settings, row)
         yield f"{row['name']} of {row['bytes']:.6g} B", row["alone_s"] / row["count"], bound
     if case.result.rollout:
-        collectives = case.json["rollout"]["weight_sync"]["collectives"]
-        time = sum(collective["time_s"] for collective in collectives)
+        time = sum(collective["time_s"] for collective in _weight_sync_collectives(case))
         yield "the weight sync", time, transfer_bounds.weight_sync_seconds(plan, case.settings)

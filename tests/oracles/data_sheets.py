@@ -32,6 +32,16 @@ NODE_LINKS = {
     "rtx-4090": "pcie",
 }
 
+FABRICS = {
+    "v100-sxm2-32gb": "nvlink-2",
+    "a100-sxm4-40gb": "nvlink-3",
+    "a100-sxm4-80gb": "nvlink-3",
+    "a100-pcie-80gb": "pcie-4-x16",
+    "h100-sxm5-80gb": "nvlink-4",
+    "h200-sxm-141gb": "nvlink-4",
+    "b200-sxm-180gb": "nvlink-5",
+}
+
 # Superchips of NVL72 racks; only one feature of the generator draws them.
 RACK_PEAK_TFLOPS = {"gb200": _peaks(80, 1250, 2500, 2500, 5000) | {"mxfp8": 5000, "nvfp4": 10000}}
 

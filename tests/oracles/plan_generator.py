@@ -794,3 +794,20 @@ def default_node_file(plan):
 def topology_file(rng, plan):
     file = default_node_file(plan)
     return file and {"cluster.topology_file": file}
+
+
+@feature(0.08, collectives=True)
+def stated_fabric(rng, plan):
+    """State a site's ring step, or the bus bandwidth by the number of nodes spanned."""
+    tables = ["5 Gbit/s", "200 Gbit/s", {"2": "80 Gbit/s", "4": "20 Gbit/s"}]
+    keys = _random_keys(rng, "cluster.network", 0.7, ring_step=["16 us"], bus_bandwidth=tables)
+    return plan["cluster.nodes"] > 1 and keys
+
+
+@feature(0.6, collectives=True)
+def unequal_sites(rng, plan):
+    nodes = plan["cluster.nodes"]
+    if "cluster.sites.count" not in plan or nodes < 3:
+        return {}
+    first = rng.choice([size for size in range(1, nodes) if 2 * size != nodes])
+    return {"cluster.sites.count": 2, "cluster.sites.nodes": [first, nodes - first]}

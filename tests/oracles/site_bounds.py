@@ -3,6 +3,8 @@
 It counts the messages of `bounds.py` with each site as one node, and imports no simulator code.
 """
 
+from itertools import accumulate
+
 from tests.oracles import bounds
 
 
@@ -20,9 +22,15 @@ class MinSiteTraffic(bounds.MinNicTraffic):
         super().add(pattern, [self.site_of_rank[rank] for rank in ranks], size)
 
 
+def _site_of(plan, index, count):
+    """Return the site of item `index` of `count`, which sites get in proportion to their nodes."""
+    ends = accumulate(bounds.nodes_by_site(plan))
+    return sum(index * plan["cluster.nodes"] >= end * count for end in ends)
+
+
 def _consecutive_sites(plan):
     num_ranks = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
-    return [rank * plan["cluster.sites.count"] // num_ranks for rank in range(num_ranks)]
+    return [_site_of(plan, rank, num_ranks) for rank in range(num_ranks)]
 
 
 def collective_seconds(plan):
@@ -42,9 +50,9 @@ def step_seconds(plan, settings):
     sites = _consecutive_sites(plan)
     is_synchronous = sync.scheme in bounds.SYNCHRONOUS_SCHEMES
     if parallelism.site_axis == "pipeline":
-        sites = [rank.stage * num_sites // parallelism.pipeline for rank in ranks]
+        sites = [_site_of(plan, rank.stage, parallelism.pipeline) for rank in ranks]
     elif parallelism.site_axis == "data" and is_synchronous:
-        sites = [rank.replica * num_sites // (ranks[-1].replica + 1) for rank in ranks]
+        sites = [_site_of(plan, rank.replica, ranks[-1].replica + 1) for rank in ranks]
     traffic = MinSiteTraffic(plan, sites)
     if not is_synchronous:
         bounds._add_exchanges(traffic, ranks, plan | {"cluster.nodes": num_sites}, settings)

@@ -1,5 +1,6 @@
 """Each law of comparison holds for a plan that once broke it, and fails on a planted fault."""
 
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -28,12 +29,14 @@ DDP = {
     NICS: 1,
 }
 PIPELINE = DDP | {"parallelism.pipeline": 2, "parallelism.tensor": 2, "batch.micro": 4}
+PIPELINE[LINK] = "ethernet-100"
 SITES = DDP | {
     LINK: "roce-400",
     "cluster.sites.count": 2,
     "cluster.sites.bandwidth": "10 Gbit/s",
     "cluster.sites.latency": "0 s",
 }
+SHARED_FABRIC = DDP | {"cluster.network.bus_bandwidth": "5 Gbit/s"}
 GEFORCE = DDP | {"cluster.device": "rtx-4090", "cluster.nodes": 1, "cluster.devices_per_node": 4}
 RL_ON_SITES = SITES | {
     "training.objective": "grpo",
@@ -57,10 +60,11 @@ def plant_fault(monkeypatch, is_affected, keys):
 @pytest.mark.parametrize(
     ("build_law", "plan", "is_affected", "keys"),
     [
-        (laws.rdma_instead_of_tcp, PIPELINE, lambda plan: "roce" in plan[LINK], SLOW_NIC),
+        (laws.rdma_instead_of_tcp, PIPELINE, lambda plan: plan != PIPELINE, SLOW_NIC),
         (laws.faster_link, DDP | {LINK: "roce-10"}, lambda plan: "25" in plan[LINK], SLOW_NIC),
         (laws.more_nics, DDP, lambda plan: plan[NICS] > 1, SLOW_NIC),
         (laws.faster_site_link, SITES, lambda plan: plan != SITES, SLOW_NIC),
+        (laws.better_stated_fabric, SHARED_FABRIC, lambda plan: plan == SHARED_FABRIC, SLOW_NIC),
         (laws.better_gpu, DDP, lambda plan: "80gb" in plan["cluster.device"], SLOW_NIC),
         (
             laws.default_node_instead_of_described,
@@ -92,6 +96,68 @@ def test_schemes_move_equal_bytes_unless_fp32_parameters_are_sent_in_bf16(monkey
     assert list(law(PlanCase(DDP))) == []
     plant_fault(monkeypatch, lambda plan: SCHEME in plan, keys)
     assert list(law(PlanCase(DDP)))
+
+
+GATHER_ON_PCIE_3 = {
+    "collective.pattern": "gather",
+    "collective.size": "4096 KiB",
+    "cluster.device": "v100-sxm2-32gb",
+    "cluster.nodes": 4,
+    "cluster.devices_per_node": 4,
+    LINK: "roce-400",
+    NICS: 1,
+}
+FOUR_GPUS_ON_A_STAR = {
+    "cluster.devices_per_node": 4,
+    "batch.global": 8,
+    "cluster.network.topology": "star",
+    LINK: "roce-25",
+    NICS: 2,
+}
+OFFLOADED = {"training.offload": True, "training.offload_activations": True, LINK: "roce-100"}
+OFFLOADED |= {"cluster.device": "b200-sxm-180gb", "training.library": "megatron-lm"}
+SLOW_NODE = {"cluster.stragglers": [{"nodes": [1], "slowdown": 3.0}]}
+OLDER_NODE = {"cluster.stragglers": [{"nodes": [1], "device": "a100-sxm4-40gb"}]}
+
+
+@pytest.mark.parametrize(
+    ("plan", "better_keys"),
+    [
+        pytest.param(GATHER_ON_PCIE_3, {NICS: 2}, id="NICs share PCIe slots"),
+        pytest.param(
+            DDP | FOUR_GPUS_ON_A_STAR | {SCHEME: "parameter-server"},
+            {NICS: 3},
+            id="pushes on uneven NICs",
+        ),
+        pytest.param(
+            DDP | OFFLOADED | SLOW_NODE | {"parallelism.tensor": 4, "batch.micro": 4},
+            {LINK: "roce-400"},
+            id="slow node with hidden host work",
+        ),
+        pytest.param(
+            DDP | OLDER_NODE | {"cluster.device": "h100-sxm5-80gb", "batch.global": 64},
+            {"cluster.device": "h200-sxm-141gb"},
+            id="node with an older GPU",
+        ),
+    ],
+)
+def test_upgrade_that_once_slowed_a_plan_needs_no_exception(plan, better_keys):
+    case = PlanCase(plan)
+    assert case.with_overrides(better_keys).time <= case.time * (1 + 1e-9)
+
+
+def test_pipeline_stage_without_lora_adapters_pushes_nothing():
+    plan = {key: value for key, value in PIPELINE.items() if key != "model.family"}
+    plan |= {"model.file": str(Path(__file__).with_name("qwen3_5.json")), "training.library": None}
+    plan |= {"model.adapter_rank": 8, "model.adapter_matrices": "qkv", "parallelism.tensor": 1}
+    plan |= {SCHEME: "parameter-server", "synchronization.overlap": False, "batch.micro": 1}
+    assert list(laws.transfers_within_bound(PlanCase({}).with_overrides(plan))) == []
+
+
+def test_three_nics_for_four_gpus_carry_one_ring_each():
+    case = PlanCase(DDP | FOUR_GPUS_ON_A_STAR | {"synchronization.algorithm": "ring"})
+    two, three = (each.json["messages"][0] for each in (case, case.with_overrides({NICS: 3})))
+    assert three["alone_s"] / two["alone_s"] == pytest.approx(2 / 3, rel=0.05)
 
 
 def test_sharded_servers_move_the_bytes_of_a_ring_but_recursive_doubling_does_not(monkeypatch):

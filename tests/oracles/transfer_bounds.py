@@ -42,7 +42,7 @@ def _seconds(quantity):
     return float(number) * {"s": 1, "ms": 1e-3, "us": 1e-6}[unit]
 
 
-def _gbits(quantity):
+def to_rate(quantity):
     return float(quantity.removesuffix(" Gbit/s")) * GBIT
 
 
@@ -57,7 +57,7 @@ def _bytes_per_rank(transfer):
     if algorithm == "scatter-all-gather":
         return 2 * size
     if op in {"broadcast", "reduce"}:  # the first chunk fills the chain
-        return size + (ranks - 2) * min(size, MAX_CHUNK_BYTES)
+        return size + (ranks - 1) * min(size, MAX_CHUNK_BYTES)
     return passes * size
 
 
@@ -66,6 +66,12 @@ def _tcp_rate(plan, latency):
     if not plan["cluster.network.link"].startswith("ethernet"):
         return inf
     return min(MIN_TCP_HOST_RATE, TCP_WINDOW_BYTES / (2 * latency))
+
+
+def stated_bandwidths(plan):
+    """Return the bus bandwidths that a plan states, by the number of nodes spanned."""
+    table = plan.get("cluster.network.bus_bandwidth", {})
+    return table if isinstance(table, dict) else {"2": table}
 
 
 def _max_hops(plan):
@@ -91,8 +97,9 @@ def transfer_seconds(plan, transfer):
     link = plan["cluster.network.link"]
     latency = MAX_EFA_STEP_LATENCY if link.startswith("efa") else MAX_STEP_LATENCY
     latency += _seconds(plan.get("cluster.network.latency", "0 s"))
-    line_rate = _gbits(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
+    line_rate = to_rate(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
     rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))
+    rate = min([rate, *map(to_rate, stated_bandwidths(plan).values())])
     if plan.get("synchronization.whole_variables"):
         rate = min(rate, GRPC_FRACTION * line_rate)
     sharing = _max_hops(plan) * plan.get("cluster.network.oversubscription", 1)
@@ -101,7 +108,7 @@ def transfer_seconds(plan, transfer):
     time += size * num_senders(gpus_per_node) * sharing / rate
     if plan.get("cluster.sites.count", 1) > 1:
         latency += _seconds(plan["cluster.sites.latency"])
-        rate = MIN_LINE_RATE_FRACTION * _gbits(plan["cluster.sites.bandwidth"])
+        rate = MIN_LINE_RATE_FRACTION * to_rate(plan["cluster.sites.bandwidth"])
         gpus_per_site = max(bounds.nodes_by_site(plan)) * gpus_per_node
         time += size * num_senders(gpus_per_site) / min(rate, _tcp_rate(plan, latency))
     return time + num_steps * latency
@@ -118,7 +125,9 @@ def message_seconds(plan, settings, row):
     """Return an upper bound on the time of one message of a row of the report's `messages`."""
     plan = plan | {"synchronization.whole_variables": settings.synchronization.whole_variables}
     is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
-    transfer = Transfer(row["op"], row["algorithm"], row["ranks"], row["bytes"], is_local)
+    # The rows of exchanges between workers do not name their algorithm.
+    algorithm = row["algorithm"] or (row["op"] == "all-reduce") * settings.synchronization.algorithm
+    transfer = Transfer(row["op"], algorithm, row["ranks"], row["bytes"], is_local)
     if row["op"] not in {"push", "pull"}:
         own_latency = _seconds(plan.get("synchronization.latency", "0 s"))
         return transfer_seconds(plan, transfer) + own_latency
