@@ -73,6 +73,15 @@ def _override_if_set(value: Any) -> Callable[[Plan, Any], Any]:
     return lambda _, requested: None if requested is None else value
 
 
+def _override_if_averaged(value: str) -> Callable[[Plan, Any], Any]:
+    """Build an override for the schemes that all-reduce parameters, on a topology graph."""
+    return lambda plan, requested: (
+        value
+        if "payload" in plan.synchronization.spec.keys and plan.cluster.has_graph
+        else requested
+    )
+
+
 def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
     """Keep `model.loss_chunks` only for an unsharded LM head without fp16 loss scaling."""
     model, parallelism = plan.build_model(), plan.parallelism
@@ -127,6 +136,7 @@ def _assign_handling(section: str, names: str, handling: KeyHandling) -> dict[st
 
 
 _NO_TP_OVERLAP = "TP collectives do not overlap with GEMMs"
+_TORCH_AVERAGING = "parameters are averaged by torch's all-reduce, a ring in rank order"
 
 KEY_HANDLING: Mapping[str, KeyHandling] = {
     "title": DescriptiveKey(),
@@ -257,9 +267,11 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         groups global_period synchronous_share centre prefetch payload fragments
         by_layer overlap_steps quorum grace dynamic_steps exchange neighbors writes
         compression compression_rank compression_share compression_between_nodes
-        algorithm overlap bucket ring_order""",
+        overlap bucket""",
         ExecutedKey(),
     ),
+    "synchronization.algorithm": OverriddenKey(_override_if_averaged("ring"), _TORCH_AVERAGING),
+    "synchronization.ring_order": OverriddenKey(_override_if_averaged("rank"), _TORCH_AVERAGING),
     "synchronization.support": OverriddenKey(1.0, "updates are dense"),
     **_assign_handling("synchronization", "server_device bandwidth latency", DescriptiveKey()),
     **_assign_handling(

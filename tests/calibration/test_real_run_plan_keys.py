@@ -123,3 +123,27 @@ def test_unsupported_setting_error_names_its_key(overrides, key):
     with pytest.raises(PlanError) as exc_info:
         check_runnable(freeze_plan(apply_backend_overrides(llama_plan(overrides))))
     assert [issue.key for issue in exc_info.value.faults] == [key]
+
+
+@pytest.mark.parametrize(
+    ("scheme", "topology", "ring_order"),
+    [
+        ("local-sgd", "random", "rank"),
+        ("diloco", "wheel", "rank"),
+        ("local-sgd", "switch", "auto"),
+        ("all-reduce", "random", "auto"),
+    ],
+)
+def test_averaging_on_a_graph_is_predicted_in_the_rank_order_that_runs(
+    scheme, topology, ring_order
+):
+    network = {"link": "ethernet-1", "topology": topology}
+    plan = Plan.from_mapping(
+        {
+            "model": {"family": "mlp", "widths": [8, 8]},
+            "batch": {"global": 5, "micro": 1},
+            "synchronization": {"scheme": scheme},
+            "cluster": {"device": "a100", "nodes": 5, "network": network},
+        }
+    )
+    assert apply_backend_overrides(plan).synchronization.ring_order == ring_order
