@@ -1,5 +1,6 @@
 """Smoke tests of the network and engine benchmarks. Nothing is timed."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -27,3 +28,16 @@ def test_benchmark_runs_to_completion(name):
     completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert completed.returncode == 0, completed.stderr
     assert expected in completed.stdout
+
+
+@pytest.mark.slow
+def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
+    stored = (BENCHMARKS / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
+    pairs = [json.loads(line) for line in stored.splitlines()]
+    assert all(slow >= 1.2 * fast for fast, slow in (pair["predicted_s"] for pair in pairs))
+    pairs[0]["measured_s"].reverse()
+    path = tmp_path / "pairs.jsonl"
+    path.write_text("\n".join(map(json.dumps, pairs)), "utf-8")
+    command = [sys.executable, str(BENCHMARKS / "measured_order.py"), str(path)]
+    completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert "14 of 15 pairs have the predicted order" in completed.stdout, completed.stderr
