@@ -41,6 +41,14 @@ def interpolate_bus_bandwidth(table: BusBandwidths, num_nodes: Count) -> BytesPe
     return table[-1][1] if table else inf
 
 
+def exceeds_line_rate(table: BusBandwidths, line_rate: BytesPerSecond) -> bool:
+    """Return whether nodes whose NICs carry `line_rate` cannot have reached a table's values.
+
+    On two or three nodes, a tree sends fewer bytes than the ring that the bus bandwidth assumes.
+    """
+    return any(bandwidth * min(nodes, 4) / 4 > line_rate for nodes, bandwidth in table)
+
+
 @dataclass(frozen=True, slots=True)
 class BusBandwidthsParser(FieldCodec):
     """Parses a table of bandwidths by node count, or one bandwidth for all counts."""

@@ -132,11 +132,6 @@ class Link:
     min_efficiency: Ratio = 0.0
 
     @property
-    def raised_latency(self) -> Seconds:
-        """The latency if the plan states a longer one than the data sheet, and otherwise 0."""
-        return self.latency if self.latency_offset > 0 else 0.0
-
-    @property
     def uses_sockets(self) -> bool:
         """Whether this is a NIC whose traffic passes through the kernel's TCP stack."""
         return self.copy_rate < float("inf")

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.pcie_hosts import on_typical_host
 from rehearsal.simulator.planning.shm_transport import build_host_memory_link, uses_host_memory
 from rehearsal.simulator.planning.tables.section_registry import ClusterSection, NetworkSection
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster, Device, Link
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import parse_quantity
@@ -123,13 +124,13 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
 def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
     """Add the ring step and bus bandwidths that a plan states to the link of one NIC.
 
-    A bandwidth that the NICs can carry was reached, so no assumed limit may be lower. Any other was
-    measured on other hardware, as in a sweep over links, and leaves those limits in place.
+    What the NICs can carry was reached, so no assumed limit may be lower. A table that is beyond
+    them was measured on other hardware, as in a sweep over links, and leaves those limits in place.
     """
     table, line_rate = network.bus_bandwidth or (), network.adapters_per_node * link.bandwidth
     link = replace(link, ring_step=network.ring_step or 0.0, bus_bandwidth=table)
-    reached = max((bandwidth for _, bandwidth in table if bandwidth <= line_rate), default=0.0)
-    if not reached:
+    reached = max((bandwidth for _, bandwidth in table if bandwidth < line_rate), default=0.0)
+    if not reached or exceeds_line_rate(table, line_rate):
         return link
     return replace(
         link,

@@ -50,6 +50,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
 
 _NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
+_TREE_OR_SWITCH_ALGORITHMS = _NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS
 _RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring", "multi-ring"})
 _SWITCHLESS_ALGORITHMS = ("ring", "tree")
 
@@ -335,8 +336,8 @@ def _on_site_fabric(
     """
     if estimate.algorithm in _RING_ALGORITHMS and group.ring_step:
         min_time = estimate.steps * group.ring_step
-    elif estimate.algorithm in _NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS:
-        min_time = 2 * (1 - 1 / group.num_ranks) * size / group.bus_bandwidth
+    elif estimate.algorithm in _TREE_OR_SWITCH_ALGORITHMS and group.bus_bandwidth < INFINITY:
+        min_time = estimate.latency + 2 * (1 - 1 / group.num_ranks) * size / group.bus_bandwidth
     else:
         return estimate
     return estimate._replace(time=maximum(estimate.time, min_time))
@@ -355,7 +356,7 @@ def _pace_by_network(estimate: CollectiveEstimate, group: CommGroup) -> Collecti
     if group.num_nodes <= 1 or group.num_ranks > MAX_GPUS_PER_BOARD * group.num_nodes:
         return estimate
     step_time = _MIN_LL_RING_STEP if estimate.protocol == "ll" else _MIN_RING_STEP
-    step_time = max(step_time, group.raised_latency)
+    step_time = max(step_time, group.pacing_latency)
     paced_time = estimate.steps * minimum(step_time, group.inter_node_latency)
     return estimate._replace(time=maximum(estimate.time, paced_time))
 

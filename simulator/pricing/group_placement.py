@@ -23,6 +23,7 @@ from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, mi
 from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
     get_link_fit,
+    get_pacing_latency,
     get_protocol_fits,
     get_ring_step,
     large_message_bandwidth,
@@ -142,7 +143,7 @@ class CommGroup:
             sending at once.
         ring_step, bus_bandwidth: What is stated of the site's fabric: the shortest step of a ring,
             and the group's share of a node's bus bandwidth.
-        raised_latency: The network's latency, if the plan states a longer one than the data sheet.
+        pacing_latency: The shortest ring step that follows from the plan's latency, or 0.
     """
 
     num_ranks: Count
@@ -159,7 +160,7 @@ class CommGroup:
     nics: NicBandwidths | None = None
     ring_step: Seconds = 0.0
     bus_bandwidth: BytesPerSecond = float("inf")
-    raised_latency: Seconds = 0.0
+    pacing_latency: Seconds = 0.0
 
 
 def build_axis_group(
@@ -287,7 +288,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         nics=group_nic_bandwidths,
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,
-        raised_latency=cluster.network.raised_latency,
+        pacing_latency=get_pacing_latency(cluster.network),
     )
 
 

@@ -11,13 +11,16 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 RDMA_KINDS = frozenset({"infiniband", "rdma"})
 
 _NVLINK = "nvlink"
 _GPU_LINK_KINDS = frozenset({_NVLINK, "xgmi"})
 
+# Assumed. With 1 to 5 ms, rings on 16 nodes of 8 GPUs wait only for the mean latency of their hops
+# (calibration/published/bagua-relaxed.csv), which is then at least 125 us.
+_MAX_PACING_LATENCY = parse_quantity("100 us", "s")
 _GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without their own fit
 
 
@@ -45,6 +48,11 @@ def get_ring_step(link: Link, profile: Profile) -> Seconds:
     """Return the ring step that the plan, or else the profile, states; 0 if neither does."""
     fit = profile.links.get(link.name)
     return link.ring_step or (fit.ring_step if fit else 0.0)
+
+
+def get_pacing_latency(link: Link) -> Seconds:
+    """Return the time per ring step that a latency above the data sheet's imposes; else 0."""
+    return min(link.latency, _MAX_PACING_LATENCY) if link.latency_offset > 0 else 0.0
 
 
 def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:

@@ -1,10 +1,9 @@
 """A site's stated ring step and bus bandwidth, and the shared fabric that stands in for them."""
 
-from itertools import pairwise
-
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
+from rehearsal.simulator.output.reporting.plan_notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
@@ -50,6 +49,12 @@ def test_latency_of_perlmutter_gives_its_ring_step_with_the_default_nic():
     assert result.time_s == pytest.approx(16e-3, rel=0.05)
 
 
+def test_milliseconds_of_latency_are_paid_only_by_the_hops_between_nodes():
+    """As in Bagua's measurements, which are six times too fast for 5 ms in each of 254 steps."""
+    result = benchmark("all-gather", "1 MiB", 16, link="ethernet-100", latency="5 ms")
+    assert result.time_s == pytest.approx(16 * 5e-3, rel=0.15)
+
+
 def test_stated_ring_step_replaces_the_default_one_in_both_directions():
     default, short = (
         benchmark("all-gather", "1 MiB", 128, **keys).time_s for keys in ({}, {"ring_step": "2 us"})
@@ -79,11 +84,17 @@ def test_stated_bus_bandwidth_lifts_assumed_limits_only_if_the_nics_can_carry_it
     assert other_hardware == default < reached / 2
 
 
+def test_table_of_faster_nics_does_not_speed_up_tcp_and_is_reported():
+    network = {"link": "ethernet-100", "adapters_per_node": 8}
+    assert benchmark(bus_bandwidth=BY_NODES, **network).busbw == benchmark(**network).busbw
+    (note,) = link_notes(resolve_plan(training_plan(network=network | STATED)))
+    assert "more than a node's NICs carry (100 GB/s)" in note
+    assert not link_notes(resolve_plan(training_plan(network=STATED)))
+
+
 def test_more_nics_help_until_they_reach_the_stated_bandwidth():
     rates = [benchmark(adapters_per_node=n, bus_bandwidth=BY_NODES).busbw for n in (1, 2, 4, 8)]
-    assert rates[0] < 50e9
-    assert rates[1:] == pytest.approx([100e9] * 3, rel=0.03)
-    assert all(more > 0.98 * fewer for fewer, more in pairwise(rates))
+    assert rates == pytest.approx([46e9, 92e9, 100e9, 100e9], rel=0.03)
 
 
 def test_node_counts_are_hosts_in_nvlink_racks():

@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import iter_grouped_gemm_settings
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -32,9 +33,11 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, default_algorithm
+from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
 from rehearsal.topologies.units import format_quantity
@@ -210,7 +213,7 @@ def profile_notes(plan: ResolvedPlan) -> list[str]:
 
 
 def link_notes(plan: ResolvedPlan) -> list[str]:
-    """Warn if TCP copies limit the inter-node link, or if its bandwidth sums several cables."""
+    """Warn if TCP or the NICs keep a node below the plan's bandwidth, or if that sums cables."""
     cluster, network = plan.cluster, plan.cluster.network
     if network is None or cluster.nodes == 1:
         return []
@@ -222,7 +225,13 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     max_rate = host_limit(
         plan.built_cluster, profile, one_process=plan.synchronization.uses_servers
     )
-    if link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate:
+    stated = get_bus_bandwidths(plan.built_cluster.network, profile)
+    if exceeds_line_rate(network.bus_bandwidth or (), node_bandwidth * nodes_per_domain(cluster)):
+        notes.append(
+            "cluster.network.bus_bandwidth is more than a node's NICs carry"
+            f" ({format_quantity(node_bandwidth, 'B/s')}): check the link and nics_per_node"
+        )
+    elif link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate and not stated:
         limit_text = format_quantity(max_rate, "B/s")
         bandwidth_text = format_quantity(node_bandwidth, "B/s")
         notes.append(

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, get_pacing_latency
 from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies.hardware import Cluster
@@ -59,7 +59,7 @@ def shared_fabric_variant(
             changes[key] = format_exact_quantity(rate, "B/s")
     # Rings between NVLink racks do not advance at the pace of the network.
     if not network.ring_step and cluster.devices_per_node <= MAX_GPUS_PER_BOARD:
-        ring_step = max(_RING_STEP, network.raised_latency)
+        ring_step = max(_RING_STEP, get_pacing_latency(network))
         changes["cluster.network.ring_step"] = format_exact_quantity(ring_step, "s")
     return Variant(changes, "a shared fabric") if changes else None
 
