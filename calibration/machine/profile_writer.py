@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import CONSTANT_UNITS, PROFILE_FORMAT_VERSION
+from rehearsal.topologies.profile_schema import CONSTANT_UNITS, format_version_for_links
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _SIGNIFICANT_DIGITS, _SHEET_DIGITS = 4, 6
@@ -60,7 +60,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
     kernel_tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
     link_timings = [_format_collective_timing(timing) for timing in machine.link_timings]
     content = {
-        "format": PROFILE_FORMAT_VERSION,
+        "format": format_version_for_links(machine.links),
         "title": f"{machine.name}, measured {machine.environment['date']}",
         "basis": _describe_basis(machine),
         "is_complete": machine.is_complete,

@@ -1,7 +1,8 @@
 """`simulate calibrate --from-nccl-tests`: fit links to logs and write a profile.
 
 The profile contains only links. Single-node logs determine the intra-node link. Multi-node logs
-determine the network and the number of NICs in use.
+determine the network, the number of NICs in use and the ring step. Logs on several node counts also
+determine the bus bandwidth by node count.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     base_profile_name,
     bottleneck_link,
-    fit_link,
     relative_errors,
     required_line_rate_fraction,
     with_links,
 )
+from rehearsal.calibration.nccl_tests.site_fabric import fit_link_and_fabric
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.text.file_reader import read_text
@@ -34,7 +35,7 @@ from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.profile_file import load_profile, parse_profile
-from rehearsal.topologies.profile_schema import LINK_UNITS, PROFILE_FORMAT_VERSION
+from rehearsal.topologies.profile_schema import LINK_UNITS, format_version_for_links
 from rehearsal.topologies.units import Ratio, format_quantity
 
 LogFn = Callable[[str], None]
@@ -77,11 +78,12 @@ def fit_log(
     )
     links = fit_all_links(samples, profile)
     log_names = ", ".join(path.name for path in paths)
+    link_tables = format_link_tables(links)
     profile_sections = {
-        "format": PROFILE_FORMAT_VERSION,
+        "format": format_version_for_links(link_tables),
         "basis": f"links fitted to {len(samples)} sizes of {log_names}",
         "base": base_name,
-        "links": format_link_tables(links),
+        "links": link_tables,
     }
     # Report the errors of the rounded values that are written.
     fit_errors = relative_errors(samples, parse_profile(out.stem, profile_sections))
@@ -103,6 +105,10 @@ def fit_log(
     for name, fit in links.items():
         if fit.nics < math.inf:
             report(f"{name}: {fit.nics:g} effective NIC{'s' * (fit.nics > 1)} per node")
+        if fit.ring_step:
+            report(f"{name}: a ring step takes at least {format_quantity(fit.ring_step, 's')}")
+        for num_nodes, bandwidth in fit.bus_bandwidth:
+            report(f"{name}: {format_quantity(bandwidth, 'B/s')} on {num_nodes} nodes")
     worst_index = int(np.abs(fit_errors).argmax())
     size = format_quantity(samples[worst_index].plan.collective.size, "B")
     report(
@@ -178,7 +184,7 @@ def fit_all_links(samples: Sequence[CollectiveSample], profile: Profile) -> dict
         samples_by_link.setdefault(bottleneck_link(sample.plan).name, []).append(sample)
     links: dict[str, LinkFit] = {}
     for link_samples in samples_by_link.values():
-        links |= fit_link(link_samples, with_links(profile, links))
+        links |= fit_link_and_fabric(link_samples, with_links(profile, links))
     return links
 
 
@@ -194,6 +200,13 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
         link_constants["algorithms"] = list(fit.algorithms)
         if fit.nics < math.inf:
             link_constants["nics"] = f"{fit.nics:g}"
+        if fit.ring_step:
+            link_constants["ring_step"] = format_quantity(fit.ring_step, "s", _REPORT_DIGITS)
+        if fit.bus_bandwidth:
+            link_constants["bus_bandwidth"] = {
+                str(num_nodes): format_quantity(bandwidth, "B/s", _REPORT_DIGITS)
+                for num_nodes, bandwidth in fit.bus_bandwidth
+            }
         if protocol:
             link_sections[link][protocol] = link_constants
         else:

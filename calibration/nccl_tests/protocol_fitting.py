@@ -20,6 +20,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, get_protocol_fits
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
@@ -48,6 +49,13 @@ class CollectiveSample(NamedTuple):
 
     plan: CollectivePlan
     time: Seconds
+
+
+class SiteFabric(NamedTuple):
+    """The fields of a network's `LinkFit` that limit all of its protocols."""
+
+    ring_step: Seconds = 0.0
+    bus_bandwidth: BusBandwidths = ()
 
 
 def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
@@ -83,9 +91,11 @@ def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> R
     return fitter.implied_efficiency(sample)
 
 
-def fit_link(samples: Sequence[CollectiveSample], profile: Profile) -> dict[str, LinkFit]:
+def fit_link(
+    samples: Sequence[CollectiveSample], profile: Profile, site: SiteFabric
+) -> dict[str, LinkFit]:
     """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
-    fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile)
+    fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile, site=site)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
     fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
     efficiency = fitter.implied_efficiency(largest)
@@ -115,6 +125,7 @@ class _ProtocolFitter(NamedTuple):
     link: Link
     profile: Profile
     num_nics: Count = math.inf
+    site: SiteFabric = SiteFabric()
 
     @property
     def current_protocols(self) -> list[LinkFit]:
@@ -124,7 +135,7 @@ class _ProtocolFitter(NamedTuple):
         """Return a fitter with the fewest NICs that explain the largest message's time.
 
         All NICs are kept if that message is about as fast as predicted, or takes less than twice
-        `latency`.
+        `latency`, or if the site's bus bandwidths explain it.
         """
         cluster = largest.plan.build_cluster()
         if cluster.num_nodes == 1:
@@ -134,7 +145,7 @@ class _ProtocolFitter(NamedTuple):
         # Behind a slower link, such as PCIe, even a small excess means that most NICs are idle.
         is_hidden = all_nics.implied_efficiency(largest) < self.link.efficiency / 4
         is_as_expected = error > (-_UNCHANGED_ERROR if is_hidden else _IDLE_NIC_THRESHOLD - 1)
-        if is_as_expected or largest.time < 2 * latency:
+        if is_as_expected or largest.time < 2 * latency or self.site.bus_bandwidth:
             return all_nics
         transfer_only = largest._replace(time=largest.time - latency)
         for num_nics in range(1, int(cluster.adapters_per_node)):
@@ -153,7 +164,7 @@ class _ProtocolFitter(NamedTuple):
         }
         # Repeat the first protocol: with only one, small messages use NCCL's defaults.
         fits = [
-            replace(fit, algorithms=_ALL_ALGORITHMS, nics=self.num_nics)
+            replace(fit, algorithms=_ALL_ALGORITHMS, nics=self.num_nics, **self.site._asdict())
             for fit in (protocols[0], *protocols)
         ]
         names = [self.link.name, *(f"{self.link.name}.{index}" for index in range(len(protocols)))]
@@ -168,11 +179,13 @@ class _ProtocolFitter(NamedTuple):
     def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
         """Return the bandwidth efficiency that a sample implies at zero latency."""
         slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
-        return _PROBE_EFFICIENCY * (1 + relative_error(sample, self.trial_profile([slow_protocol])))
+        profile = self._replace(site=SiteFabric()).trial_profile([slow_protocol])
+        return _PROBE_EFFICIENCY * (1 + relative_error(sample, profile))
 
     def relative_speed(self, sample: CollectiveSample) -> Ratio:
         """Return the factor on the link's present bandwidth that explains a large message."""
         protocols = self.current_protocols
+        protocols[0] = replace(protocols[0], **self.site._asdict())
         if self.num_nics < sample.plan.build_cluster().adapters_per_node:
             protocols[0] = replace(protocols[0], nics=self.num_nics)
         names = [self.link.name, *(f"{self.link.name}.{fit.protocol}" for fit in protocols[1:])]
@@ -237,8 +250,10 @@ class _ProtocolFitter(NamedTuple):
         # If another link is the bottleneck, the samples give only a lower bound for this one.
         usual_efficiency = self.usual_protocol(self.selected_algorithm(samples[-1])).efficiency
         raised = [replace(bulk, efficiency=max(bulk.efficiency, usual_efficiency)), *others]
-        raised_error = relative_error(samples[-1], self.trial_profile(raised))
-        return raised if abs(raised_error) < _UNCHANGED_ERROR else [bulk, *others]
+        size = samples[-1].plan.collective.size
+        largest = [sample for sample in samples if sample.plan.collective.size == size]
+        raised_error = np.abs(relative_errors(largest, self.trial_profile(raised))).max()
+        return raised if raised_error < _UNCHANGED_ERROR else [bulk, *others]
 
     def _initial_protocol(
         self, small_sample: CollectiveSample, large_sample: CollectiveSample, guess: LinkFit
@@ -319,7 +334,9 @@ class _ProtocolFitter(NamedTuple):
             algorithms = (name,) if name else remaining_algorithms
             fits = [replace(fit, algorithms=algorithms) for fit in protocols]
             if not name:
-                fit_by_label[""] = replace(fits[0], protocol=primary.protocol, nics=self.num_nics)
+                fit_by_label[""] = replace(
+                    fits[0], protocol=primary.protocol, nics=self.num_nics, **self.site._asdict()
+                )
                 fits = fits[1:] or fits
             # Keep the existing labels, and add as many as the fits need.
             labels = labels_by_algorithm[name]

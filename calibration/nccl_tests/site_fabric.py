@@ -1,0 +1,112 @@
+"""Fit the ring step and the bus bandwidth by node count to nccl-tests results.
+
+Both are limits on all protocols of the network. They are read from the results first, so that the
+protocols need not explain them. The bandwidths are then adjusted to the fitted latencies.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from math import sqrt
+
+from scipy.optimize import brentq
+
+from rehearsal.calibration.nccl_tests.protocol_fitting import (
+    CollectiveSample,
+    SiteFabric,
+    bottleneck_link,
+    fit_link,
+    relative_error,
+    with_links,
+)
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    bus_factor,
+    predict_collective,
+)
+from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
+
+# Their bus bandwidth is the rate at which each node sends.
+_RING_PATTERNS = frozenset({"all-reduce", "all-gather", "reduce-scatter"})
+_MIN_RING_STEPS = 15  # with fewer, the start of a collective is much of its time
+_MIN_TIME_SPAN: Ratio = 4.0  # of a series' longest to its shortest time, to show a bandwidth
+_MAX_ADJUSTMENT: Ratio = 1.5
+
+_Series = Sequence[CollectiveSample]  # one pattern on one cluster, by ascending size
+
+
+def fit_link_and_fabric(
+    samples: Sequence[CollectiveSample], profile: Profile
+) -> dict[str, LinkFit]:
+    """Fit the protocols of a link and, if it is a network, what the samples show of the site."""
+    all_series = _split_into_series(samples)
+    fastest_by_nodes = {
+        _count_nodes(series[0]): series
+        for series in sorted(filter(_shows_bandwidth, all_series), key=_bus_bandwidth)
+    }
+    # On one node count, the protocols' efficiencies say the same.
+    measured = sorted(fastest_by_nodes.items()) if len(fastest_by_nodes) > 1 else []
+    table = tuple((num_nodes, _bus_bandwidth(series)) for num_nodes, series in measured)
+    links = fit_link(samples, profile, SiteFabric(_ring_step(all_series, profile), table))
+    name, fitted = bottleneck_link(samples[0].plan).name, with_links(profile, links)
+    table = tuple((nodes, _adjust_bandwidth(series, name, fitted)) for nodes, series in measured)
+    return links | {name: replace(links[name], bus_bandwidth=table)}
+
+
+def _count_nodes(sample: CollectiveSample) -> int:
+    return sample.plan.build_cluster().num_nodes
+
+
+def _split_into_series(samples: Sequence[CollectiveSample]) -> list[_Series]:
+    """Group the samples of ring patterns between nodes by pattern and number of ranks."""
+    series = defaultdict(list)
+    for sample in sorted(samples, key=lambda sample: sample.plan.collective.size):
+        pattern, num_nodes = sample.plan.collective.pattern, _count_nodes(sample)
+        if pattern in _RING_PATTERNS and num_nodes > 1:
+            series[pattern, num_nodes, sample.plan.num_ranks].append(sample)
+    return list(series.values())
+
+
+def _shows_bandwidth(series: _Series) -> bool:
+    return series[-1].time > _MIN_TIME_SPAN * series[0].time
+
+
+def _bus_bandwidth(series: _Series) -> BytesPerSecond:
+    """Return the bus bandwidth of the bytes that the largest message adds to the smallest."""
+    (small, small_time), (large, large_time) = series[0], series[-1]
+    added_bytes = large.collective.size - small.collective.size
+    factor = bus_factor(large.collective.pattern, large.num_ranks)  # type: ignore[arg-type]  # a log has single patterns
+    return factor * added_bytes / (large_time - small_time)
+
+
+def _adjust_bandwidth(series: _Series, link_name: str, profile: Profile) -> BytesPerSecond:
+    """Return the bus bandwidth with which the profile reproduces a series' largest message."""
+
+    def error(bandwidth: BytesPerSecond) -> Ratio:
+        fit = replace(profile.links[link_name], bus_bandwidth=((2, bandwidth),))
+        return relative_error(series[-1], with_links(profile, {link_name: fit}))
+
+    guess = _bus_bandwidth(series)
+    low, high = guess / _MAX_ADJUSTMENT, guess * _MAX_ADJUSTMENT
+    return float(brentq(error, low, high, rtol=1e-4)) if error(low) > 0 > error(high) else guess
+
+
+def _ring_step(all_series: Sequence[_Series], profile: Profile) -> Seconds:
+    """Return the shortest step of any ring; 0 unless small messages show that it is a limit.
+
+    All-reduces are ignored, because a log does not say at which sizes they ran on trees.
+    """
+    step_times, is_limit = [], False
+    for series in all_series:
+        if series[0].plan.collective.pattern == "all-reduce":
+            continue
+        parts = ((sample, predict_collective(sample.plan, profile).parts[0]) for sample in series)
+        rings = [(sample, part.steps) for sample, part in parts if part.algorithm == "ring"]
+        step_times += [sample.time / steps for sample, steps in rings]
+        if len(rings) > 1 and rings[0][1] >= _MIN_RING_STEPS:
+            (first, _), (second, _), *_ = rings
+            size_ratio = second.plan.collective.size / first.plan.collective.size
+            is_limit |= second.time < sqrt(size_ratio) * first.time
+    return min(step_times) if is_limit else 0.0
