@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import is_too_close
@@ -67,6 +67,17 @@ class HardwareSearchData:
         """The other ranked configurations whose 90 % range relative to the best includes 1."""
         ranked = self.ranked
         return tuple(result for result in ranked[1:] if _are_equal(ranked[0], result))
+
+    @property
+    def best_if_shared(self) -> HardwareResult | None:
+        """The best configuration on a shared fabric, with its prediction there."""
+        on_shared_fabrics = (
+            replace(result, point=result.search.fabric.robust_if_shared)
+            if result.search and result.search.fabric
+            else result
+            for result in self.ranked
+        )
+        return min(on_shared_fabrics, key=cluster_sort_key, default=None)
 
     @property
     def front(self) -> tuple[HardwareResult, ...]:

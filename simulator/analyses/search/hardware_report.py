@@ -22,6 +22,11 @@ from rehearsal.simulator.analyses.run_summary import (
     describe_run,
     format_run_notes,
 )
+from rehearsal.simulator.analyses.search.fabric_report import (
+    FABRIC_HINT,
+    build_fabric_row,
+    format_fabric_check,
+)
 from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareResult,
     HardwareSearchData,
@@ -38,6 +43,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     GENERATOR_LEGEND,
     describe_layout,
     format_gpu_count,
+    format_step_time,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
@@ -88,6 +94,7 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     ]
     return [
         {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
+        | build_fabric_row(result.search.fabric)
         for result in search.results
         if result.search and (point := get_shown_layout(result.search))
     ]
@@ -171,6 +178,7 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
     points = [result.point for result in search.results if result.point]
     if search.ranked:
         lines = [*_format_winner(search.ranked[0], search), *_compare_with_winner(search)]
+        lines += _format_shared_fabric(search)
     else:
         lines = ["No cluster is within the limits."] if points else []
     # A search that stopped early may have missed a layout that fits.
@@ -213,6 +221,20 @@ def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[s
     ]:
         lines.append(f"Its interval extends beyond the {' and the '.join(at_risk)}.")
     return lines
+
+
+def _format_shared_fabric(search: HardwareSearchData) -> list[str]:
+    """Say if the winner's layout, or the choice of its cluster, depends on a tuned fabric."""
+    winner, other = search.ranked[0], search.best_if_shared
+    check = winner.search.fabric if winner.search else None
+    lines = format_fabric_check(check)
+    if lines and other and other.point and other.best and other.settings != winner.settings:
+        layout = describe_layout(Layout.from_point(other.point))
+        lines.append(
+            f"On a shared fabric, {format_settings(other.settings)} is the best cluster, with"
+            f" {format_step_time(other.best)} per step: {layout}."
+        )
+    return lines and [*lines, FABRIC_HINT]
 
 
 def _compare_with_winner(search: HardwareSearchData) -> list[str]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
 from rehearsal.simulator.analyses.search.request import SearchRequest
@@ -44,13 +45,21 @@ class LayoutCheck(NamedTuple):
 class LayoutEvaluator:
     """Validates and predicts parallel layouts of one plan, counting the simulation work.
 
+    Args:
+        changes: Further overrides of the plan, for predictions only.
+
     Fields:
         work_done: Simulated passes of a micro-batch through a stage so far. Unlike CPU time, this
             measure is the same on every machine.
     """
 
-    def __init__(self, request: SearchRequest, predictions: PointEvaluator) -> None:
-        self._request, self._predictions = request, predictions
+    def __init__(
+        self,
+        request: SearchRequest,
+        predictions: PointEvaluator,
+        changes: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._request, self._predictions, self._changes = request, predictions, changes or {}
         self._num_blocks = request.resolved.built_model.num_blocks
         self._min_work = _MIN_ROLLOUT_WORK if request.plan.rollout else MIN_PREDICTION_WORK
         self.work_done: Count = 0
@@ -89,9 +98,8 @@ class LayoutEvaluator:
         plan = self._request.plan
         self.work_done += self.estimate_work(layout)
         num_devices = layout.nodes * plan.cluster.devices_per_node
-        request = PointRequest(
-            plan, layout.settings, layout_overrides(plan, layout), method, num_devices
-        )
+        changes = {**layout_overrides(plan, layout), **self._changes}
+        request = PointRequest(plan, layout.settings, changes, method, num_devices)
         ((_, point),) = self._predictions.evaluate([request])
         return point
 

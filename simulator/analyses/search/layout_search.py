@@ -15,6 +15,7 @@ from itertools import combinations
 from math import inf
 from typing import Any
 
+from rehearsal.simulator.analyses.search.fabric_check import check_fabric
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
@@ -237,10 +238,12 @@ def _run_search(
             is_interrupted = True
     ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
     is_complete = state.is_complete and not is_interrupted
-    suggestion = None
+    suggestion = fabric_check = None
     relaxation_hints: tuple[str, ...] = ()
     if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
         suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
+    if ranked and not is_interrupted and time.monotonic() < deadline:
+        fabric_check = check_fabric(request, predictions, [ranked[0], *_list_best(request, state)])
     if not ranked and not over_limits and is_complete:
         relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
     closest = None
@@ -260,6 +263,7 @@ def _run_search(
         is_complete=is_complete,
         nearest=describe_run_totals(closest) if closest else "",
         closest=closest,
+        fabric=fabric_check,
     )
 
 
@@ -342,13 +346,18 @@ def _simulate_best(
     """Re-predict the top-ranked layout with the event engine while its time is an estimate."""
     evaluator = LayoutEvaluator(request, predictions)
     while time.monotonic() < deadline:
-        allowed = _allowed_points(request, state.points.values())
-        usable = (point for point in allowed if is_launchable(point, request))
-        best = min(usable, key=lambda point: objective_sort_key(point, request), default=None)
+        best = next(iter(_list_best(request, state)), None)
         if best is None or not is_estimate(best):
             return
         layout = next(key for key, point in state.points.items() if point is best)
         state.record(layout, evaluator.simulate(layout))
+
+
+def _list_best(request: SearchRequest, state: SearchState) -> list[SweepPoint]:
+    """Return all predicted layouts that may be chosen, the best first."""
+    allowed = _allowed_points(request, state.points.values())
+    usable = (point for point in allowed if is_launchable(point, request))
+    return sorted(usable, key=lambda point: objective_sort_key(point, request))
 
 
 def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:

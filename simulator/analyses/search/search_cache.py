@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
@@ -44,6 +45,7 @@ class SearchCache:
         outcome |= {name: self._dump_point(getattr(search, name)) for name in _POINT_FIELDS}
         for name in _POINT_LIST_FIELDS:
             outcome[name] = [*map(self._dump_point, getattr(search, name))]
+        outcome["fabric"] = [*map(self._dump_point, search.fabric or ())]
         self._predictions.cache.put(self._key, outcome)
         self._predictions.cache.flush()
 
@@ -55,6 +57,8 @@ class SearchCache:
         values = outcome | {"relaxations": tuple(outcome["relaxations"])}
         values |= {name: self._load_point(outcome[name]) for name in _POINT_FIELDS}
         values |= {name: (*map(self._load_point, outcome[name]),) for name in _POINT_LIST_FIELDS}
+        fabric_points = [*map(self._load_point, outcome["fabric"])]
+        values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None
         return Search(request=self._request, own=self._own, **values)
 
     def _dump_point(self, point: SweepPoint | None) -> Any:

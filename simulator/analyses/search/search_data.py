@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import le
 
+from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
     Layout,
@@ -31,6 +32,7 @@ class SearchData:
     is_complete: bool = True
     nearest: str = ""
     closest: SweepPoint | None = None
+    fabric: FabricCheck | None = None
 
     @property
     def to_try(self) -> tuple[SweepPoint, ...]:

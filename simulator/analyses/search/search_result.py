@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.search.fabric_report import build_fabric_json, build_fabric_row
 from rehearsal.simulator.analyses.search.layout_columns import build_json_rows, build_layout_row
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
@@ -47,6 +48,8 @@ class Search(SearchData, Tabular):
         is_complete: whether the search ran to its end.
         nearest: if layouts fit but all exceed the limits, the totals of the closest.
         closest: that layout.
+        fabric: the best layout on a shared fabric, and the one to use there. None if the
+            plan or its profile states its fabric, or if the best layout has one node.
     """
 
     @property
@@ -76,7 +79,10 @@ class Search(SearchData, Tabular):
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per layout in `points`, in SI base units."""
-        return [build_layout_row(self, point) for point in self.points]
+        return [
+            build_layout_row(self, point) | build_fabric_row(None if index else self.fabric)
+            for index, point in enumerate(self.points)
+        ]
 
     @property
     def answer(self) -> str:
@@ -117,6 +123,7 @@ class Search(SearchData, Tabular):
                 "set": dict(change.settings),
                 "step_time_s": change.measures and change.measures.step_time_s,
             },
+            "shared_fabric": self.fabric and build_fabric_json(self.fabric),
             "relaxations": list(self.relaxations),
             **({"cost": best_cost.to_json()} if best_cost else {}),
             "answer": self.answer,

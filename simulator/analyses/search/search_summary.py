@@ -7,6 +7,7 @@ from math import isclose
 from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS, find_bottleneck
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
+from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, format_fabric_check
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_memory,
     fits_with_error_margin,
@@ -59,10 +60,12 @@ def format_incomplete_warning(search: SearchData) -> list[str]:
 
 def format_advice(search: SearchData) -> list[str]:
     """Return the text below the search table: layouts to try, comparison, legend and counts."""
+    fabric_lines = format_fabric_check(search.fabric)
     paragraphs = [
         _format_layouts_to_try(search) if search.ranked else _format_no_result(search),
         _format_near_oom(search),
         [*_format_best_layout(search), *_format_user_layout(search)],
+        fabric_lines and [*fabric_lines, FABRIC_HINT],
         [*_format_legend(search), *_format_pruning_counts(search)],
         [f"Note: {line}." for line in describe_guesses(search.request.plan)],
     ]
