@@ -8,6 +8,7 @@ the plans gives the other end of the range.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import astuple
 from functools import lru_cache
 from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
@@ -45,6 +46,7 @@ _get_layout = attrgetter(
 _Z_SCORE = 1.645  # of each end of a 90 % range
 # Assumed. Only three tables compare vendors, and first scores on other vendors were far worse.
 _OTHER_HARDWARE_ERROR = log(1.5)
+_MIN_NOTED_SLOWDOWN: Ratio = 1.25  # about the fitted error of a change in size
 _ROUNDING_ERROR: Ratio = 5e-4  # below the precision of the output
 
 
@@ -92,11 +94,11 @@ class Differences(NamedTuple):
 
 # Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
-    overhead=0.168,
-    more_gpus=0.282,
-    fewer_gpus=0.064,
-    other_network=0.401,
-    other_layout=0.168,
+    overhead=0.145,
+    more_gpus=0.279,
+    fewer_gpus=0.065,
+    other_network=0.429,
+    other_layout=0.172,
     other_kernels=0.195,
     other_gpu=0.364,
 )
@@ -142,6 +144,16 @@ def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: floa
             such as the cost of the run.
     """
     return value <= lowest * error_range(best, other).high * (1 + _ROUNDING_ERROR)
+
+
+def list_fabric_notes(points: Iterable[SweepPoint]) -> list[str]:
+    """Return a note on how to narrow the ranges, if a shared fabric widens them much."""
+    slowdown = max((_get_fabric_slowdown(point) for point in points if point.measures), default=1)
+    note = (
+        f"ranges reach a shared fabric, on which a step takes up to {slowdown:.1f}x as long; to"
+        " narrow them, state cluster.network.ring_step and bus_bandwidth, or fit an nccl-tests log"
+    )
+    return [note] if slowdown > _MIN_NOTED_SLOWDOWN else []
 
 
 def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:

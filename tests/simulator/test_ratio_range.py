@@ -56,8 +56,10 @@ def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):
     shared = predict_efficiency("16 us", {"64": "33 GB/s"}).rows[-1]
     assert unknown["efficiency_low"] <= shared["efficiency"] < 0.5 * unknown["efficiency"]
     assert scaling.answer.startswith("May scale to the largest size")
+    assert "cluster.network.ring_step" in scaling.notes[-1]
     tuned = predict_efficiency("5 us", {"64": "350 GB/s"})
     assert tuned.rows[-1]["efficiency_low"] > 0.7 * tuned.rows[-1]["efficiency"]
+    assert "shared fabric" not in tuned.text()
     assert tuned.answer.startswith("Scales to the largest size")
 
 
@@ -71,7 +73,7 @@ def test_every_format_has_the_range(scaling):
     row = scaling.rows[-1]
     cell = f"{row['efficiency_low']:.0%} … {row['efficiency_high']:.0%}"
     assert cell in scaling.answer
-    assert any("1,024" in line and cell in line for line in scaling.text().splitlines()[:10])
+    assert any("1,024" in line and cell in line for line in scaling.text().splitlines()[:14])
     assert f"<td>{cell}</td>" in scaling._repr_html_()
     point = json.loads(json.dumps(scaling.to_json()))["points"][-1]
     *_, record = csv.DictReader(io.StringIO(scaling.to_csv()))

@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.learn_command import (
     wrap_command,
 )
 from rehearsal.simulator.analyses.point_columns import DURATION_INTERVAL, FITS, RELATIVE_ERROR
-from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
+from rehearsal.simulator.analyses.ratio_range import is_too_close, list_fabric_notes, speedup_range
 from rehearsal.simulator.analyses.run_summary import (
     describe_run,
 )
@@ -177,6 +177,7 @@ def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint])
             lines.append(f"Standard error of the step time {name}: {error}.")
     notes = [run.run_note for run in map(get_run, points) if run]
     notes += describe_guesses(comparison.first, comparison.second)
+    notes += list_fabric_notes(points)
     return [*lines, *(f"Note: {note}." for note in dict.fromkeys(notes) if note)]
 
 

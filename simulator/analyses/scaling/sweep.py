@@ -8,6 +8,7 @@ from fractions import Fraction
 from itertools import chain, product
 from typing import Any
 
+from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep_axes import is_categorical
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
@@ -115,6 +116,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             notes.append(f"interrupted after {len(points)} of {len(settings)} points")
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
+    notes += list_fabric_notes(points.values())
     return build_result(is_interrupted=is_interrupted)
 
 
