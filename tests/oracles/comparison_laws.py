@@ -196,6 +196,8 @@ def _find_exception(worse, better):
     """Return the name of the exception that explains why better hardware is slower, or None."""
     if name := _explain_by_allowances(worse, better):
         return name
+    if name := _explain_on_other_nodes(worse, better):
+        return name
     if _platform_keys(worse) != (platform := _platform_keys(better)):
         # Exception: a GPU comes with its usual node, whose links may have a higher latency, and
         # with a profile of that node's host CPU and software. On the same node, the law holds.
@@ -213,6 +215,20 @@ def _find_exception(worse, better):
     worse, better = worse.with_overrides(keys), better.with_overrides(keys)
     holds = better.time <= worse.time * (1 + RTOL) or _explain_by_allowances(worse, better)
     return name if holds else None
+
+
+def _explain_on_other_nodes(worse, better):
+    """Return the exception of the nodes with another GPU, if they set the pace of the step."""
+    (straggler,) = worse.plan.get("cluster.stragglers", [{}])
+    if "device" not in straggler or _differ_in("cluster.device", worse, better):
+        return None
+    keys = dict.fromkeys(("cluster.stragglers", "cluster.topology_file"))
+    uniform = [
+        on_other_hardware(case, keys | {"cluster.device": straggler["device"]})
+        for case in (worse, better)
+    ]
+    is_as_large = uniform[1].time - uniform[0].time >= (better.time - worse.time) * (1 - 1e-3)
+    return is_as_large and _explain_by_allowances(*uniform)
 
 
 def _has_unnamed_algorithm(case):
@@ -290,9 +306,9 @@ def _iter_message_limits(worse, better, kind, rows):
         # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
         # as other trees do, but not on Hopper.
         yield "blackwell_nvls_tree", old_time * (1 / MIN_TREE_CORRECTION - 1)
-    if algorithm == "chain":
-        # Exception: faster or more NICs get more channels, each with a chunk in flight. If the
-        # host or the fabric limits their rate, the larger chunks take longer to fill the chain.
+    if algorithm == "chain" and transfer_bounds.stated_bandwidths(worse.plan):
+        # Exception: faster or more NICs get more channels, each with a chunk in flight. If a
+        # stated bus bandwidth limits their rate, the larger chunks take longer to fill the chain.
         chunk_fraction = min(transfer_bounds.MAX_CHUNK_BYTES / kind.bytes, 1)
         yield "chain_fill", old_time * min((kind.ranks - 1) * chunk_fraction, MAX_CHAIN_FILL)
 

@@ -154,6 +154,12 @@ def test_pipeline_stage_without_lora_adapters_pushes_nothing():
     assert list(laws.transfers_within_bound(PlanCase({}).with_overrides(plan))) == []
 
 
+def test_workers_on_described_nodes_at_two_sites_are_predicted():
+    plan = SITES | {"cluster.nodes": 4, "batch.global": 8, "cluster.node.topology": "switch"}
+    plan |= {SCHEME: "local-sgd", "synchronization.workers": 2}
+    assert list(physical_laws.bytes_over_site_bandwidth(PlanCase(plan))) == []
+
+
 def test_three_nics_for_four_gpus_carry_one_ring_each():
     case = PlanCase(DDP | FOUR_GPUS_ON_A_STAR | {"synchronization.algorithm": "ring"})
     two, three = (each.json["messages"][0] for each in (case, case.with_overrides({NICS: 3})))

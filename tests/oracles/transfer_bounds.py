@@ -20,7 +20,7 @@ MIN_TCP_HOST_RATE = 8 * GBIT  # what one connection reaches on one core
 TCP_WINDOW_BYTES = 4 * 2**20
 MAX_CHUNK_BYTES = 4 * 2**20  # NCCL_BUFFSIZE
 GRPC_FRACTION = 0.25
-MAX_STEP_LATENCY, MAX_EFA_STEP_LATENCY = 50e-6, 200e-6
+MAX_STEP_LATENCY, MAX_LIBFABRIC_STEP_LATENCY = 50e-6, 200e-6
 # These pass a group's data on from rank to rank, and cross a boundary once in each direction.
 CHAINED_ALGORITHMS = {"", "ring", "chain"}
 # Norms, biases, routers, position embeddings and padding, which `bounds.model_size` omits.
@@ -95,7 +95,9 @@ def transfer_seconds(plan, transfer):
         return min(num_gpus, nodes * gpus_per_node / transfer.ranks) if is_chained else num_gpus
 
     link = plan["cluster.network.link"]
-    latency = MAX_EFA_STEP_LATENCY if link.startswith("efa") else MAX_STEP_LATENCY
+    latency = (
+        MAX_LIBFABRIC_STEP_LATENCY if link.startswith(("efa", "slingshot")) else MAX_STEP_LATENCY
+    )
     latency += _seconds(plan.get("cluster.network.latency", "0 s"))
     line_rate = to_rate(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
     rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))

@@ -28,10 +28,12 @@ def compute_link_usage(
 ) -> RunLinkUsage:
     """Compute each link's mean traffic from messages between and within workers."""
     link_rates = np.zeros(len(links.routed_network.bandwidth))
+    # Within a site of the default network, a worker's own messages use none of these links.
+    network = context.plan.cluster.network
+    is_placed = network is not None and network.topology != "switch"
     for worker_index, worker_rate in enumerate(worker_rates):
         step = context.worker_steps[worker_index]
-        # Within a site of the default network, a worker's own messages are not routed.
-        if context.workers.nodes_per_worker > 1 and step.routed is not None:
+        if context.workers.nodes_per_worker > 1 and is_placed:
             first_device = worker_index * context.workers.devices_per_worker
             step_bytes = _step_link_bytes(step, first_device)
             link_rates += worker_rate.steps_per_s * step_bytes[: len(link_rates)]

@@ -103,7 +103,8 @@ def build_nccl_topology(
     # NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
     included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
     excess_latency = maximum(network.latency - network.latency_offset - included_latency, 0.0)
-    line_rate = network.rated_bandwidth or network.bandwidth
+    slot_share = network.slot_rate / cluster.adapters_per_node  # NCCL's graph has the PCIe links
+    line_rate = network.rated_bandwidth or min(network.bandwidth, slot_share)
     nominal_bandwidth = minimum(num_nics * line_rate, network.copy_rate)
     nic_slowdown = 1.0
     if network.bandwidth < float("inf"):
