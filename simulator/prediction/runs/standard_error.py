@@ -35,6 +35,7 @@ def estimate_standard_error(
     context = build_run_context(plan, engine=engine, seed=0)
     worker_step_time = step_time * context.num_workers / context.steps_per_batch
     step_times, noise, num_periods = [step_time], [], 0
+    is_exact = not context.has_noise
     for seed in range(1, _MAX_REPLICATES + 1):
         replicate = replace(context, seed=seed, random_start=worker_step_time)
         run = SCHEMES[plan.synchronization.scheme](replicate).simulate()
@@ -42,9 +43,7 @@ def estimate_standard_error(
         step_times.append(context.steps_per_batch / useful_rate)
         noise.append(run.cycles.estimate_relative_error() * step_time)
         num_periods += run.num_periods
-        is_exact = not context.has_noise and isclose(
-            min(step_times), max(step_times), rel_tol=_STABLE_TOLERANCE
-        )
+        is_exact &= isclose(step_times[-1], step_time, rel_tol=_STABLE_TOLERANCE)
         if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(replicate):
             break
     if is_exact:
