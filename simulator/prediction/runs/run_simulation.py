@@ -22,6 +22,7 @@ _WARMUP_PERIODS = 2
 _MIN_STEPS_WITH_NOISE = 20_000  # over all workers, if step times are random
 _MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
 _MIN_STEPS = 2000  # over all workers, after warm-up
+_MIN_REPLICATE_STEPS = 1000  # an error needs less precision than the step time
 _MIN_DRIFT = 1e-5  # in steps; breaks the ties between workers that start together
 _EVENTS_PER_CPU_CHECK = 64
 _PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
@@ -58,8 +59,10 @@ class RunSimulation:
         self._is_steady = False
         self._period = period
         self._num_unmeasured = len(self.workers)
-        min_steps = _MIN_STEPS_WITH_NOISE if context.has_noise else _MIN_STEPS
-        if is_lockstep and not context.has_noise:
+        min_steps = _MIN_REPLICATE_STEPS if context.random_start else _MIN_STEPS
+        if context.has_noise:
+            min_steps = _MIN_STEPS_WITH_NOISE
+        elif is_lockstep:
             min_steps = 0
         self._periods_left = max(_MIN_PERIODS_PER_WORKER * len(self.workers), min_steps // period)
         self._finished = self.env.event()

@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_REPLICATES = 4
-_ENOUGH_PERIODS = 2000  # over all workers and replicates; batch means are then reliable
+_ENOUGH_PERIODS = 1000  # over all workers and replicates; batch means are then reliable
 _STABLE_TOLERANCE: Ratio = 1e-6
 
 
