@@ -66,6 +66,13 @@ def test_layout_that_hides_its_traffic_gets_no_warning():
     assert "tuned fabric" not in hidden.answer
 
 
+def test_hardware_search_names_the_cluster_that_wins_on_a_shared_fabric():
+    offers = {("nodes", "nics_per_node"): [(32, 8), (64, 4)]}
+    clusters = search(PLAN, keep=[*KEEP, "zero", "shard"], over=offers)
+    assert clusters.best_settings["cluster.nodes"] == 64
+    assert "On a shared fabric, nodes = 32, nics_per_node = 8 is the best" in clusters.answer
+
+
 def test_hardware_search_reports_the_fabric_of_each_cluster(result):
     clusters = search(PLAN, keep=KEEP, over={"nodes": [2, 16]})
     assert [row["needs_tuned_fabric"] for row in clusters.rows] == [False, True]

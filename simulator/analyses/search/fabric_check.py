@@ -31,6 +31,7 @@ from rehearsal.simulator.prediction.intervals.shared_fabric import (
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio
 
 _MIN_SLOWDOWN: Ratio = 1.05  # of a layout that needs a tuned fabric
@@ -61,6 +62,7 @@ class FabricCheck(NamedTuple):
         return self.robust.settings != self.best.settings
 
 
+@gc_disabled()
 def check_fabric(
     request: SearchRequest, predictions: PointEvaluator, points: Sequence[SweepPoint]
 ) -> FabricCheck | None:
@@ -83,9 +85,9 @@ def check_fabric(
     check = FabricCheck(best, best_if_shared, best, best_if_shared)
     if not check.needs_tuned_fabric:
         return check
-    to_beat = tuple(value / _MIN_GAIN for value in objective_sort_key(best_if_shared, request))
-    if request.objective == "devices":  # its first value is exact
-        to_beat = (objective_sort_key(best, request)[0], *to_beat[1:])
+    first, second = objective_sort_key(best_if_shared, request)
+    is_exact = request.objective == "devices"  # then the time only breaks ties
+    to_beat = (first, second / _MIN_GAIN) if is_exact else (first / _MIN_GAIN, second)
     # A layout is no faster on a shared fabric than on a tuned one.
     hopeful = [point for point in points if objective_sort_key(point, request) < to_beat]
     for layout in _list_rivals(request, [best, *hopeful]):

@@ -25,8 +25,9 @@ def _describe_alternative(check: FabricCheck) -> str | None:
     if not check.has_alternative:
         return None
     layout, num_gpus = describe_layout(Layout.from_point(check.robust)), check.robust.devices
-    has_other_size = num_gpus and num_gpus != check.best.devices
-    return f"{format_gpu_count(num_gpus or 0)}, {layout}" if has_other_size else layout
+    if num_gpus is None or num_gpus == check.best.devices:
+        return layout
+    return f"{format_gpu_count(num_gpus)}, {layout}"
 
 
 def _alternative_time(check: FabricCheck, point: SweepPoint) -> float | None:
