@@ -118,6 +118,13 @@ def test_a_cached_point_keeps_its_exchange(plan, monkeypatch):
     assert first.rows == second.rows
 
 
+def test_a_swept_topology_ignores_the_parameters_of_others(plan):
+    regular = plan.replace({TOPOLOGY: "random", "network.degree": 4})
+    sweep = scale(regular, {TOPOLOGY: ["switch", "ring", "random"]})
+    assert [row["cables_per_node"] for row in sweep.rows] == [1, 2, 4]
+    assert sweep.notes[0].endswith("where it does not apply, at topology = switch, ring")
+
+
 def test_a_swept_scheme_ignores_the_keys_that_it_lacks(grid):
     assert all(point.is_feasible for point in grid.points)
     assert "period is ignored where it does not apply, at scheme = all-reduce" in grid.notes[0]

@@ -60,9 +60,10 @@ def scale(  # noqa: PLR0913 - public API
 
     By default the global batch size is fixed (strong scaling). The plan's
     `parallelism.data` is ignored if the swept keys determine it, and options are ignored
-    at swept ZeRO stages and schemes where they do not apply. An invalid combination stays
-    in the table with its error. Two or more keys whose values are names give a grid, with
-    the first of them across. Ctrl-C returns the completed points and sets `is_interrupted`.
+    at swept ZeRO stages, schemes and topologies where they do not apply. An invalid
+    combination stays in the table with its error. Two or more keys whose values are names
+    give a grid, with the first of them across. Ctrl-C returns the completed points and sets
+    `is_interrupted`.
 
     Args:
         plan: the base plan. A list of plans gives a `ScalingStudy`.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from fractions import Fraction
 from itertools import chain, product
-from typing import Any
+from typing import Any, get_args
 
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
@@ -16,8 +16,10 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.network import get_family_parameters
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
+from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_SPECS,
@@ -25,6 +27,7 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
 )
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
@@ -40,6 +43,7 @@ SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together."""
 
 _ZERO_KEY, _SCHEME_KEY = "parallelism.zero", "synchronization.scheme"
+_TOPOLOGY_KEY = "cluster.network.topology"
 _SCHEME_PREFIX = "synchronization."
 _DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
 _DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
@@ -250,17 +254,31 @@ def _drop_other_schemes_options(plan: Plan, settings: Mapping[str, Any]) -> dict
     }
 
 
+def _drop_other_topologies_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return plan overrides that unset the parameters which the point's swept topology lacks."""
+    family = settings.get(_TOPOLOGY_KEY)
+    if family not in get_args(Topology):
+        return {}
+    keys = {name: f"cluster.network.{name}" for name in TOPOLOGY_KEYS}
+    return {
+        key: None
+        for name, key in keys.items()
+        if (key in settings or plan.is_written(key)) and name not in get_family_parameters(family)
+    }
+
+
 def _dropped_option_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return one note for each key that is ignored at some ZeRO stage or scheme."""
+    """Return one note for each key that is ignored at some ZeRO stage, scheme or topology."""
     values_by_note: dict[str, dict[str, None]] = {}
     for setting in settings:
         for cause, dropped in (
             (_ZERO_KEY, _drop_inapplicable_zero_options(plan, setting)),
             (_SCHEME_KEY, _drop_other_schemes_options(plan, setting)),
+            (_TOPOLOGY_KEY, _drop_other_topologies_options(plan, setting)),
         ):
             for key in dropped:
                 subject = key if key in setting else f"the plan's {key}"
-                note = f"{subject} is ignored where it does not apply, at {cause.split('.')[1]}"
+                note = f"{subject} is ignored where it does not apply, at {cause.split('.')[-1]}"
                 values_by_note.setdefault(note, {})[str(setting[cause])] = None
     return [f"{note} = {', '.join(values)}" for note, values in values_by_note.items()]
 
@@ -277,6 +295,7 @@ def _build_request(
     num_devices = _num_devices(plan, settings)
     changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
     changes |= _drop_other_schemes_options(plan, settings)
+    changes |= _drop_other_topologies_options(plan, settings)
     if settings.get("rollout.gpus") == 0:  # colocated generation has no staleness
         changes.setdefault("rollout.max_staleness", None)
     if weak and num_devices is not None:

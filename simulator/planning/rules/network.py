@@ -77,7 +77,7 @@ def _check_switch(cluster: ClusterSection, network: NetworkSection) -> Iterator[
         yield PlanIssue(f"{_SECTION_KEY}.routing", problem, "remove it")
 
 
-def _family_parameters(family: str) -> dict[str, Any]:
+def get_family_parameters(family: str) -> dict[str, Any]:
     """Return the parameters of a topology family with their defaults, by plan key."""
     from rehearsal.topologies.graphs.topology_registry import get_network_parameters
 
@@ -106,12 +106,12 @@ def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[Pla
     from rehearsal.topologies.graphs.topology_registry import NETWORK_FAMILIES
 
     family = network.topology
-    accepted_parameters = _family_parameters(family)
+    accepted_parameters = get_family_parameters(family)
     accepted_text = ", ".join(accepted_parameters) or "no parameters"
     for name in explicit_names:
         if name not in accepted_parameters:
             accepting_families = [
-                other for other in NETWORK_FAMILIES if name in _family_parameters(other)
+                other for other in NETWORK_FAMILIES if name in get_family_parameters(other)
             ]
             problem = f"is a parameter of {' and '.join(accepting_families)}, not of {family}"
             hint = f"{family} takes {accepted_text}"
@@ -124,7 +124,7 @@ def _check_missing_parameters(
     """Report required parameters that are neither set nor derived."""
     family = topology_family(network)
     parameters = resolve_topology_parameters(cluster, network)
-    for name, default in _family_parameters(family).items():
+    for name, default in get_family_parameters(family).items():
         is_derived = name == "hosts_per_leaf"  # from the other missing parameters
         if default is Parameter.empty and name not in parameters and not is_derived:
             problem = f"is required by the {family} topology"
