@@ -21,7 +21,6 @@ LAYOUT_SECTIONS = ("model", "batch", "parallelism", "training", "synchronization
 PROXY_STEP_TIME, MEASURED_KERNELS_RTOL = 3e-6, 0.02
 FITTED_LATENCY_ERROR = 0.1e-6
 MAX_CHAIN_FILL = 0.2  # of the message's time
-MIN_TREE_CORRECTION = 0.4  # treeCorrectionFactor in NCCL's src/graph/tuning.cc
 COMPARISONS = []
 
 
@@ -305,7 +304,7 @@ def _iter_message_limits(worse, better, kind, rows):
     if has_other_gpu and "b200" in better.plan["cluster.device"] and algorithm == "nvls-tree":
         # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
         # as other trees do, but not on Hopper.
-        yield "blackwell_nvls_tree", old_time * (1 / MIN_TREE_CORRECTION - 1)
+        yield "blackwell_nvls_tree", old_time * (1 / transfer_bounds.MIN_TREE_CORRECTION - 1)
     if algorithm == "chain" and transfer_bounds.stated_bandwidths(worse.plan):
         # Exception: faster or more NICs get more channels, each with a chunk in flight. If a
         # stated bus bandwidth limits their rate, the larger chunks take longer to fill the chain.

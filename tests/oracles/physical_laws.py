@@ -355,6 +355,8 @@ def star_equals_switch(case):
         return
     if case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]:
         return  # Exception: on a graph NVLink ends at the node, as the report notes.
+    if case.plan.get("synchronization.dedicated_servers"):
+        return  # a star of the job's nodes has no hosts for them
     star = case.with_overrides({"cluster.network.topology": "star"})
     if is_collective(case.plan):
         time = star.time

@@ -160,6 +160,14 @@ def test_workers_on_described_nodes_at_two_sites_are_predicted():
     assert list(physical_laws.bytes_over_site_bandwidth(PlanCase(plan))) == []
 
 
+def test_star_reports_the_protocol_that_nccl_selects_on_the_switch():
+    switch = PlanCase(GATHER_ON_PCIE_3).with_overrides(
+        {"collective.pattern": "all-reduce", "collective.size": "1 KiB"}
+    )
+    star = switch.with_overrides({"cluster.network.topology": "star"})
+    assert [case.json["parts"][0]["protocol"] for case in (switch, star)] == ["ll", "ll"]
+
+
 def test_three_nics_for_four_gpus_carry_one_ring_each():
     case = PlanCase(DDP | FOUR_GPUS_ON_A_STAR | {"synchronization.algorithm": "ring"})
     two, three = (each.json["messages"][0] for each in (case, case.with_overrides({NICS: 3})))

@@ -19,6 +19,7 @@ MIN_SLOT_RATE = 10e9  # PCIe 3 x16, between a GPU and its NIC
 MIN_TCP_HOST_RATE = 8 * GBIT  # what one connection reaches on one core
 TCP_WINDOW_BYTES = 4 * 2**20
 MAX_CHUNK_BYTES = 4 * 2**20  # NCCL_BUFFSIZE
+MIN_TREE_CORRECTION = 0.4  # of the bandwidth: treeCorrectionFactor in NCCL's src/graph/tuning.cc
 GRPC_FRACTION = 0.25
 MAX_STEP_LATENCY, MAX_LIBFABRIC_STEP_LATENCY = 50e-6, 200e-6
 # These pass a group's data on from rank to rank, and cross a boundary once in each direction.
@@ -54,6 +55,8 @@ def _bytes_per_rank(transfer):
     passes = 2 if op == "all-reduce" else 1
     if algorithm in {"tree", "binomial", "recursive-doubling", "bruck"}:
         return passes * ceil(log2(ranks)) * size
+    if algorithm in {"double-binary-tree", "nvls-tree", "auto"}:
+        return passes * size / MIN_TREE_CORRECTION
     if algorithm == "scatter-all-gather":
         return 2 * size
     if op in {"broadcast", "reduce"}:  # the first chunk fills the chain

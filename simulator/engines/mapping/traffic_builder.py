@@ -232,7 +232,7 @@ class TrafficBuilder:
                 algorithm = self._select_algorithm(message)
                 size, estimate = message.num_bytes, self.ideal_estimate(message, algorithm)
                 traffic = self.collective_traffic(pattern, size, groups, algorithm, estimate)
-                self._record_collective(message, groups, algorithm, traffic)
+                self._record_collective(message, groups, traffic, algorithm, estimate)
                 return traffic
 
     def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
@@ -257,11 +257,16 @@ class TrafficBuilder:
                 return self.collective_layout(pattern, message.num_bytes, groups, algorithm)
 
     def _record_collective(
-        self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str, traffic: Traffic
+        self,
+        message: Message,
+        groups: tuple[DeviceGroup, ...],
+        traffic: Traffic,
+        algorithm: str,
+        estimate: CollectiveEstimate | None = None,
     ) -> None:
-        """Record the first collective of each kind with its algorithm, for reports."""
+        """Record the first collective of each kind with its algorithm and protocol, for reports."""
         size, num_ranks = float(message.num_bytes), len(groups[0])
-        protocol = self.endpoint_costs.slowest_link_fit(groups).protocol
+        protocol = (estimate or self.endpoint_costs.slowest_link_fit(groups)).protocol
         collective = Collective(message.pattern, message.axis, size, num_ranks, algorithm, protocol)
         self.traffic_by_collective.setdefault(collective, traffic)
 
@@ -563,7 +568,7 @@ class TrafficBuilder:
                 cpu_cost=cpu_cost,
                 min_time=intra_node_time + max(float(connection_time), span_time),
             )
-        self._record_collective(message, groups, "sharded", self._server_traffic_cache[cache_key])
+        self._record_collective(message, groups, self._server_traffic_cache[cache_key], "sharded")
         return self._server_traffic_cache[cache_key]
 
     def group_options(self, group: DeviceGroup) -> CollectiveOptions:

@@ -59,9 +59,10 @@ from rehearsal.topologies.units import Bytes, Seconds
 
 
 class _RoutedPattern(NamedTuple):
-    """The algorithm selected for one collective, and its traffic on the network."""
+    """The algorithm and protocol selected for one collective, and its traffic on the network."""
 
     algorithm: CollectiveAlgorithm
+    protocol: str
     traffic: Traffic
 
 
@@ -105,13 +106,13 @@ def predict_on_topology(
         raise Infeasible(str(error)) from None
     times = _pattern_times(plan, builder, [routed.traffic for routed in routed_patterns])
     predictions, approximations = [], []
-    for (algorithm, traffic), time in zip(routed_patterns, times, strict=True):
+    for (algorithm, protocol, traffic), time in zip(routed_patterns, times, strict=True):
         pattern, name = algorithm.pattern, algorithm.name
         options = builder.collective_layout(pattern, size, (ranks,), name).options
         prediction = PatternPrediction(
             pattern=pattern,
             algorithm=name,
-            protocol=builder.endpoint_costs.slowest_link_fit([ranks]).protocol,
+            protocol=protocol,
             time_s=time,
             steps=num_calls * algorithm.num_steps(len(ranks), size, options),
             wire_bytes=num_calls * algorithm.wire_bytes(size, len(ranks), options),
@@ -193,7 +194,8 @@ def _route_pattern(
         algorithm = builder.library_algorithm(message)
     ideal_estimate = builder.ideal_estimate(message, algorithm)
     traffic = builder.collective_traffic(pattern, size, (ranks,), algorithm, ideal_estimate)
-    return _RoutedPattern(COLLECTIVE_ALGORITHMS[pattern, algorithm], traffic)
+    protocol = (ideal_estimate or builder.endpoint_costs.slowest_link_fit([ranks])).protocol
+    return _RoutedPattern(COLLECTIVE_ALGORITHMS[pattern, algorithm], protocol, traffic)
 
 
 def _pattern_times(
