@@ -24,6 +24,7 @@ cluster = { gpu = "a100", nodes = 32, network = { link = "ethernet-10" } }
 """
 TOPOLOGY = "network.topology"
 GRAPHS, SCHEMES = ["ring", "wheel", "star"], ["all-reduce", "local-sgd"]
+SLOW_NETWORK = 'cluster.network={link = "ethernet-1", latency = "20 us"}'
 WARNING = "is not worth as much as a synchronous one"
 
 
@@ -222,11 +223,11 @@ def test_no_command_is_given_for_an_optimizer_that_learn_lacks(plan):
 def test_the_printed_command_trains_the_fastest_point_with_each_scheme(simulate, path, arguments):
     command, *options = shlex.split(arguments)
     nodes, batch = (2, 16) if command == "scale" else (4, 32)
-    for change in (f"nodes={nodes}", f"batch.global={batch}", "network.latency=20 us"):
+    for change in (f"nodes={nodes}", f"batch.global={batch}", SLOW_NETWORK):
         options += ["--set", change]
     _, text, _ = simulate(command, str(path), *options)
     learn = extract_command(text)
-    assert {"cluster.network.latency=20 us", "batch.global=32"} <= set(learn)
+    assert {SLOW_NETWORK, "batch.global=32"} <= set(learn)
     exit_code, output, _ = simulate(*learn, "--batches", "32", "--rate", "0.5", "--json")
     assert exit_code == 0
     relaxed, synchronous = json.loads(output)["plans"]

@@ -92,6 +92,9 @@ def toml_value(value: Any) -> str:
             return "true" if value else "false"
         case list() | tuple():
             return f"[{', '.join(toml_value(item) for item in value)}]"
+        case dict():
+            pairs = (f"{toml_key(name)} = {toml_value(item)}" for name, item in value.items())
+            return f"{{{', '.join(pairs)}}}"
         case TomlMatrix(rows, format_spec):
             texts = (", ".join(format(number, format_spec) for number in row) for row in rows)
             return "".join(["[\n", *(f"  [{text}],\n" for text in texts), "]"])
