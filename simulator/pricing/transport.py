@@ -115,10 +115,11 @@ def node_bandwidth(
 
 
 def rank_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
-    """Return the limit on one send between nodes, which uses the sender's own NICs only."""
+    """Return the limit on one send between nodes, which uses only its GPU's NICs and slot."""
     nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
     connection_rate = connection_bandwidth(cluster.network, profile)
-    return nics_per_gpu * minimum(nic_limit(cluster, profile), connection_rate)
+    rate = nics_per_gpu * minimum(nic_limit(cluster, profile), connection_rate)
+    return minimum(rate, cluster.network.slot_rate / cluster.devices_per_node)
 
 
 def crosses_unmeasured_pcie(cluster: Cluster, profile: Profile) -> bool:

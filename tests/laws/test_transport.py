@@ -92,6 +92,17 @@ class TestEveryKindOfMessage:
         assert roce <= tcp
 
 
+@pytest.mark.parametrize("topology", ["switch", "star"])
+def test_a_lone_send_is_no_faster_than_the_pcie_slot_of_its_gpu(topology):
+    cluster = {"gpu": "a100", "nodes": 2, "gpus_per_node": 2}
+    cluster["network"] = {"link": "infiniband-xdr", "topology": topology}
+    plan = {"model": {"name": "gpt2-medium"}, "batch": {"global": 32, "micro": 32}}
+    plan |= {"parallelism": {"pipeline": 4}, "cluster": cluster}
+    rows = simulate(Plan.from_mapping(plan)).to_json()["messages"]
+    (send,) = (row for row in rows if row["name"] == "send F")
+    assert 4 * send["alone_s"] > send["bytes"] / 31.5e9  # a mean over four GPUs; PCIe 4 x16
+
+
 def all_reduce_time(size="1 GB", **cluster):
     plan = {"collective.pattern": "all-reduce", "collective.size": size}
     plan |= {f"cluster.{key.replace('__', '.')}": value for key, value in cluster.items()}
