@@ -93,15 +93,18 @@ def _applicable_laws(case):
         return COLLECTIVE_LAWS
     if case.result.rollout:
         return ROLLOUT_LAWS
-    if case.result.run is None:
+    if case.result.run is None and case.result.routed is None:
         return TRAINING_LAWS
-    # A multi-step simulation is slow, so it is compared with one other plan only.
+    # A multi-step simulation is slow, so it is compared with one other plan only, and a step on a
+    # routed network with two.
     comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
-    # Without the path of a model file, so that every checkout checks the same laws.
+    # Without the paths of files, so that every checkout checks the same laws.
     # `[run]` does not affect a step, and so does not affect the choice either.
     ignored = ("model.file", "cluster.topology_file", "run.")
     portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
-    comparisons.remove(Random(str(portable_keys)).choice(comparisons))
+    rng = Random(str(portable_keys))
+    for _ in range(1 if case.result.run else 2):
+        comparisons.remove(rng.choice(comparisons))
     return [candidate for candidate in TRAINING_LAWS if candidate not in comparisons]
 
 
@@ -290,8 +293,13 @@ def folding_equals_full(case):
         # their messages meet on the links at different times.
         case.exceptions["folded_placement"] = ratio
         return
+    if _pushes_tensor_shards(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
+        # Exception: as above. A TP rank that is near a server ends its push first, and its pull
+        # then shares links with the pushes of the others.
+        case.exceptions["folded_pushes"] = ratio
+        return
     overlap_limit = max(FOLDED_OVERLAP_RTOL * case.time, _max_misplaced_slowdown(full))
-    if difference <= overlap_limit + _has_unequal_routes(case) * FOLDED_ROUTES_RTOL * case.time:
+    if difference <= overlap_limit:
         # Exception: overlapped messages slow kernels, and a folded pass knows its compute fraction
         # but not the positions. Without that slowdown it is exact.
         case.exceptions["folded_overlap"] = ratio
@@ -325,6 +333,12 @@ def _has_unequal_routes(case):
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
     is_irregular |= topology is not None and _has_stages_that_share_a_node(case)
     return is_irregular or (has_servers and topology is not None)
+
+
+def _pushes_tensor_shards(case):
+    """Whether TP ranks push to parameter servers over a routed network."""
+    has_servers = case.settings.synchronization.scheme == "parameter-server"
+    return has_servers and case.settings.parallelism.tensor > 1 and case.result.routed is not None
 
 
 def _has_stages_that_share_a_node(case):

@@ -1,0 +1,199 @@
+"""The reasons for which better hardware may be slower, each marked "Exception:".
+
+No exception is a tolerance on the step alone. Either it limits how much slower one message may be
+on idle links, or it applies only if no message is slower, or the law must hold once its cause is
+removed from both plans.
+"""
+
+from collections import Counter, defaultdict
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+from rehearsal import PlanError
+from tests.oracles import transfer_bounds
+from tests.oracles.data_sheets import FABRICS
+from tests.oracles.fixed_layout import on_other_hardware
+from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time
+from tests.oracles.simulator_access import is_collective
+
+LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
+PROXY_STEP_TIME, FITTED_LATENCY_ERROR = 3e-6, 0.1e-6  # seconds
+MEASURED_KERNELS_RTOL = 0.02
+MAX_CHAIN_FILL = 0.2  # of the message's time
+
+
+def find_exception(worse, better):
+    """Return the name of the exception that explains why better hardware is slower, or None."""
+    for explain in (_explain_by_allowances, _explain_on_other_nodes, _explain_by_removing_cause):
+        with suppress(PlanError):  # a plan that cannot be predicted explains nothing
+            if name := explain(worse, better):
+                return name
+    return None
+
+
+def _explain_by_removing_cause(worse, better):
+    """Return the exception without whose cause the law holds."""
+    if _platform_keys(worse) != (platform := _platform_keys(better)):
+        # Exception: a GPU comes with its usual node, whose links may have a higher latency, and
+        # with a profile of that node's host CPU and software. On the same node, the law holds.
+        # A topology file counts the links of one generation, so both plans go without it.
+        name, keys = "other_platform", platform | {"cluster.topology_file": None}
+    elif _is_only_first_routed(worse, better):
+        # Exception: the non-blocking model assumes that messages which may share a NIC always do
+        # (see `star_equals_switch`). With both plans on a star, the law holds.
+        name, keys = "assumed_contention", {"cluster.network.topology": "star"}
+    elif _has_unnamed_algorithm(better):
+        # Exception: as for NCCL's tuner below. With a ring for both plans, the law holds.
+        name, keys = "nccl_tuner", {"synchronization.algorithm": "ring"}
+    else:
+        return None
+    worse, better = worse.with_overrides(keys), better.with_overrides(keys)
+    holds = better.time <= worse.time * (1 + RTOL) or _explain_by_allowances(worse, better)
+    return name if holds else None
+
+
+def _explain_on_other_nodes(worse, better):
+    """Return the exception of the nodes with another GPU, if they set the pace of the step."""
+    (straggler,) = worse.plan.get("cluster.stragglers", [{}])
+    if "device" not in straggler or _differ_in("cluster.device", worse, better):
+        return None
+    keys = dict.fromkeys(("cluster.stragglers", "cluster.topology_file"))
+    uniform = [
+        on_other_hardware(case, keys | {"cluster.device": straggler["device"]})
+        for case in (worse, better)
+    ]
+    is_as_large = uniform[1].time - uniform[0].time >= (better.time - worse.time) * (1 - 1e-3)
+    return is_as_large and _explain_by_allowances(*uniform)
+
+
+def _has_unnamed_algorithm(case):
+    """Whether NCCL selects the algorithm of an average, which the report does not name."""
+    rows = case.json.get("messages", ())
+    is_unnamed = any(row["op"] == "all-reduce" and not row["algorithm"] for row in rows)
+    return is_unnamed and case.settings.synchronization.algorithm == "auto"
+
+
+def _is_only_first_routed(first, second):
+    is_routed = ["network" in case.json for case in (first, second)]
+    return is_routed == [True, False] and first.plan["cluster.nodes"] > 1
+
+
+def _explain_by_allowances(worse, better):
+    """Return the exception that adds most time, if all together cover the difference."""
+    allowances = _message_allowances(worse, better)
+    if allowances is None:
+        return None
+    # From here on, no message is slower on idle links without a reason.
+    if not is_collective(worse.plan):
+        allowances |= _step_allowances(worse, better)
+    if better.time - worse.time > sum(allowances.values()) + RTOL * worse.time:
+        return None
+    return max(allowances, key=allowances.get)
+
+
+def _platform_keys(case):
+    report = case.json.get("provenance", case.json)
+    fabric = case.plan.get("cluster.fabric", FABRICS.get(case.plan["cluster.device"]))
+    return {"cluster.profile": report["profile"], "cluster.fabric": fabric}
+
+
+def _differ_in(key, worse, better):
+    return worse.plan[key] != better.plan[key]
+
+
+def _message_allowances(worse, better):
+    """Return the time that slower messages add, by exception; None if one has no reason."""
+    before, after = (_rows_by_message(case) for case in (worse, better))
+    # The critical path of a pipeline has the messages of all stages, not those of the mean GPU.
+    num_stages = worse.plan.get("parallelism.pipeline", 1)
+    allowances = Counter()
+    for kind in before.keys() & after.keys():
+        old_time, new_time = (_mean_time(rows[kind]) for rows in (before, after))
+        if new_time <= old_time * (1 + RTOL):
+            continue
+        limits = _iter_message_limits(worse, better, kind, (before[kind], after[kind]))
+        name = next((name for name, limit in limits if new_time - old_time <= limit), None)
+        if name is None:
+            return None
+        count = sum(row["count"] for row in after[kind])
+        allowances[name] += (new_time - old_time) * count * num_stages
+    return dict(allowances)
+
+
+def _iter_message_limits(worse, better, kind, rows):
+    """Yield each exception that applies to a message, and the most time that it may add."""
+    old_choices, new_choices = map(_nccl_choices, rows)
+    old_time, algorithm = _mean_time(rows[0]), rows[1][0]["algorithm"]
+    has_other_gpu = _differ_in("cluster.device", worse, better)
+    if old_choices != new_choices:
+        # Exception: NCCL selects algorithm and protocol from its own estimates, which know neither
+        # what TCP or a shared PCIe host achieves, nor a topology's links, nor sites. Better
+        # hardware can thus tip it to a worse choice.
+        yield "nccl_tuner", inf
+    if has_other_gpu or _differ_in(NICS, worse, better):
+        # Exception: in each step the host posts a message per channel. More NICs have more
+        # channels, and NCCL takes longer on the AMD hosts of some GPUs.
+        yield "proxy_overhead", PROXY_STEP_TIME * 2 * kind.ranks
+    if _differ_in(LINK, worse, better):
+        # Exception: each link's latencies are fitted on their own, to about this precision.
+        yield "fitted_latency", FITTED_LATENCY_ERROR
+    if has_other_gpu and "b200" in better.plan["cluster.device"] and algorithm == "nvls-tree":
+        # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
+        # as other trees do, but not on Hopper.
+        yield "blackwell_nvls_tree", old_time * (1 / transfer_bounds.MIN_TREE_CORRECTION - 1)
+    if algorithm == "chain" and transfer_bounds.stated_bandwidths(worse.plan):
+        # Exception: faster or more NICs get more channels, each with a chunk in flight. If a
+        # stated bus bandwidth limits their rate, the larger chunks take longer to fill the chain.
+        chunk_fraction = min(transfer_bounds.MAX_CHUNK_BYTES / kind.bytes, 1)
+        yield "chain_fill", old_time * min((kind.ranks - 1) * chunk_fraction, MAX_CHAIN_FILL)
+
+
+def _step_allowances(worse, better):
+    """Return the time that a step may lose without any slower message, by exception."""
+    allowances = {"convoys": max_convoy_time(better, worse)}
+    if worse.result.run:  # see `SAMPLING_RTOL`
+        allowances["sampling"] = SAMPLING_RTOL * worse.time
+    if _differ_in("cluster.device", worse, better):
+        # Exception: kernel rates are measured on each GPU. Small kernels do not gain from more
+        # SMs, and at the same power limit, faster memory leaves less to the tensor cores.
+        busy_time = worse.time - worse.json["breakdown"]["exposed_communication_s"]
+        allowances["measured_kernels"] = MEASURED_KERNELS_RTOL * busy_time
+    return allowances
+
+
+def _nccl_choices(rows):
+    return {(row["algorithm"], row["protocol"]) for row in rows}
+
+
+class MessageKind(NamedTuple):
+    """What identifies a message on any hardware."""
+
+    name: str
+    axis: str
+    ranks: int
+    bytes: float
+
+
+def _rows_by_message(case):
+    """Return the report's rows by kind of message; a collective benchmark has one."""
+    if is_collective(case.plan):
+        row = case.json["parts"][0] | {"alone_s": case.time, "count": 1}
+        return {MessageKind(row["pattern"], "", case.json["ranks"], case.json["size_bytes"]): [row]}
+    rows = defaultdict(list)
+    for row in case.json["messages"]:
+        rows[MessageKind(*map(row.get, MessageKind._fields))].append(row)
+    for row in weight_sync_collectives(case):
+        kind = MessageKind(row["op"], row["group"], row["ranks"], row["bytes"] / row["calls"])
+        algorithm = "chain" if row["op"] == "broadcast" else "ring"
+        totals = {"alone_s": row["time_s"], "count": row["calls"]}
+        rows[kind].append(totals | {"algorithm": algorithm, "protocol": ""})
+    return rows
+
+
+def weight_sync_collectives(case):
+    return case.json["rollout"]["weight_sync"]["collectives"] if case.result.rollout else []
+
+
+def _mean_time(rows):
+    return sum(row["alone_s"] for row in rows) / sum(row["count"] for row in rows)
