@@ -100,7 +100,8 @@ def test_a_lone_send_is_no_faster_than_the_pcie_slot_of_its_gpu(topology):
     plan |= {"parallelism": {"pipeline": 4}, "cluster": cluster}
     rows = simulate(Plan.from_mapping(plan)).to_json()["messages"]
     (send,) = (row for row in rows if row["name"] == "send F")
-    assert 4 * send["alone_s"] > send["bytes"] / 31.5e9  # a mean over four GPUs; PCIe 4 x16
+    # The mean over four GPUs, of which one sends over PCIe 4 and two over NVLink 3.
+    assert 4 * send["alone_s"] > send["bytes"] * (1 / 31.5e9 + 2 / 300e9)
 
 
 def all_reduce_time(size="1 GB", **cluster):
