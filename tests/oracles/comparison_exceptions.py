@@ -19,7 +19,7 @@ from tests.oracles.simulator_access import is_collective
 
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
 PROXY_STEP_TIME, FITTED_LATENCY_ERROR = 3e-6, 0.1e-6  # seconds
-MEASURED_KERNELS_RTOL = 0.02
+MEASURED_KERNELS_RTOL, H200_KERNELS_RTOL = 0.02, 0.06
 MAX_CHAIN_FILL = 0.2  # of the message's time
 
 
@@ -152,13 +152,16 @@ def _iter_message_limits(worse, better, kind, rows):
 def _step_allowances(worse, better):
     """Return the time that a step may lose without any slower message, by exception."""
     allowances = {"convoys": max_convoy_time(better, worse)}
-    if worse.result.run:  # see `SAMPLING_RTOL`
+    if worse.result.run or worse.plan.get("rollout.max_staleness"):
+        # Exception: workers or generators that run ahead have no common step; see `SAMPLING_RTOL`.
         allowances["sampling"] = SAMPLING_RTOL * worse.time
     if _differ_in("cluster.device", worse, better):
         # Exception: kernel rates are measured on each GPU. Small kernels do not gain from more
-        # SMs, and at the same power limit, faster memory leaves less to the tensor cores.
+        # SMs. An H200 has an H100's 700 W for more memory, and its large GEMMs measure slower.
         busy_time = worse.time - worse.json["breakdown"]["exposed_communication_s"]
-        allowances["measured_kernels"] = MEASURED_KERNELS_RTOL * busy_time
+        is_h200 = "h200" in better.plan["cluster.device"]
+        tolerance = H200_KERNELS_RTOL if is_h200 else MEASURED_KERNELS_RTOL
+        allowances["measured_kernels"] = tolerance * busy_time
     return allowances
 
 

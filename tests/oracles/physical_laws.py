@@ -288,7 +288,8 @@ def folding_equals_full(case):
     if difference <= RTOL * case.time:
         return
     ratio = folded.step_time_s / full.step_time_s
-    if _straddles_nodes(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
+    placement_limit = max(FOLDED_PLACEMENT_RTOL * case.time, _max_lockstep_delay(folded, full))
+    if _straddles_nodes(case) and difference <= placement_limit:
         # Exception: folding keeps all replicas in lockstep. If they straddle nodes differently,
         # their messages meet on the links at different times.
         case.exceptions["folded_placement"] = ratio
@@ -317,6 +318,16 @@ def folding_equals_full(case):
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
 
 
+def _max_lockstep_delay(folded, full):
+    """Return what folding adds to a pipeline if each send takes as long as the slowest replica's."""
+    folded_time, full_time = (
+        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == "send")
+        for result in (folded, full)
+    )
+    is_longer = folded.step_time_s > full.step_time_s
+    return is_longer * folded.plan.parallelism.pipeline * (folded_time - full_time)
+
+
 def _max_misplaced_slowdown(result):
     """Return the slowdown at stake if overlapped messages meet a pass's kernels or its waits."""
     breakdown = result.breakdown
@@ -331,7 +342,6 @@ def _has_unequal_routes(case):
     is_irregular = topology in {"wheel", "random"} or "cluster.node.topology" in case.plan
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
-    is_irregular |= topology is not None and _has_stages_that_share_a_node(case)
     return is_irregular or (has_servers and topology is not None)
 
 
@@ -341,14 +351,6 @@ def _pushes_tensor_shards(case):
     return has_servers and case.settings.parallelism.tensor > 1 and case.result.routed is not None
 
 
-def _has_stages_that_share_a_node(case):
-    """Whether only some ranks of a pipeline stage share their node's NICs with another stage."""
-    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
-    stage_size = parallelism.tensor * parallelism.context * parallelism.data
-    is_uneven = stage_size > gpus_per_node and stage_size % gpus_per_node != 0
-    return parallelism.pipeline > 1 and is_uneven
-
-
 def _straddles_nodes(case):
     """Return whether groups of adjacent ranks cross node boundaries on a routed network."""
     parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
@@ -356,9 +358,10 @@ def _straddles_nodes(case):
         parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
     )
     is_routed = "cluster.network.topology" in case.plan or "cluster.sites.count" in case.plan
+    stage_size = parallelism.tensor * parallelism.context * parallelism.data
     return is_routed and any(
         block_size % gpus_per_node and gpus_per_node % block_size
-        for block_size in (parallelism.tensor, parallelism.tensor * inner_size)
+        for block_size in (parallelism.tensor, parallelism.tensor * inner_size, stage_size)
     )
 
 

@@ -109,6 +109,8 @@ def _draw_plan(seed, features, required=()):
         # The function's name seeds its stream, so renaming a feature changes the plans.
         rng = Random(f"{seed} {name}")
         floor = MIN_MAJOR_PROBABILITY if required and name in MAJOR_FEATURES else 0
+        if required and name in PREREQUISITES.values():
+            floor = 2 * MIN_MAJOR_PROBABILITY
         is_drawn = rng.random() < max(probability, floor) and (collectives or not is_collective)
         if name not in required and (not is_drawn or _excludes_any(name, required)):
             continue
@@ -748,7 +750,11 @@ def sites(rng, plan):
         "cluster.sites.bandwidth": rng.choice(["1 Gbit/s", "10 Gbit/s", "400 Gbit/s"]),
         "cluster.sites.latency": rng.choice(["0 s", "1 ms", "20 ms"]),
     }
-    if plan.get("cluster.network.topology") == "torus":  # the shape is that of one site
+    if "cluster.network.topology" in plan and plan["cluster.nodes"] <= 3:
+        # The topology is that of one site, so a small cluster gets a copy at a second one.
+        keys |= {key: 2 * plan[key] for key in ("cluster.nodes", "batch.global") if key in plan}
+        keys["cluster.sites.count"] = 2
+    elif plan.get("cluster.network.topology") == "torus":
         keys["cluster.network.shape"] = [1, plan["cluster.nodes"] // keys["cluster.sites.count"]]
     return keys
 

@@ -29,7 +29,6 @@ DDP = {
     NICS: 1,
 }
 PIPELINE = DDP | {"parallelism.pipeline": 2, "parallelism.tensor": 2, "batch.micro": 4}
-PIPELINE[LINK] = "ethernet-100"
 SITES = DDP | {
     LINK: "roce-400",
     "cluster.sites.count": 2,
@@ -98,6 +97,18 @@ def test_schemes_move_equal_bytes_unless_fp32_parameters_are_sent_in_bf16(monkey
     assert list(law(PlanCase(DDP)))
 
 
+BUSY_PIPELINE = DDP | {
+    "model.hidden": 1536,
+    "model.sequence_length": 8192,
+    "model.attention": "flash",
+    "batch.micro": 8,
+    "batch.global": 64,
+    "parallelism.pipeline": 2,
+    "parallelism.context": 2,
+    "training.library": "torchtitan",
+    "cluster.device": "b200-sxm-180gb",
+    LINK: "ethernet-100",
+}
 GATHER_ON_PCIE_3 = {
     "collective.pattern": "gather",
     "collective.size": "4096 KiB",
@@ -123,6 +134,8 @@ OLDER_NODE = {"cluster.stragglers": [{"nodes": [1], "device": "a100-sxm4-40gb"}]
 @pytest.mark.parametrize(
     ("plan", "better_keys"),
     [
+        pytest.param(BUSY_PIPELINE, {LINK: "roce-100"}, id="sends over TCP"),
+        pytest.param(RL_ON_SITES | {LINK: "roce-25"}, {LINK: "roce-100"}, id="weights over sites"),
         pytest.param(GATHER_ON_PCIE_3, {NICS: 2}, id="NICs share PCIe slots"),
         pytest.param(
             DDP | FOUR_GPUS_ON_A_STAR | {SCHEME: "parameter-server"},

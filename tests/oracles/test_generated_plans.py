@@ -113,7 +113,10 @@ def _imports(module):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-@pytest.mark.parametrize(("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC_IMPORTS)])
+@pytest.mark.parametrize(
+    ("start", "allowed"),
+    [("bounds", set()), ("transfer_bounds", set()), ("__main__", PUBLIC_IMPORTS)],
+)
 def test_invariant_checker_imports_only_the_simulators_public_api(start, allowed):
     project_packages = {"rehearsal", "simulator", "models", "topologies", "calibration", "tests"}
     modules, imported = [start], set()

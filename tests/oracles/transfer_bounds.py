@@ -106,7 +106,7 @@ def transfer_seconds(plan, transfer):
     rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))
     rate = min([rate, *map(to_rate, stated_bandwidths(plan).values())])
     if plan.get("synchronization.whole_variables"):
-        rate = min(rate, GRPC_FRACTION * line_rate)
+        rate = min(rate, GRPC_FRACTION * min(line_rate, MIN_SLOT_RATE))
     sharing = _max_hops(plan) * plan.get("cluster.network.oversubscription", 1)
     if plan.get("cluster.network.multipath") == "hashed":
         sharing *= plan["cluster.network.spines"]
