@@ -391,7 +391,11 @@ def _estimate_with_protocol(
         time, steps, latency = _two_level_time(two_level_model, size, group, fit.hop, bandwidth)
     else:
         if algorithm.name == "chain" and group.nccl_topology is not None:
-            chunk_bytes = CHUNK_BYTES * build_communicator(group.nccl_topology).num_active_channels
+            topology = group.nccl_topology
+            num_channels = build_communicator(topology).num_active_channels
+            if not topology.has_nvlink:  # PCIe has no further paths for more channels
+                num_channels = min(num_channels, 2 * max(int(topology.num_nics), 1))
+            chunk_bytes = CHUNK_BYTES * num_channels
             cost = chain_over_nodes(size, group.num_ranks, group.num_nodes, chunk_bytes)
         else:
             grain = bandwidth_delay_product(hop_latency, bandwidth)

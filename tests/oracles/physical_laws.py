@@ -288,11 +288,20 @@ def folding_equals_full(case):
     if difference <= RTOL * case.time:
         return
     ratio = folded.step_time_s / full.step_time_s
-    placement_limit = max(FOLDED_PLACEMENT_RTOL * case.time, _max_lockstep_delay(folded, full))
+    placement_limit = max(
+        FOLDED_PLACEMENT_RTOL * case.time, _max_lockstep_delay(folded, full, "send")
+    )
     if _straddles_nodes(case) and difference <= placement_limit:
         # Exception: folding keeps all replicas in lockstep. If they straddle nodes differently,
         # their messages meet on the links at different times.
         case.exceptions["folded_placement"] = ratio
+        return
+    has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
+    is_stepwise = has_site_latency and case.plan.get("synchronization.algorithm") == "tree"
+    if is_stepwise and difference <= _max_lockstep_delay(folded, full, "all-reduce") * (1 + RTOL):
+        # Exception: a collective across sites is one flow, with its bytes spread over its latencies
+        # too. Separate groups then miss each other, although they send in the same few rounds.
+        case.exceptions["folded_site_rounds"] = ratio
         return
     if _pushes_tensor_shards(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
         # Exception: as above. A TP rank that is near a server ends its push first, and its pull
@@ -318,10 +327,10 @@ def folding_equals_full(case):
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
 
 
-def _max_lockstep_delay(folded, full):
-    """Return what folding adds to a pipeline if each send takes as long as the slowest replica's."""
+def _max_lockstep_delay(folded, full, op):
+    """Return what folding adds to a longer step by timing all groups' messages of `op` as one."""
     folded_time, full_time = (
-        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == "send")
+        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == op)
         for result in (folded, full)
     )
     is_longer = folded.step_time_s > full.step_time_s
@@ -352,11 +361,13 @@ def _pushes_tensor_shards(case):
 
 
 def _straddles_nodes(case):
-    """Return whether groups of adjacent ranks cross node boundaries on a routed network."""
+    """Return whether groups of adjacent ranks cross nodes or sites on a routed network."""
     parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
     inner_size = (
         parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
     )
+    if "cluster.sites.nodes" in case.plan:
+        return True  # sites of unequal size divide some groups, but not others
     is_routed = "cluster.network.topology" in case.plan or "cluster.sites.count" in case.plan
     stage_size = parallelism.tensor * parallelism.context * parallelism.data
     return is_routed and any(

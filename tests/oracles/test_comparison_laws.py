@@ -8,6 +8,7 @@ import pytest
 from tests.oracles import comparison_laws as laws
 from tests.oracles import physical_laws, transfer_bounds
 from tests.oracles.physical_laws import PlanCase
+from tests.oracles.plan_generator import default_node_file
 from tests.oracles.simulator_access import load
 
 LINK, NICS, SCHEME = laws.LINK, laws.NICS, "synchronization.scheme"
@@ -118,6 +119,9 @@ GATHER_ON_PCIE_3 = {
     LINK: "roce-400",
     NICS: 1,
 }
+PCIE_FILE_OVER_TCP = DDP | {"cluster.device": "a100-pcie-80gb", LINK: "ethernet-100", NICS: 2}
+PCIE_FILE_OVER_TCP["cluster.topology_file"] = default_node_file(PCIE_FILE_OVER_TCP)
+PCIE_FILE_OVER_TCP["synchronization.algorithm"] = "ring"
 FOUR_GPUS_ON_A_STAR = {
     "cluster.devices_per_node": 4,
     "batch.global": 8,
@@ -136,6 +140,7 @@ OLDER_NODE = {"cluster.stragglers": [{"nodes": [1], "device": "a100-sxm4-40gb"}]
     [
         pytest.param(BUSY_PIPELINE, {LINK: "roce-100"}, id="sends over TCP"),
         pytest.param(RL_ON_SITES | {LINK: "roce-25"}, {LINK: "roce-100"}, id="weights over sites"),
+        pytest.param(PCIE_FILE_OVER_TCP, {LINK: "ethernet-400"}, id="ring leaves a node once"),
         pytest.param(GATHER_ON_PCIE_3, {NICS: 2}, id="NICs share PCIe slots"),
         pytest.param(
             DDP | FOUR_GPUS_ON_A_STAR | {SCHEME: "parameter-server"},
@@ -179,6 +184,21 @@ def test_star_reports_the_protocol_that_nccl_selects_on_the_switch():
     )
     star = switch.with_overrides({"cluster.network.topology": "star"})
     assert [case.json["parts"][0]["protocol"] for case in (switch, star)] == ["ll", "ll"]
+
+
+def test_weights_from_nodes_with_their_own_pcie_wait_for_the_site_latency_once():
+    plan = RL_ON_SITES | {"cluster.device": "a100-pcie-80gb", "cluster.devices_per_node": 1}
+    plan |= {"cluster.nodes": 4, "cluster.sites.latency": "20 ms"}
+    plan |= {"cluster.node.topology": "nvlink-pairs", "cluster.node.pcie": "pcie-4-x16"}
+    (broadcast,) = PlanCase(plan).json["rollout"]["weight_sync"]["collectives"]
+    assert broadcast["time_s"] == pytest.approx(0.02 + broadcast["bytes"] / 1.25e9, rel=0.05)
+
+
+def test_ring_on_rails_uses_the_whole_of_a_nic_that_gpus_share():
+    ring = {"collective.pattern": "all-reduce", "collective.algorithm": "ring", LINK: "roce-25"}
+    switch = PlanCase(GATHER_ON_PCIE_3 | ring | {"collective.size": "1048576 KiB"})
+    rails = {"cluster.network.topology": "rail-optimized", "cluster.network.spines": 2}
+    assert switch.with_overrides(rails).time == pytest.approx(switch.time, rel=0.01)
 
 
 def test_three_nics_for_four_gpus_carry_one_ring_each():

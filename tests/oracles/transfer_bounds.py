@@ -129,13 +129,14 @@ def collective_seconds(plan, algorithm):
 def message_seconds(plan, settings, row):
     """Return an upper bound on the time of one message of a row of the report's `messages`."""
     plan = plan | {"synchronization.whole_variables": settings.synchronization.whole_variables}
+    if "each_s" in row and "synchronization.latency" in plan:  # between workers
+        plan["cluster.network.latency"] = plan["synchronization.latency"]
     is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
     # The rows of exchanges between workers do not name their algorithm.
     algorithm = row["algorithm"] or (row["op"] == "all-reduce") * settings.synchronization.algorithm
     transfer = Transfer(row["op"], algorithm, row["ranks"], row["bytes"], is_local)
     if row["op"] not in {"push", "pull"}:
-        own_latency = _seconds(plan.get("synchronization.latency", "0 s"))
-        return transfer_seconds(plan, transfer) + own_latency
+        return transfer_seconds(plan, transfer)
     # In a synchronous step, one server may exchange a message with every node at once.
     num_messages = 1 if "each_s" in row else plan["cluster.nodes"]
     size = row["bytes"] * num_messages

@@ -116,8 +116,7 @@ def _relative_link_bandwidths(
     """Return a node's fastest link and total bandwidth, relative to that of its NICs."""
     network = _inter_node_network(router).network
     is_host_link = network.source < network.num_hosts
-    is_rail_network = network.name.startswith("rails,")  # hosts are GPUs, with NVLink
-    if is_rail_network or not is_host_link.any():
+    if has_rails(router) or not is_host_link.any():
         return 1.0, 1.0
     port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
     if isinstance(router, NvlinkDomainGraph):  # `cluster` has the NICs of a whole domain
@@ -125,6 +124,11 @@ def _relative_link_bandwidths(
     relative_bandwidths = network.bandwidth[is_host_link] / port_bandwidth
     host_totals = np.bincount(network.source[is_host_link], relative_bandwidths)
     return float(relative_bandwidths.max()), float(host_totals.max())
+
+
+def has_rails(router: Router) -> bool:
+    """Return whether the network's hosts are GPUs, each with an equal share of its node's NICs."""
+    return _inter_node_network(router).network.name.startswith("rails,")
 
 
 def find_site_network(router: Router) -> SiteNetwork | None:

@@ -12,16 +12,17 @@ as one more dimension.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby, product
 from math import ceil, prod
+from operator import ne
 from typing import NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
-from rehearsal.simulator.engines.mapping.node_bandwidth import has_switches
+from rehearsal.simulator.engines.mapping.node_bandwidth import has_rails, has_switches
 from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.ring_order import common_ring_order
 from rehearsal.topologies.cluster_graph import ClusterGraph
@@ -108,16 +109,22 @@ class RingPlanner:
         devices of every node, so that it leaves through another.
         """
         devices_per_node = self.endpoint_costs.devices_per_node
-        if len(order) > 1 and order[0] // devices_per_node != order[1] // devices_per_node:
+        first_node, last_node = order[0] // devices_per_node, order[-1] // devices_per_node
+        if first_node != last_node and first_node != order[1] // devices_per_node:
             return [order]
         devices_by_node = [
             list(node_run)
             for _, node_run in groupby(order, lambda device: device // devices_per_node)
         ]
+        if len(devices_by_node) > 1 and first_node == last_node:  # the ring starts within a node
+            devices_by_node[0] = devices_by_node.pop() + devices_by_node[0]
         min_local_ranks = min(map(len, devices_by_node))
         if len(devices_by_node) == 1 or min_local_ranks == 1:
             return [order]
-        num_rings = max(1, min(self.endpoint_costs.nics_per_node, min_local_ranks))
+        num_ports = (
+            devices_per_node if has_rails(self.router) else self.endpoint_costs.nics_per_node
+        )
+        num_rings = max(1, min(num_ports, min_local_ranks))
         return [
             tuple(
                 device
@@ -137,7 +144,9 @@ class RingPlanner:
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
             if group not in self.shared_orders:
-                self.shared_orders[group] = best_ring_order(self.router, group)
+                self.shared_orders[group] = self._visit_nodes_once(
+                    best_ring_order(self.router, group)
+                )
             return self.shared_orders[group]
         devices_per_node = self._devices_per_node
         first_node = self.first_device // devices_per_node
@@ -149,6 +158,18 @@ class RingPlanner:
             initial_load=ring_load(self.router, group),
             is_optimal=False,
         )
+
+    def _visit_nodes_once(self, order: RingOrder) -> RingOrder:
+        """Return a ring in which each node's devices are adjacent, as in NCCL's.
+
+        Where NICs are as fast as PCIe, the link loads alone may favour extra hops over the network.
+        """
+        nodes = [device // self._devices_per_node for device in order.hosts]
+        if sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
+            return order
+        hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._devices_per_node))
+        load = ring_load(self.router, hosts)
+        return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
 
 
 def _rotate_devices(devices: list[int], ring_index: int, num_rings: int) -> list[int]:

@@ -317,12 +317,17 @@ class TrafficBuilder:
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
         # Chunks stream between sites; as rounds, each of them would wait for the latency.
-        is_steady = is_pipelined and (has_switches(self.router) or self._spans_sites(groups))
-        if ideal_estimate and is_steady:
+        is_steady = (ideal_estimate and has_switches(self.router)) or self._spans_sites(groups)
+        if is_pipelined and is_steady:
             devices, flow = self._steady_flow(layout)
-            latency = ideal_estimate.latency + self._repeated_site_latency(layout)
-            traffic = self._route_rounds([devices], [flow], 0.0, latency)
-            return replace(traffic, min_time=ideal_estimate.time)
+            if ideal_estimate:
+                latency, min_time = ideal_estimate.latency, ideal_estimate.time
+            else:
+                hop_latency = self.endpoint_costs.mean_hop_latency(groups[0])
+                latency = base_latency + (len(groups[0]) - 1) * hop_latency
+                min_time = self.endpoint_costs.span_time([devices], [flow])
+            latency += self._repeated_site_latency(layout)
+            return replace(self._route_rounds([devices], [flow], 0.0, latency), min_time=min_time)
         if is_pipelined and 1 < ranks_per_node < len(groups[0]):
             intra_node_steps: float = ranks_per_node - 1
             if algorithm in _TWO_LEVEL_COSTS:
