@@ -81,11 +81,18 @@ def _host_slowdown(network: Link, profile: Profile) -> Ratio:
     return 1.0 if get_bus_bandwidths(network, profile) else profile.tcp_slowdown
 
 
+def _slot_limit(network: Link, profile: Profile) -> BytesPerSecond:
+    """Return the rate of a node's PCIe slots in training, with the site's losses of a fast NIC."""
+    slowdown = 1.0 if get_bus_bandwidths(network, profile) else profile.network_slowdown
+    return network.slot_rate / slowdown
+
+
 def host_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
     """Return the rate at which a node can send or receive, however many cables it has."""
     network = cluster.network
     num_nics = limit_to_benchmarked_nics(cluster, profile).adapters_per_node
-    rate = minimum(network.copy_rate / _host_slowdown(network, profile), network.slot_rate)
+    rate = network.copy_rate / _host_slowdown(network, profile)
+    rate = minimum(rate, _slot_limit(network, profile))
     if table := get_bus_bandwidths(network, profile):
         rate = minimum(rate, max(bandwidth for _, bandwidth in table))
     if num_nics < cluster.adapters_per_node:
@@ -119,7 +126,7 @@ def rank_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
     nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
     connection_rate = connection_bandwidth(cluster.network, profile)
     rate = nics_per_gpu * minimum(nic_limit(cluster, profile), connection_rate)
-    return minimum(rate, cluster.network.slot_rate / cluster.devices_per_node)
+    return minimum(rate, _slot_limit(cluster.network, profile) / cluster.devices_per_node)
 
 
 def crosses_unmeasured_pcie(cluster: Cluster, profile: Profile) -> bool:

@@ -60,7 +60,7 @@ def test_all_to_all_time_is_latency_plus_the_time_of_its_busiest_link(
     block_bytes = size / ep
     bottleneck_time = max(
         intra_node_sends * block_bytes / fabric_bandwidth,
-        inter_node_sends * block_bytes / (num_nics * nic_bandwidth),
+        inter_node_sends * block_bytes / min(num_nics * nic_bandwidth, cluster.network.slot_rate),
     )
     comm_group = build_all_to_all_group("expert", dims, cluster, profile)
     assert comm_group.bandwidth == pytest.approx((ep - 1) * block_bytes / bottleneck_time)
