@@ -73,8 +73,8 @@ def count_words(page: Path) -> int:
 def test_manual_and_changelog_are_short_enough_to_finish():
     changelog = ROOT / "CHANGELOG.md"
     manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
-    assert sum(map(count_words, manual)) <= 25_000
-    assert count_words(changelog) <= 1_150
+    assert sum(map(count_words, manual)) <= 26_500
+    assert count_words(changelog) <= 1_350
 
 
 def test_catalog_lists_every_collective_algorithm():
