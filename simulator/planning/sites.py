@@ -134,27 +134,27 @@ def find_period(parallelism: ParallelismSection, num_ranks: int) -> int:
     return num_ranks
 
 
-def locate_cluster_sites(cluster: ClusterSection) -> Sites | None:
-    """Return a cluster's sites with consecutive ranks at each, or None if it has only one."""
-    section = cluster.sites
-    if section is None or section.count == 1:
-        return None
-    ends = tuple(nodes * cluster.devices_per_node for nodes in accumulate(list_site_nodes(cluster)))
-    return Sites(section.bandwidth, section.latency, ends, num_ranks=ends[-1], period=ends[-1])
-
-
-def locate_sites(plan: PlacedPlan, profile: Profile | None = None) -> Sites | None:
-    """Return the sites of a training plan, or None if it has only one.
+def locate_cluster_sites(cluster: ClusterSection, profile: Profile | None = None) -> Sites | None:
+    """Return a cluster's sites with consecutive ranks at each, or None if it has only one.
 
     Args:
         profile: Corrects the stated bandwidth and latency by what calibration has learned.
     """
-    if (sites := locate_cluster_sites(plan.cluster)) is None:
+    section = cluster.sites
+    if section is None or section.count == 1:
         return None
+    ends = tuple(nodes * cluster.devices_per_node for nodes in accumulate(list_site_nodes(cluster)))
+    bandwidth, latency = section.bandwidth, section.latency
     if profile:
-        bandwidth = sites.bandwidth / profile.components.wan
-        latency = sites.latency * profile.components.wan_latency
-        sites = sites._replace(bandwidth=bandwidth, latency=latency)
+        bandwidth /= profile.components.wan
+        latency *= profile.components.wan_latency
+    return Sites(bandwidth, latency, ends, num_ranks=ends[-1], period=ends[-1])
+
+
+def locate_sites(plan: PlacedPlan, profile: Profile | None = None) -> Sites | None:
+    """Return the sites of a training plan, or None; see `locate_cluster_sites`."""
+    if (sites := locate_cluster_sites(plan.cluster, profile)) is None:
+        return None
     if plan.synchronization.spec.has_independent_workers:  # which are always outermost
         return sites
     dims = plan.parallelism.parallel_dims

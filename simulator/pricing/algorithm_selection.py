@@ -203,9 +203,14 @@ def _candidate_estimates(
         selected = allowed._replace(algorithm=name or AUTO_ALGORITHM)
         return _closed_form_estimates(pattern, size, group, selected)
     communicator = _nominal_communicator(pattern, group)
-    tuner_estimates = _tuner_estimates(pattern, size, communicator)
+    limited = tuner_estimates = _tuner_estimates(pattern, size, communicator)
+    if (topology := group.nccl_topology) and topology.host_bandwidth < INFINITY:
+        # The tuner chooses by the nominal rate, but the collective runs at the host's.
+        topology = topology._replace(network_bandwidth=topology.host_bandwidth)
+        slower = _nominal_communicator(pattern, replace(group, nccl_topology=topology))
+        limited = _tuner_estimates(pattern, size, slower)
     if allowed.algorithm != AUTO_ALGORITHM:
-        algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
+        algorithm_estimates = limited.get(allowed.algorithm, ())
         return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
     # The library's estimates select the algorithm, even if the link fits time another faster.
     offered_algorithms = allowed.offered or tuple(tuner_estimates)
@@ -220,7 +225,7 @@ def _candidate_estimates(
             if time == min_time:
                 restricted = allowed._replace(algorithm=algorithm)
                 candidates += _estimate_algorithm(
-                    pattern, size, group, restricted, tuner_estimates[algorithm]
+                    pattern, size, group, restricted, limited[algorithm]
                 )
         if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
             break  # the library never runs an algorithm that it expects to be slower

@@ -36,9 +36,9 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
 from rehearsal.simulator.cost_models.formulas.gather_scatter_broadcast import chain_over_nodes
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum
 from rehearsal.simulator.pricing.group_placement import CommGroup, ProtocolParams
-from rehearsal.simulator.pricing.nccl.channel_search import build_communicator
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.nccl.tuning_constants import CHUNK_BYTES
+from rehearsal.simulator.pricing.transport import CHANNELS_PER_NIC
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
@@ -391,11 +391,9 @@ def _estimate_with_protocol(
         time, steps, latency = _two_level_time(two_level_model, size, group, fit.hop, bandwidth)
     else:
         if algorithm.name == "chain" and group.nccl_topology is not None:
-            topology = group.nccl_topology
-            num_channels = build_communicator(topology).num_active_channels
-            if not topology.has_nvlink:  # PCIe has no further paths for more channels
-                num_channels = min(num_channels, 2 * max(int(topology.num_nics), 1))
-            chunk_bytes = CHUNK_BYTES * num_channels
+            # A chunk passes each node at the rate of its own NIC, however many others there are.
+            num_busy_nics = maximum(bandwidth / group.nics.per_nic, 1.0) if group.nics else 1.0
+            chunk_bytes = CHUNK_BYTES * CHANNELS_PER_NIC * num_busy_nics
             cost = chain_over_nodes(size, group.num_ranks, group.num_nodes, chunk_bytes)
         else:
             grain = bandwidth_delay_product(hop_latency, bandwidth)

@@ -31,7 +31,11 @@ from rehearsal.simulator.pricing.link_calibration import (
     usable_link_fraction,
 )
 from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology
-from rehearsal.simulator.pricing.nccl.topology import build_nccl_topology, net_overhead_time
+from rehearsal.simulator.pricing.nccl.topology import (
+    build_nccl_topology,
+    net_overhead_time,
+    with_host_limit,
+)
 from rehearsal.simulator.pricing.transport import (
     CHANNELS_PER_NIC,
     connection_bandwidth,
@@ -118,6 +122,7 @@ class NicBandwidths(NamedTuple):
         fabric: For a rank's intra-node link, which also carries its traffic to the NICs.
         p2p: For one point-to-point message, while all groups send theirs.
         lockstep: For one rank, while the same rank of every other group sends too.
+        per_nic: For one NIC that sends alone.
     """
 
     per_node: BytesPerSecond
@@ -126,6 +131,7 @@ class NicBandwidths(NamedTuple):
     fabric: BytesPerSecond
     p2p: BytesPerSecond
     lockstep: BytesPerSecond
+    per_nic: BytesPerSecond
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,8 +270,10 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         fabric_bandwidth,
         p2p_bandwidth,
         lockstep_bandwidth,
+        nic_rate,
     )
     default_fit = network_fit if crosses_nodes else fabric_fit
+    topology = _build_achieved_topology(cluster, profile, placement, num_nics, nic_bandwidths[0])
     group = CommGroup(
         group_size,
         default_fit.start,
@@ -277,7 +285,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         num_nodes,
         _intra_node_links(cluster.fabric, fabric_fits),
         default_fit.hop,
-        _build_achieved_topology(cluster, profile, placement, num_nics, nic_bandwidths[0]),
+        topology,
         tuple(protocol_params),
         cluster.backend,
     )
@@ -285,6 +293,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         return group
     return replace(
         group,
+        nccl_topology=topology and with_host_limit(topology, group_limit),
         nics=group_nic_bandwidths,
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,

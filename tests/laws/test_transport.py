@@ -104,8 +104,8 @@ def test_a_lone_send_is_no_faster_than_the_pcie_slot_of_its_gpu(topology):
     assert 4 * send["alone_s"] > send["bytes"] * (1 / 31.5e9 + 2 / 300e9)
 
 
-def all_reduce_time(size="1 GB", **cluster):
-    plan = {"collective.pattern": "all-reduce", "collective.size": size}
+def collective_time(size="1 GB", pattern="all-reduce", **cluster):
+    plan = {"collective.pattern": pattern, "collective.size": size}
     plan |= {f"cluster.{key.replace('__', '.')}": value for key, value in cluster.items()}
     return collective_json(plan)["collective_time_s"]
 
@@ -115,7 +115,7 @@ def all_reduce_time(size="1 GB", **cluster):
 def test_faster_ethernet_is_never_slower_and_no_host_exceeds_its_limit(nics, size):
     cluster = {"device": "h100", "nodes": 4, "devices_per_node": 8}
     times = [
-        all_reduce_time(
+        collective_time(
             size, **cluster, network__link=f"ethernet-{gbit}", network__adapters_per_node=nics
         )
         for gbit in (1, 10, 25, 40, 50, 100, 200, 400, 800)
@@ -123,6 +123,32 @@ def test_faster_ethernet_is_never_slower_and_no_host_exceeds_its_limit(nics, siz
     assert all(later <= earlier * 1.001 for earlier, later in pairwise(times))
     if size == "1 GB":
         assert times[-1] >= 2 * 3 / 4 * 1e9 / min(nics * SOCKET_RATE, HOST_RATE)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "size", "node", "networks"),
+    [
+        ("broadcast", "16 MiB", ("b200", 1), [("ethernet-50", 8), ("ethernet-50", 16)]),
+        ("broadcast", "2 MiB", ("a100-pcie-80gb", 1), [("roce-200", 1), ("roce-200", 2)]),
+        ("all-reduce", "512 KiB", ("l40s", 8), [("ethernet-40", 2), ("ethernet-50", 2)]),
+    ],
+)
+def test_nics_that_the_host_cannot_feed_do_not_slow_a_collective(pattern, size, node, networks):
+    cluster = {"device": node[0], "nodes": 32, "devices_per_node": node[1]}
+    before, after = (
+        collective_time(size, pattern, **cluster, network__link=link, network__nics_per_node=nics)
+        for link, nics in networks
+    )
+    assert after <= before * (1 + 1e-9)
+
+
+def test_a_benchmark_across_sites_reduces_within_them_as_a_training_step_does():
+    cluster = {"device": "h100", "nodes": 8, "devices_per_node": 1, "sites__count": 2}
+    cluster |= {"sites__bandwidth": "1 GB/s", "sites__latency": "1 ms"}
+    plan = {f"cluster.{key.replace('__', '.')}": value for key, value in cluster.items()}
+    plan |= {"collective.pattern": "all-reduce", "collective.size": "1 GB"}
+    time = collective_json(plan | {"collective.algorithm": "hierarchical"})["collective_time_s"]
+    assert 1.0 < time < 1.1  # the buffer crosses once in each direction; a ring sends 1.75 times it
 
 
 def write_topology(folder, num_gpus, *, num_sockets=1, bridged=False):
@@ -150,8 +176,8 @@ def test_a_topology_file_keeps_the_pcie_rate_of_the_group_size(
 ):
     cluster = {"device": device, "devices_per_node": num_gpus}
     path = write_topology(tmp_path, num_gpus, num_sockets=num_sockets)
-    described = all_reduce_time(**cluster, topology_file=path)
-    assert described == pytest.approx(all_reduce_time(**cluster), rel=0.01)
+    described = collective_time(**cluster, topology_file=path)
+    assert described == pytest.approx(collective_time(**cluster), rel=0.01)
 
 
 @pytest.mark.slow
@@ -174,7 +200,7 @@ def test_no_message_is_faster_in_a_described_node(tmp_path, layout):
 
 def test_bridged_pairs_cross_the_host_like_half_as_many_gpus(tmp_path):
     path = write_topology(tmp_path, 8, num_sockets=2, bridged=True)
-    bridged = all_reduce_time(device="rtx-3090", devices_per_node=8, topology_file=path)
-    four_gpus = all_reduce_time(device="rtx-3090", devices_per_node=4)
+    bridged = collective_time(device="rtx-3090", devices_per_node=8, topology_file=path)
+    four_gpus = collective_time(device="rtx-3090", devices_per_node=4)
     # A ring of 8 sends 7/8 of the buffer per pass, and a ring of 4 sends 3/4.
     assert bridged == pytest.approx(four_gpus * (7 / 8) / (3 / 4), rel=0.05)

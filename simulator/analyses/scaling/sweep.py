@@ -256,7 +256,7 @@ def _drop_other_schemes_options(plan: Plan, settings: Mapping[str, Any]) -> dict
 
 def _drop_other_topologies_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return plan overrides that unset the parameters which the point's swept topology lacks."""
-    family = settings.get(_TOPOLOGY_KEY)
+    family = str(settings.get(_TOPOLOGY_KEY))
     if family not in get_args(Topology):
         return {}
     keys = {name: f"cluster.network.{name}" for name in TOPOLOGY_KEYS}

@@ -390,6 +390,9 @@ class TrafficBuilder:
     def _spans_sites(self, groups: Sequence[DeviceGroup]) -> bool:
         return any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
 
+    def _site_latency(self, groups: Sequence[DeviceGroup]) -> Seconds:
+        return self.sites.latency if self.sites and self._spans_sites(groups) else 0.0
+
     def _common_ranks_by_site(self, groups: Sequence[DeviceGroup]) -> tuple[int, ...]:
         """Return the ranks that all groups have at each of several sites; empty if they differ."""
         counters = map(self._count_ranks_by_site, groups)
@@ -542,7 +545,8 @@ class TrafficBuilder:
         latency = costs.slowest_link_fit(groups).transfer
         min_time = float(sends.size.min()) / costs.send_limit(groups)
         min_time = max(min_time, costs.span_time(groups, [sends]))
-        return replace(self._route_rounds(groups, [sends], latency), min_time=latency + min_time)
+        min_time += latency + self._site_latency(groups)
+        return replace(self._route_rounds(groups, [sends], latency), min_time=min_time)
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the inter-node traffic of a parameter-server push or pull."""
@@ -568,10 +572,9 @@ class TrafficBuilder:
                 ends = (round_.sender, round_.receiver)
                 port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
                 span_time = max(span_time, port_bytes / self.endpoint_costs.fabric_limit)
+            min_time = max(float(connection_time), span_time) + self._site_latency([devices])
             self._server_traffic_cache[cache_key] = replace(
-                traffic,
-                cpu_cost=cpu_cost,
-                min_time=intra_node_time + max(float(connection_time), span_time),
+                traffic, cpu_cost=cpu_cost, min_time=intra_node_time + min_time
             )
         self._record_collective(message, groups, self._server_traffic_cache[cache_key], "sharded")
         return self._server_traffic_cache[cache_key]

@@ -30,6 +30,8 @@ from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import build_network_placement
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.cluster_graph import NodePlacement
+from rehearsal.simulator.planning.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.background_traffic import simulate_collective_series
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,
@@ -130,8 +132,8 @@ def predict_on_topology(
 
 
 def _make_traffic_builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilder:
-    cluster = plan.build_cluster()
-    placement = build_network_placement(plan.cluster, cluster, profile, seed)
+    cluster, sites = plan.build_cluster(), locate_cluster_sites(plan.cluster, profile)
+    placement = build_network_placement(plan.cluster, cluster, profile, seed, NodePlacement(sites))
     router, _, host_limits = with_nvlink_domains(placement, plan.cluster, cluster, profile)
     endpoint_costs = EndpointCosts.from_cluster(cluster, profile)
     return TrafficBuilder(
@@ -145,6 +147,7 @@ def _make_traffic_builder(plan: CollectivePlan, profile: Profile, seed: int) -> 
         library_algorithm=partial(_library_algorithm, plan, profile, router),
         ideal_estimate=partial(_ideal_estimate, plan, profile, router),
         host_limits=host_limits,
+        sites=sites,
         options=collective_options(plan.collective, plan.cluster),
     )
 

@@ -38,7 +38,9 @@ class NcclTopology(NamedTuple):
     Fields:
         fabric_bandwidth: Data-sheet bandwidth of one GPU within its node.
         network_bandwidth, num_nics: The group's share of a node's NICs.
-        nic_slowdown: Nominal bandwidth of those NICs divided by the achieved one.
+        host_bandwidth: A lower bandwidth to which the host or the site limits those NICs. NCCL
+            does not know it, so it changes the times but not the choice of algorithm.
+        nic_slowdown: The lower of these two bandwidths divided by the achieved one.
         extra_latency: Latency of an inter-node step beyond what NCCL assumes.
         rccl_architecture: AMD GPU architecture; None for NVIDIA GPUs.
         plugin_latency: Latency that the network plugin reports; 0 without one.
@@ -53,6 +55,7 @@ class NcclTopology(NamedTuple):
     fabric_bandwidth: BytesPerSecond
     network_bandwidth: BytesPerSecond
     num_nics: Count
+    host_bandwidth: BytesPerSecond = INFINITY
     nic_slowdown: Ratio = 1.0
     extra_latency: Seconds = 0.0
     has_nvlink: bool = True
