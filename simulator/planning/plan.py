@@ -23,7 +23,7 @@ from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries.application import (
     annotate_library_defaults,
-    library_defaults,
+    list_library_keys,
     with_library_defaults,
 )
 from rehearsal.simulator.planning.micro_batches import (
@@ -303,7 +303,7 @@ class Plan(PlanFile):
             ("cluster", "fabric"),
             ("cluster", "network"),
             *(key.split(".") for key in self.automatic_keys),
-            *(key.split(".") for key in library_defaults(dict(self))),
+            *(key.split(".") for key in list_library_keys(dict(self))),
         ):
             if key not in getattr(self, section).model_fields_set:
                 tables[section].pop(key, None)

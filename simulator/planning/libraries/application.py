@@ -48,6 +48,15 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     return applied_defaults
 
 
+def list_library_keys(sections: Mapping[str, Any]) -> list[str]:
+    """Return the keys that the plan's library may set, here or in a derived plan."""
+    training = sections["training"]
+    if training.library is None:
+        return []
+    library = resolve_library(training.library, training.tool)
+    return [*library.get_defaults(sections), *library.overrides]
+
+
 def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Apply the library's defaults, without marking the keys as set by the user."""
     changes: dict[str, dict[str, Any]] = {}
