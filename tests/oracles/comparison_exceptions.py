@@ -33,24 +33,28 @@ def find_exception(worse, better):
 
 
 def _explain_by_removing_cause(worse, better):
-    """Return the exception without whose cause the law holds."""
+    """Remove one cause after another, and return the exception of the one that restores the law."""
+    for name, keys in _iter_causes(worse, better):
+        worse, better = worse.with_overrides(keys), better.with_overrides(keys)
+        if better.time <= worse.time * (1 + RTOL) or _explain_by_allowances(worse, better):
+            return name
+    return None
+
+
+def _iter_causes(worse, better):
+    """Yield each exception that applies to two plans, and the keys that remove its cause."""
     if _platform_keys(worse) != (platform := _platform_keys(better)):
         # Exception: a GPU comes with its usual node, whose links may have a higher latency, and
         # with a profile of that node's host CPU and software. On the same node, the law holds.
         # A topology file counts the links of one generation, so both plans go without it.
-        name, keys = "other_platform", platform | {"cluster.topology_file": None}
-    elif _is_only_first_routed(worse, better):
+        yield "other_platform", platform | {"cluster.topology_file": None}
+    if _is_only_first_routed(worse, better):
         # Exception: the non-blocking model assumes that messages which may share a NIC always do
         # (see `star_equals_switch`). With both plans on a star, the law holds.
-        name, keys = "assumed_contention", {"cluster.network.topology": "star"}
-    elif _has_unnamed_algorithm(better):
+        yield "assumed_contention", {"cluster.network.topology": "star"}
+    if _has_unnamed_algorithm(better):
         # Exception: as for NCCL's tuner below. With a ring for both plans, the law holds.
-        name, keys = "nccl_tuner", {"synchronization.algorithm": "ring"}
-    else:
-        return None
-    worse, better = worse.with_overrides(keys), better.with_overrides(keys)
-    holds = better.time <= worse.time * (1 + RTOL) or _explain_by_allowances(worse, better)
-    return name if holds else None
+        yield "nccl_tuner", {"synchronization.algorithm": "ring"}
 
 
 def _explain_on_other_nodes(worse, better):

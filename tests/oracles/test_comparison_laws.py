@@ -164,6 +164,25 @@ def test_upgrade_that_once_slowed_a_plan_needs_no_exception(plan, better_keys):
     assert case.with_overrides(better_keys).time <= case.time * (1 + 1e-9)
 
 
+@pytest.mark.parametrize("algorithm", ["ring", "recursive-doubling"])
+def test_described_pcie_node_is_no_faster_in_a_collective_across_sites(algorithm):
+    plan = SITES | {"cluster.device": "rtx-4090", "cluster.devices_per_node": 4, "batch.global": 8}
+    plan |= {"cluster.sites.bandwidth": "400 Gbit/s", "cluster.sites.latency": "1 ms"}
+    default = PlanCase(plan | {"synchronization.algorithm": algorithm})
+    described = default.with_overrides({"cluster.topology_file": default_node_file(plan)})
+    assert described.time >= default.time * (1 - 1e-9)
+
+
+@pytest.mark.slow
+def test_gpu_with_another_platform_may_also_tip_the_tuner_in_an_average():
+    plan = SITES | {"cluster.device": "h200-sxm-141gb", "cluster.devices_per_node": 4}
+    plan |= {LINK: "roce-10", NICS: 4, "cluster.sites.latency": "1 ms", "batch.global": 8}
+    plan |= {SCHEME: "local-sgd", "synchronization.workers": 4, "synchronization.by_layer": True}
+    case = PlanCase(plan)
+    assert list(laws.compare_times(case, {}, {"cluster.device": "b200-sxm-180gb"})) == []
+    assert list(case.exceptions) == ["nccl_tuner"]
+
+
 def test_pipeline_stage_without_lora_adapters_pushes_nothing():
     plan = {key: value for key, value in PIPELINE.items() if key != "model.family"}
     plan |= {"model.file": str(Path(__file__).with_name("qwen3_5.json")), "training.library": None}

@@ -430,7 +430,7 @@ class TrafficBuilder:
         flow = Round(sender, receiver, np.concatenate(sizes), 1)
         return tuple(devices.tolist()), flow
 
-    # Built once, so that all traffic shares the arrays of these two routers.
+    # Built once, so that all traffic shares the arrays of these routers.
     @cached_property
     def _gpu_router(self) -> Router:
         return self.host_limits.apply_to(self.router)
@@ -438,6 +438,10 @@ class TrafficBuilder:
     @cached_property
     def _server_router(self) -> Router:
         return self.host_limits.apply_to(self.router, one_process=True)
+
+    @cached_property
+    def _intra_node_router(self) -> Router:
+        return self.host_limits.apply_to(self.router, within_node=True)
 
     def _route_rounds(
         self,
@@ -450,8 +454,10 @@ class TrafficBuilder:
     ) -> Traffic:
         """Route a collective's rounds of sends over the topology, within the hosts' limits."""
         spans_sites = self._spans_sites(groups)
+        router = self._server_router if one_process else self._gpu_router
+        is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         traffic = Traffic.from_rounds(
-            self._server_router if one_process else self._gpu_router,
+            router if is_multi_node else self._intra_node_router,
             groups,
             rounds,
             latency=latency,

@@ -183,6 +183,9 @@ def build_network_placement(
     topology = build_cluster_graph(cluster_config, link_bandwidths, seed=seed, placement=nodes)
     assert topology is not None, "only plans with a graph come here"
     host_limits = compute_host_limits(topology, cluster, profile, cluster.devices_per_node)
+    if fabric != cluster.fabric and not has_own_pcie(cluster_config, cluster):
+        # Groups that leave the node cross the whole host, as in `build_comm_group`.
+        host_limits = host_limits._replace(each_gpu=nic_bandwidth(cluster.fabric, profile))
     return NetworkPlacement(topology, host_limits=host_limits)
 
 
