@@ -302,6 +302,7 @@ class Plan(PlanFile):
             ("synchronization", "algorithm"),
             ("cluster", "fabric"),
             ("cluster", "network"),
+            ("cluster", "node"),
             *(key.split(".") for key in self.automatic_keys),
             *(key.split(".") for key in list_library_keys(dict(self))),
         ):
