@@ -12,12 +12,11 @@ import numpy as np
 from rehearsal.simulator.prediction.results.link_load import get_routed_workload
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.gossip_graphs import reverse_graph, to_undirected
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
-from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, server_messages
+from rehearsal.simulator.prediction.runs.node_messages import pair_messages, server_messages
 from rehearsal.simulator.prediction.runs.record import RunLinkUsage
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
-from rehearsal.simulator.prediction.runs.schemes.gossip import GossipScheme, build_gossip_graph
+from rehearsal.simulator.prediction.runs.schemes.gossip import GossipScheme, neighbor_traffic
 from rehearsal.simulator.prediction.runs.schemes.local_sgd import LocalSgdScheme
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -39,18 +38,14 @@ def compute_link_usage(
             link_rates += worker_rate.steps_per_s * step_bytes[: len(link_rates)]
     if isinstance(scheme, LocalSgdScheme):
         return RunLinkUsage(links, link_rates + scheme.link_rates(worker_rates))
-    received_rates = np.array([worker_rate.received_bytes_per_s for worker_rate in worker_rates])
     if isinstance(scheme, GossipScheme) or context.sync.centre == "neighbors":
-        gossip_graph = build_gossip_graph(context)
-        senders = (
-            reverse_graph(gossip_graph)
-            if isinstance(scheme, GossipScheme)
-            else to_undirected(gossip_graph)
-        )
-        link_rates += links.link_loads(neighbor_messages(context, senders), received_rates)
+        traffic = neighbor_traffic(context, worker_rates)
+        messages = pair_messages(context, list(traffic))
+        link_rates += links.link_loads(messages, np.array(list(traffic.values())))
     else:
         pushes = server_messages(context)
         sent_rates = np.array([worker_rate.sent_bytes_per_s for worker_rate in worker_rates])
+        received_rates = np.array([rates.received_bytes_per_s for rates in worker_rates])
         link_rates += links.link_loads(pushes, sent_rates) + links.link_loads(
             pushes.replies, received_rates
         )

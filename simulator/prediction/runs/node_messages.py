@@ -63,11 +63,10 @@ def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessag
 
 
 def pair_messages(context: RunContext, pairs: Sequence[tuple[int, int]]) -> NodeMessages:
-    """Return one message group per pair of workers, covering both directions."""
-    initiators, peers = np.array(pairs, np.int64).T
+    """Return one message group per `(sender, receiver)` pair of workers."""
+    senders, receivers = np.array(pairs, np.int64).reshape(-1, 2).T
     group, byte_fraction = np.arange(len(pairs)), np.ones(len(pairs))
-    messages = _worker_messages_by_node(context, group, initiators, peers, byte_fraction)
-    return messages.with_replies(0)
+    return _worker_messages_by_node(context, group, senders, receivers, byte_fraction)
 
 
 def _worker_messages_by_node(

@@ -14,10 +14,11 @@ authors' code; BaguaSys/bagua, `async_model_average`, for averaging copies durin
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 from random import Random
+from statistics import fmean
 from typing import ClassVar
 
 import simpy
@@ -30,22 +31,20 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import (
     NeighborLists,
     build_neighbor_graph,
     gossip_rounds,
+    to_undirected,
 )
 from rehearsal.simulator.prediction.runs.node_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
-from rehearsal.simulator.prediction.runs.worker_transfers import (
-    WorkerTransfer,
-    mean_receive_rate,
-    uncontended_time,
-)
+from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer, mean_receive_rate
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
+_MAX_TIMED_PAIRS = 1024  # a sample of them gives the mean time of a message
 
 
 def build_gossip_graph(context: RunContext) -> NeighborLists:
@@ -171,14 +170,51 @@ def neighbor_transfers(
     # On idle links a message has the port of its node to itself.
     size = context.parameter_bytes
     time = parameter_message_time(context, 1 / context.workers_per_port)
-    if context.node_links is not None:
-        rounds = [[peers[:1] for peers in build_gossip_graph(context)]]
-
-        def receive(run: RunSimulation, receiver: SimulatedWorker) -> SimProcess:
-            return GossipExchanges(run.env, context, rounds).receive(0, receiver.index)
-
-        time = uncontended_time(context, receive)
+    if context.node_links is not None and (traffic := neighbor_traffic(context, worker_rates)):
+        # Routes differ, so this is the mean over all messages, sent one after the other.
+        pairs, env = list(traffic)[:: 1 + len(traffic) // _MAX_TIMED_PAIRS], Clock()
+        links = NeighborLinks(env, context.node_links, pair_messages(context, pairs), len(pairs))
+        times = []
+        for group, latency in enumerate(links.latencies):
+            start = env.now
+            env.run(until=links.start(group, size))
+            times.append(env.now - start + latency)
+        time = fmean(times, [traffic[pair] for pair in pairs]) + message_latency(context)
     return (WorkerTransfer("parameter", op, 2, size, mean_receive_rate(worker_rates, size), time),)
+
+
+def neighbor_traffic(
+    context: RunContext, worker_rates: Sequence[WorkerRates]
+) -> dict[tuple[int, int], BytesPerSecond]:
+    """Return the mean traffic of each `(sender, receiver)` that exchanges parameters."""
+    graph, sync = build_gossip_graph(context), context.sync
+    weights: list[dict[int, float]] = [defaultdict(float) for _ in graph]  # by receiver and sender
+    if sync.exchange == "ad-psgd":
+        for initiator, peers in enumerate(_swap_partners(graph)):
+            for peer in peers:
+                rate = worker_rates[initiator].received_bytes_per_s / len(peers)
+                weights[initiator][peer] = weights[peer][initiator] = rate
+    else:
+        is_gossip = sync.scheme == "gossip"
+        for senders in gossip_rounds(sync.exchange, graph) if is_gossip else [to_undirected(graph)]:
+            for receiver, peers in enumerate(senders):
+                for peer in peers:
+                    weights[receiver][peer] += 1
+    totals = [sum(row.values()) for row in weights]
+    return {
+        (sender, receiver): traffic / totals[receiver]
+        for receiver, row in enumerate(weights)
+        for sender, weight in row.items()
+        if (traffic := weight * worker_rates[receiver].received_bytes_per_s)
+    }
+
+
+def _swap_partners(graph: NeighborLists) -> NeighborLists:
+    """Return the neighbours with which each AD-PSGD worker initiates exchanges."""
+    return [
+        [peer for peer in peers if peer % 2 < worker_index % 2]
+        for worker_index, peers in enumerate(graph)
+    ]
 
 
 def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds]:
@@ -282,17 +318,14 @@ class BackgroundAverager:
         self._latency = message_latency(context)
         self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
         self._exchange_time = parameter_message_time(context) + self._averaging_time
-        even_neighbors = {
-            worker_index: [peer for peer in graph[worker_index] if peer % 2 == 0]
-            for worker_index in range(1, len(graph), 2)
-        }
-        pairs = [(initiator, peer) for initiator, peers in even_neighbors.items() for peer in peers]
+        partners = _swap_partners(graph)
+        pairs = [(initiator, peer) for initiator, peers in enumerate(partners) for peer in peers]
         self._groups = {pair: group for group, pair in enumerate(pairs)}
         self._links: NeighborLinks | None = None
         if context.node_links is not None and pairs:
-            messages = pair_messages(context, pairs)
+            messages = pair_messages(context, pairs).with_replies(0)
             self._links = NeighborLinks(env, context.node_links, messages, len(pairs))
-        for worker_index, peers in even_neighbors.items():
+        for worker_index, peers in enumerate(partners):
             if peers:
                 rng = Random(f"{context.seed} {worker_index}")  # noqa: S311 - not cryptographic
                 env.process(self._exchange_loop(worker_index, peers, rng))
