@@ -338,17 +338,20 @@ def _max_lockstep_delay(folded, full, op):
 
 
 def _max_misplaced_slowdown(result):
-    """Return the slowdown at stake if overlapped messages meet a pass's kernels or its waits."""
-    breakdown = result.breakdown
-    uncertain_time = min(breakdown.compute_s, breakdown.exposed_communication_s)
-    return result.job.profile.overlap_slowdown * uncertain_time
+    """Return the slowdown at stake if overlapped messages meet a pass's kernels or its waits.
+
+    The launch gaps of a folded pass also absorb the slowdown of kernels that run after them.
+    """
+    breakdown, slowdown = result.breakdown, result.job.profile.overlap_slowdown
+    uncertain_time = slowdown * min(breakdown.compute_s, breakdown.exposed_communication_s)
+    return min(uncertain_time + breakdown.host_s, slowdown * breakdown.compute_s)
 
 
 def _has_unequal_routes(case):
     """Whether the topology is irregular, or some ranks are nearer to a parameter server."""
     topology = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
-    is_irregular = topology in {"wheel", "random"} or "cluster.node.topology" in case.plan
+    is_irregular = topology in {"wheel", "random"} or case.settings.cluster.node is not None
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
     return is_irregular or (has_servers and topology is not None)
