@@ -95,6 +95,7 @@ class ParameterServers:
         self._pull_latency = message_overhead(context, context.parameter_bytes)
         self._pushes_per_update = pushes_per_update
         self._num_accumulated = 0
+        self._last_push: dict[int, simpy.Event] = {}
         self.queue = SerialQueue(env)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
@@ -118,7 +119,11 @@ class ParameterServers:
         if time := self._context.compression_time:
             yield self._env.timeout(time)
         route = self._routes[worker.index]
-        yield self._transfer(route.push_flow, size)
+        # A worker's pushes use the same connections, so each waits for the one before it.
+        while (previous := self._last_push.get(worker.index)) and not previous.processed:
+            yield previous
+        self._last_push[worker.index] = self._transfer(route.push_flow, size)
+        yield self._last_push[worker.index]
         worker.bytes_sent += size
         latency = self._push_latency + route.latency
         yield self._env.timeout(self.queue.enqueue(self.update_time) + latency)
