@@ -7,10 +7,11 @@ removed from both plans.
 
 from collections import Counter, defaultdict
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
-from rehearsal import PlanError
+from rehearsal import PlanError, simulate
 from tests.oracles import transfer_bounds
 from tests.oracles.data_sheets import FABRICS
 from tests.oracles.fixed_layout import on_other_hardware
@@ -21,11 +22,18 @@ LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
 PROXY_STEP_TIME, FITTED_LATENCY_ERROR = 3e-6, 0.1e-6  # seconds
 MEASURED_KERNELS_RTOL, H200_KERNELS_RTOL = 0.02, 0.06
 MAX_CHAIN_FILL = 0.2  # of the message's time
+WEIGHT_SYNC = "weight sync"
+RL_UPDATE_SLOWDOWN = 1.4  # `software.rl_update`
 
 
 def find_exception(worse, better):
     """Return the name of the exception that explains why better hardware is slower, or None."""
-    for explain in (_explain_by_allowances, _explain_on_other_nodes, _explain_by_removing_cause):
+    for explain in (
+        _explain_by_allowances,
+        _explain_on_other_nodes,
+        _explain_by_removing_cause,
+        _explain_by_overlap,
+    ):
         with suppress(PlanError):  # a plan that cannot be predicted explains nothing
             if name := explain(worse, better):
                 return name
@@ -55,6 +63,23 @@ def _iter_causes(worse, better):
     if _has_unnamed_algorithm(better):
         # Exception: as for NCCL's tuner below. With a ring for both plans, the law holds.
         yield "nccl_tuner", {"synchronization.algorithm": "ring"}
+
+
+def _explain_by_overlap(worse, better):
+    """Return the exception of a described node, if the law holds without slowed kernels."""
+    if _has_described_node(better) or not _has_described_node(worse) or is_collective(worse.plan):
+        return None
+    if better.time - worse.time > better.json["kernels_slowed_s"]:
+        return None
+    # Exception: as in `folding_equals_full`. On a described node, the messages of layers are ops of
+    # their own. Otherwise a pass knows the fraction of its kernels, but not their positions.
+    profile = replace(better.result.job.profile, overlap_slowdown=0.0)
+    old, new = (simulate(case.loaded, profile=profile).step_time_s for case in (worse, better))
+    return new <= old * (1 + RTOL) and "folded_overlap"
+
+
+def _has_described_node(case):
+    return "cluster.topology_file" in case.plan or "cluster.node.topology" in case.plan
 
 
 def _explain_on_other_nodes(worse, better):
@@ -121,8 +146,16 @@ def _message_allowances(worse, better):
         if name is None:
             return None
         count = sum(row["count"] for row in after[kind])
-        allowances[name] += (new_time - old_time) * count * num_stages
+        allowances[name] += (new_time - old_time) * count * num_stages * _repeats(better, kind)
     return dict(allowances)
+
+
+def _repeats(case, kind):
+    """Return how often a message's time counts: the rows of an RL step describe one update."""
+    if is_collective(case.plan) or not case.result.rollout or kind.name == WEIGHT_SYNC:
+        return 1
+    trainer = case.json["rollout"]["trainer"]
+    return trainer["updates"] * len(trainer["update_s"]) * RL_UPDATE_SLOWDOWN
 
 
 def _iter_message_limits(worse, better, kind, rows):
@@ -166,7 +199,25 @@ def _step_allowances(worse, better):
         is_h200 = "h200" in better.plan["cluster.device"]
         tolerance = H200_KERNELS_RTOL if is_h200 else MEASURED_KERNELS_RTOL
         allowances["measured_kernels"] = tolerance * busy_time
+    if _differ_in(NICS, worse, better) and "network" in better.json:
+        allowances["more_connections"] = _max_delay_by_connections(worse, better)
     return allowances
+
+
+def _max_delay_by_connections(worse, better):
+    """Return how much longer other messages can wait for data-parallel ones with more NICs.
+
+    Exception: a congested link is shared per connection. Rings and pushes have a connection per
+    NIC, whereas a send has one, so k times the NICs take a larger share from the sends. These lose
+    at most 1 - 1 / k of the time of the rings and pushes, and at most k - 1 times their own.
+    """
+    factor, times = better.plan[NICS] / worse.plan[NICS], Counter()
+    for row in better.json["messages"]:
+        if row["op"] in {"send", "neighbour-exchange"}:
+            times["sends"] += row["alone_s"]
+        elif row["axis"] in {"data", "shard"}:
+            times["striped"] += row["alone_s"]
+    return min((1 - 1 / factor) * times["striped"], (factor - 1) * times["sends"])
 
 
 def _nccl_choices(rows):
@@ -191,7 +242,7 @@ def _rows_by_message(case):
     for row in case.json["messages"]:
         rows[MessageKind(*map(row.get, MessageKind._fields))].append(row)
     for row in weight_sync_collectives(case):
-        kind = MessageKind(row["op"], row["group"], row["ranks"], row["bytes"] / row["calls"])
+        kind = MessageKind(WEIGHT_SYNC, row["group"], row["ranks"], row["bytes"] / row["calls"])
         algorithm = "chain" if row["op"] == "broadcast" else "ring"
         totals = {"alone_s": row["time_s"], "count": row["calls"]}
         rows[kind].append(totals | {"algorithm": algorithm, "protocol": ""})
