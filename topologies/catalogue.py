@@ -69,6 +69,7 @@ def get_link(name: str) -> Link:
         latency=parse_quantity(link_entry["latency"], "s"),
         efficiency=link_entry["efficiency"],
         source=format_citations(link_entry),
+        uses_sockets=link_entry.get("sockets", False),
         copy_rate=_parse_limit(link_entry, "copy_rate", "B/s"),
         socket_rate=_parse_limit(link_entry, "socket_rate", "B/s"),
         collective_rate=_parse_limit(link_entry, "collective_rate", "B/s"),

@@ -89,6 +89,7 @@ class Link:
             same amount.
         rated_bandwidth: Data-sheet bandwidth if the plan overrides it, else 0. Libraries choose
             algorithms by this value.
+        uses_sockets: Whether this is a NIC whose traffic passes through the kernel's TCP stack.
         copy_rate: Total rate per direction at which the host CPUs copy between memory and these
             links. Infinite if the NICs do the copying.
         socket_rate: The same limit for one of these links.
@@ -116,6 +117,7 @@ class Link:
     source: str
     latency_offset: Seconds = 0.0
     rated_bandwidth: BytesPerSecond = 0.0
+    uses_sockets: bool = False
     copy_rate: BytesPerSecond = float("inf")
     socket_rate: BytesPerSecond = float("inf")
     collective_rate: BytesPerSecond = float("inf")
@@ -130,11 +132,6 @@ class Link:
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
     min_efficiency: Ratio = 0.0
-
-    @property
-    def uses_sockets(self) -> bool:
-        """Whether this is a NIC whose traffic passes through the kernel's TCP stack."""
-        return self.copy_rate < float("inf")
 
 
 @keep_old_names

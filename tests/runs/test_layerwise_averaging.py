@@ -7,6 +7,7 @@ Source: Douillard et al., arXiv:2501.18512, table 4. Each entry is the last of 5
 0.1 to 1000 Gbit/s, that does not yet reach a given utilization.
 """
 
+from dataclasses import replace
 from functools import cache
 
 import pytest
@@ -53,7 +54,7 @@ host = "pcie-5-x16"
 peak = { bf16 = "1000 TFLOP/s" }
 source = { name = "none", locator = "none", how = "assumed" }
 """
-ETHERNET_EFFICIENCY = 0.9415  # the authors' link is 100 % efficient
+LINK_EFFICIENCY = 0.92  # the authors' link is 100 % efficient
 
 
 def make_utilization_function(device, model, scheme):
@@ -71,10 +72,12 @@ def make_utilization_function(device, model, scheme):
         "cluster": {"device": device, "nodes": 2, "network": {"link": "ethernet-10"}},
     }
 
+    profile = replace(simulate(Plan.from_mapping(plan_data)).job.profile, network_slowdown=1.0)
+
     @cache
     def utilization_at(grid_index):
-        sync["bandwidth"] = f"{BANDWIDTH_GRID[grid_index] / ETHERNET_EFFICIENCY} Gbit/s"
-        return simulate(Plan.from_mapping(plan_data)).run.compute_fraction
+        sync["bandwidth"] = f"{BANDWIDTH_GRID[grid_index] / LINK_EFFICIENCY} Gbit/s"
+        return simulate(Plan.from_mapping(plan_data), profile=profile).run.compute_fraction
 
     return utilization_at
 

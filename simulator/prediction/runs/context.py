@@ -116,7 +116,7 @@ class RunContext:
         """The cluster over which workers communicate with each other.
 
         If the plan sets the bandwidth between workers or groups, each of them becomes one node with
-        one NIC of that bandwidth. As between sites, TCP windows are assumed to fill it.
+        one NIC of that bandwidth. As between sites, enough TCP connections are assumed to fill it.
         """
         sync, network = self.sync, self.cluster.network
         if sync.latency is not None:
@@ -126,11 +126,12 @@ class RunContext:
             return replace(self.cluster, network=network)
         # What the plan states of the site's fabric does not describe this link.
         network = replace(network, ring_step=0.0, bus_bandwidth=(), min_efficiency=0.0)
+        network = replace(network, send_buffer=inf, socket_rate=inf, copy_rate=inf)
         return replace(
             self.cluster,
             num_nodes=sync.groups or self.num_workers,
             devices_per_node=1,
-            network=replace(network, bandwidth=sync.bandwidth, send_buffer=inf),
+            network=replace(network, bandwidth=sync.bandwidth),
             adapters_per_node=1,
         )
 
