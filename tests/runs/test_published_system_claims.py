@@ -103,7 +103,7 @@ def test_all_reduce_time_is_topology_independent_but_single_server_time_is_not(
         "cluster": {
             "device": "k80",
             "nodes": 16,
-            "network": {"topology": topology, "link": "ethernet-10"},
+            "network": {"topology": topology, "link": "roce-10"},  # TCP would limit the hub
         },
     }
     server = {"scheme": "parameter-server", "servers": 1}

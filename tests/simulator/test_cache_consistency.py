@@ -107,7 +107,7 @@ def mutate_plan(plan, path, rng):
 def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     """Neither caches nor state that `replace` carries over affect the result."""
     options = {**BASE_PLANS[base], "per_node": 2}
-    rng, plan = Random(base), Plan.from_mapping(small_plan_sections(**options))
+    rng, plan = Random(f"{base} edits"), Plan.from_mapping(small_plan_sections(**options))
     paths = [path for path in schemas_by_key() if path[0] in SECTIONS and 0 not in path]
     warm_results = {}
     for _ in range(60):

@@ -18,6 +18,7 @@ RTOL = 1e-9
 def grid_plan(family, shape, algorithm="torus-2d"):
     """Build a plan whose DP group spans a grid of the given shape."""
     sizes = {"hidden": 256, "data": prod(shape), "network": {"shape": list(shape)}}
+    sizes["link"] = "roce-10"  # whose cables the host can all fill
     return make_networked_plan(family, algorithm=algorithm, **sizes)
 
 
