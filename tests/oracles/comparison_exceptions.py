@@ -67,7 +67,7 @@ def _iter_causes(worse, better):
 
 def _explain_by_overlap(worse, better):
     """Return the exception of a described node, if the law holds without slowed kernels."""
-    if _has_described_node(better) or not _has_described_node(worse) or is_collective(worse.plan):
+    if not _is_only_first_described(worse, better) or is_collective(worse.plan):
         return None
     if better.time - worse.time > better.json["kernels_slowed_s"]:
         return None
@@ -78,8 +78,9 @@ def _explain_by_overlap(worse, better):
     return new <= old * (1 + RTOL) and "folded_overlap"
 
 
-def _has_described_node(case):
-    return "cluster.topology_file" in case.plan or "cluster.node.topology" in case.plan
+def _is_only_first_described(first, second):
+    keys = {"cluster.topology_file", "cluster.node.topology"}
+    return bool(keys & first.plan.keys()) and not keys & second.plan.keys()
 
 
 def _explain_on_other_nodes(worse, better):
@@ -201,7 +202,21 @@ def _step_allowances(worse, better):
         allowances["measured_kernels"] = tolerance * busy_time
     if _differ_in(NICS, worse, better) and "network" in better.json:
         allowances["more_connections"] = _max_delay_by_connections(worse, better)
+    if _is_only_first_described(worse, better) and "network" in better.json:
+        # Exception: links know no priorities. Without contention in the node, a message ends
+        # earlier, and the next one can take as much link time from one that the step waits for.
+        old, new = _message_durations(worse), _message_durations(better)
+        allowances["early_start"] = sum(max(old[op] - new[op], 0.0) for op in old.keys() & new)
     return allowances
+
+
+def _message_durations(case):
+    """Return the time of each op on a communication stream, with contention."""
+    durations = Counter()
+    for span in case.result.timeline.spans:
+        if span.stream != "compute":
+            durations[span.rank, span.stream, span.op.name] += span.end - span.start
+    return durations
 
 
 def _max_delay_by_connections(worse, better):

@@ -9,7 +9,13 @@ from random import Random
 
 from tests.oracles import bounds, transfer_bounds
 from tests.oracles.comparison_exceptions import LINK, NICS, find_exception, weight_sync_collectives
-from tests.oracles.data_sheets import BETTER_GPUS, DTYPE_BYTES, FASTER_LINKS, RDMA_FOR_TCP
+from tests.oracles.data_sheets import (
+    BETTER_GPUS,
+    DTYPE_BYTES,
+    FASTER_LINKS,
+    NODE_LINKS,
+    RDMA_FOR_TCP,
+)
 from tests.oracles.fixed_layout import on_other_hardware, with_fixed_layout
 from tests.oracles.physical_laws import RTOL
 from tests.oracles.plan_generator import default_node_file
@@ -125,7 +131,10 @@ def default_node_instead_of_described(plan, rng):
     if not file or "cluster.node.topology" in plan:
         return None
     keys = {"cluster.topology_file": file}
-    return rng.choice([keys, keys, {"cluster.node.topology": "switch"}]), {}
+    # Unlike a file, the key also describes the nodes of another GPU, whose links may be a mesh.
+    (straggler,) = plan.get("cluster.stragglers", [{}])
+    is_usual = straggler.get("device", plan["cluster.device"]) in NODE_LINKS
+    return rng.choice([keys, keys, {"cluster.node.topology": "switch"} if is_usual else keys]), {}
 
 
 def compare_times(case, worse_keys, better_keys):

@@ -256,3 +256,10 @@ def test_compared_plan_keeps_the_choices_that_were_made_for_the_first_gpu():
     assert free.with_overrides(keys).settings.batch.micro > free.settings.batch.micro
     other = laws.on_other_hardware(laws.with_fixed_layout(free), keys)
     assert other.settings.batch.micro == free.settings.batch.micro
+
+
+def test_nodes_with_a_mesh_of_links_are_not_described_as_a_switch(monkeypatch):
+    plan = DDP | {"cluster.stragglers": [{"nodes": [1], "device": "mi300x"}]}
+    monkeypatch.setattr(laws, "compare_times", lambda _, worse_keys, __: worse_keys)
+    drawn = [laws.default_node_instead_of_described(plan, Random(seed)) for seed in range(10)]
+    assert {key for law in drawn for key in law(None)} == {"cluster.topology_file"}
