@@ -40,6 +40,7 @@ class ClusterGraph:
         inter_node: The network between nodes. Its host k is node k.
         node: The links inside each node.
         num_nodes: Number of hosts in use, starting at host 0. 0 means all.
+        from_host_memory: Whether messages between nodes skip the links of the devices themselves.
         bandwidth: Bandwidth of every link [B/s].
         representative: For each link, the link that stands for its bundle of equivalent links.
 
@@ -50,6 +51,7 @@ class ClusterGraph:
     inter_node: RoutedNetwork
     node: NodeGraph
     num_nodes: int = 0
+    from_host_memory: bool = False
     bandwidth: FloatArray = field(init=False)
     representative: IntArray = field(init=False, repr=False)
     # Rows: all pairs of endpoints, then device to NICs, then NICs to device.
@@ -66,7 +68,7 @@ class ClusterGraph:
         intra_routes = self.node.routes
         nic_fractions = compute_nic_fractions(self.node, intra_routes)
         nic_routes = [
-            _routes_via_nics(self.node, intra_routes, nic_fractions, outbound=outbound)
+            _routes_via_nics(self, intra_routes, nic_fractions, outbound=outbound)
             for outbound in (True, False)
         ]
         bandwidth = self._link_bandwidths(num_nodes)
@@ -153,9 +155,10 @@ def _unique_pairs(pairs: IntArray, num_hosts: int) -> tuple[IntArray, IntArray]:
 
 
 def _routes_via_nics(
-    node: NodeGraph, intra_routes: Routes, nic_fractions: FloatArray, *, outbound: bool
+    graph: ClusterGraph, intra_routes: Routes, nic_fractions: FloatArray, *, outbound: bool
 ) -> Routes:
     """Return each device's route to its NICs, or from them if not `outbound`."""
+    node = graph.node
     num_endpoints, num_devices = node.network.num_hosts, node.num_devices
     device, nic = np.nonzero(nic_fractions)
     nic_fraction = nic_fractions[device, nic]
@@ -164,6 +167,10 @@ def _routes_via_nics(
         device * num_endpoints + nic_endpoint if outbound else nic_endpoint * num_endpoints + device
     )
     route_index, position = expand_groups(intra_routes.offsets, pair_index)
+    if graph.from_host_memory:
+        lower_end = np.minimum(node.network.source, node.network.target)
+        is_crossed = lower_end[intra_routes.link[position]] >= num_devices
+        route_index, position = route_index[is_crossed], position[is_crossed]
     num_links = max(node.network.num_links, 1)
     device_link_ids = device[route_index] * num_links + intra_routes.link[position]
     unique_ids, inverse = np.unique(device_link_ids, return_inverse=True)

@@ -47,6 +47,7 @@ from rehearsal.simulator.pricing.parameter_servers import ParameterServers, plac
 from rehearsal.simulator.pricing.site_links import count_serial_crossings
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Transfer
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
+from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -437,7 +438,12 @@ class TrafficBuilder:
 
     @cached_property
     def _server_router(self) -> Router:
-        return self.host_limits.apply_to(self.router, one_process=True)
+        router, limits = self.router, self.host_limits
+        if self.servers and not self.servers.sends_from_gpus and isinstance(router, ClusterGraph):
+            # Each GPU's own limit does not apply either.
+            router = replace(router, from_host_memory=True)
+            return limits.apply_to(router, one_process=True, within_node=True)
+        return limits.apply_to(router, one_process=True)
 
     @cached_property
     def _intra_node_router(self) -> Router:
