@@ -566,7 +566,8 @@ class TrafficBuilder:
         cache_key = (message.pattern, message.num_bytes, groups)
         if cache_key not in self._server_traffic_cache:
             assert self.servers is not None, "a push or pull needs parameter servers"
-            first_node = self.mesh.first_device // self.endpoint_costs.devices_per_node
+            devices_per_node = self.endpoint_costs.devices_per_node
+            first_node = self.mesh.first_device // devices_per_node
             devices, round_ = build_server_round(
                 message, groups, self.endpoint_costs, self.servers, first_node
             )
@@ -574,9 +575,13 @@ class TrafficBuilder:
                 message.pattern, message.num_bytes, message.pair[0]
             )
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
+            # Each TP rank's shard competes for the links, as its pipeline sends do.
+            num_shards = min(len(groups), int(self.servers.dims.tensor), devices_per_node)
+            shard_round = round_._replace(size=round_.size / num_shards)
             # Nothing crosses the network if the only server is on the sender's node.
+            senders = [devices or groups[0]] * num_shards
             traffic = self._route_rounds(
-                [devices or groups[0]], [round_], 0.0, intra_node_time, one_process=True
+                senders, [shard_round], 0.0, intra_node_time, one_process=True
             )
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
             span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
