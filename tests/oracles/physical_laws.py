@@ -198,10 +198,10 @@ def _uncontended_fraction(case, row):
         case.exceptions["pushes_in_flight"] = step_fraction
         step_fraction /= sync.bound + 1
     elif step_fraction > 1 and row["op"] == "send" and sync.scheme == "gossip":
-        # Exception: a host with several links receives from as many neighbours at once, and the row
-        # adds up their times.
+        # Exception: a host or site with several links receives from as many neighbours at once, and
+        # the row adds up their times.
         case.exceptions["parallel_cables"] = step_fraction
-        step_fraction /= _max_links_per_host(case)
+        step_fraction /= max(_max_links_per_host(case), case.plan.get("cluster.sites.count", 1) - 1)
         if step_fraction > 1 and case.plan["cluster.network.link"].startswith("ethernet"):
             # Exception: one TCP connection does not fill a node's NICs, and a worker
             # has one to each neighbour. Each message must still fit into the step.
