@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from rehearsal import PlanError, simulate
 from tests.oracles import transfer_bounds
-from tests.oracles.data_sheets import FABRICS
+from tests.oracles.data_sheets import FABRICS, NIC_LATENCIES
 from tests.oracles.fixed_layout import on_other_hardware
 from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time
 from tests.oracles.simulator_access import is_collective
@@ -63,6 +63,11 @@ def _iter_causes(worse, better):
     if _has_unnamed_algorithm(better):
         # Exception: as for NCCL's tuner below. With a ring for both plans, the law holds.
         yield "nccl_tuner", {"synchronization.algorithm": "ring"}
+    if _assigns_other_portions(worse, better):
+        # Exception: Sandblaster gives a portion to any free replica. One that now pulls in time to
+        # take one may push it over a slower path. With a portion for each replica, the law holds.
+        keys = {"synchronization.scheme": "stale-synchronous", "synchronization.bound": 0}
+        yield "greedy_portions", keys
 
 
 def _explain_by_overlap(worse, better):
@@ -102,6 +107,15 @@ def _has_unnamed_algorithm(case):
     rows = case.json.get("messages", ())
     is_unnamed = any(row["op"] == "all-reduce" and not row["algorithm"] for row in rows)
     return is_unnamed and case.settings.synchronization.algorithm == "auto"
+
+
+def _assigns_other_portions(worse, better):
+    """Whether Sandblaster's replicas compute other shares of the batch in the two plans."""
+    if worse.plan.get("synchronization.scheme") != "sandblaster":
+        return False
+    rates = (case.json["run"]["by_worker"]["steps_per_s"] for case in (worse, better))
+    old, new = ([round(rate / sum(each), 2) for rate in each] for each in rates)
+    return old != new
 
 
 def _is_only_first_routed(first, second):
@@ -176,6 +190,11 @@ def _iter_message_limits(worse, better, kind, rows):
     if _differ_in(LINK, worse, better):
         # Exception: each link's latencies are fitted on their own, to about this precision.
         yield "fitted_latency", FITTED_LATENCY_ERROR
+    links = [case.plan.get(LINK) for case in (worse, better)]
+    if "cluster.network.latency" in worse.plan and NIC_LATENCIES.keys() >= set(links):
+        # Exception: a stated latency includes the NIC's, and only the rest is added to the measured
+        # times. With a quicker NIC, the same latency thus stands for a longer path.
+        yield "stated_latency", (NIC_LATENCIES[links[0]] - NIC_LATENCIES[links[1]]) * 2 * kind.ranks
     if has_other_gpu and "b200" in better.plan["cluster.device"] and algorithm == "nvls-tree":
         # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
         # as other trees do, but not on Hopper.

@@ -81,6 +81,8 @@ FASTER_LINKS = [
     ("infiniband-sdr", "infiniband-edr"),
     ("infiniband-hdr", "infiniband-ndr"),
 ]
+# In seconds, for the pair of InfiniBand links above whose latencies differ.
+NIC_LATENCIES = {"infiniband-sdr": 4.1e-6, "infiniband-edr": 1.05e-6}
 BETTER_GPUS = [
     *pairwise(["v100-sxm2-32gb", "a100-sxm4-40gb", "a100-sxm4-80gb", "h100-sxm5-80gb"]),
     *pairwise(["h100-sxm5-80gb", "h200-sxm-141gb", "b200-sxm-180gb"]),

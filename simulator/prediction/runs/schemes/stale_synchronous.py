@@ -2,7 +2,7 @@
 
 Step i may start once the worker's parameters contain all workers' updates up to step i - `bound`.
 The worker reuses its cached parameters while they do, and otherwise blocks on a pull. Pushes run in
-the background, but the next pull waits for the worker's own push.
+the background, one after another, and the next pull waits for the worker's own push.
 
 Staleness is counted in global steps.
 
