@@ -221,21 +221,27 @@ def _step_allowances(worse, better):
         allowances["measured_kernels"] = tolerance * busy_time
     if _differ_in(NICS, worse, better) and "network" in better.json:
         allowances["more_connections"] = _max_delay_by_connections(worse, better)
-    if _is_only_first_described(worse, better) and "network" in better.json:
-        # Exception: links know no priorities. Without contention in the node, a message ends
-        # earlier, and the next one can take as much link time from one that the step waits for.
-        old, new = _message_durations(worse), _message_durations(better)
-        allowances["early_start"] = sum(max(old[op] - new[op], 0.0) for op in old.keys() & new)
+    if "network" in worse.json and "network" in better.json:
+        allowances["early_start"] = _max_delay_by_early_starts(worse, better)
     return allowances
 
 
-def _message_durations(case):
-    """Return the time of each op on a communication stream, with contention."""
-    durations = Counter()
-    for span in case.result.timeline.spans:
-        if span.stream != "compute":
-            durations[span.rank, span.stream, span.op.name] += span.end - span.start
-    return durations
+def _max_delay_by_early_starts(worse, better):
+    """Return how much longer the step can wait for messages that share links with earlier ones.
+
+    Exception: links know no priorities. If an op ends earlier, the message after it can take as
+    much link time from one that the step waits for. So the step loses no more than ops have gained,
+    and no more than messages have lost to contention.
+    """
+    kernels, messages = Counter(), Counter()  # the change of each op's duration
+    for sign, case in ((-1, worse), (1, better)):
+        for span in case.result.timeline.spans:
+            changes = messages if span.communication and not span.compute else kernels
+            changes[span.rank, span.op.name, span.op.sequence.name] += sign * (
+                span.end - span.start
+            )
+    gained = sum(max(-change, 0.0) for change in (*kernels.values(), *messages.values()))
+    return min(gained, sum(max(change, 0.0) for change in messages.values()))
 
 
 def _max_delay_by_connections(worse, better):
