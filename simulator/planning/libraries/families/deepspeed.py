@@ -141,13 +141,13 @@ def _default_zero_stage(sections: Mapping[str, Any]) -> int:
 def _last_weight_numel(model: object) -> float:
     """Return the number of parameters in the last weight matrix of a transformer block.
 
-    Returns 0 if the model is not a valid transformer.
+    Returns 0 if the model is not a valid transformer, or if LoRA trains nothing in the block.
     """
     if not isinstance(model, ModelSection) or not is_transformer(model):
         return 0
     numels = [op.parameters for op in build_model(model).layers[1].operators]
     min_matrix_numel = max(numels) / 16  # smaller ones are vectors, such as norms
-    return next(numel for numel in reversed(numels) if numel > min_matrix_numel)
+    return next((numel for numel in reversed(numels) if numel > min_matrix_numel), 0)
 
 
 DEEPSPEED_OPTIONS = OptionNames(
