@@ -241,6 +241,14 @@ class NeighborLinks:
         np.maximum.at(max_fraction, messages.group[is_remote], messages.fraction[is_remote])
         # The shared routes limit links and ports, but not single connections.
         self._min_time_per_byte = (max_fraction / links.connection_rate).tolist()
+        self._idle_time_per_byte = max_fraction / links.connection_rate
+        hop_groups = np.repeat(np.arange(num_groups), np.diff(routes.offsets))
+        hop_times = routes.fraction / links.bandwidth[routes.link]
+        np.maximum.at(self._idle_time_per_byte, hop_groups, hop_times)
+
+    def idle_time(self, group: int, size: Bytes) -> Seconds:
+        """Return the time of a group's messages on idle links, with the latency of its route."""
+        return size * float(self._idle_time_per_byte[group]) + self.latencies[group]
 
     def start(self, group: int, size: Bytes) -> simpy.Event:
         """Start a group's messages, which progress together, and return the end event.

@@ -171,14 +171,11 @@ def neighbor_transfers(
     size = context.parameter_bytes
     time = parameter_message_time(context, 1 / context.workers_per_port)
     if context.node_links is not None and (traffic := neighbor_traffic(context, worker_rates)):
-        # Routes differ, so this is the mean over all messages, sent one after the other.
-        pairs, env = list(traffic)[:: 1 + len(traffic) // _MAX_TIMED_PAIRS], Clock()
-        links = NeighborLinks(env, context.node_links, pair_messages(context, pairs), len(pairs))
-        times = []
-        for group, latency in enumerate(links.latencies):
-            start = env.now
-            env.run(until=links.start(group, size))
-            times.append(env.now - start + latency)
+        # Routes differ, so this is the mean over all messages.
+        pairs = list(traffic)[:: 1 + len(traffic) // _MAX_TIMED_PAIRS]
+        messages = pair_messages(context, pairs)
+        links = NeighborLinks(Clock(), context.node_links, messages, len(pairs))
+        times = [links.idle_time(group, size) for group in range(len(pairs))]
         time = fmean(times, [traffic[pair] for pair in pairs]) + message_latency(context)
     return (WorkerTransfer("parameter", op, 2, size, mean_receive_rate(worker_rates, size), time),)
 
@@ -318,6 +315,7 @@ class BackgroundAverager:
         self._latency = message_latency(context)
         self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
         self._exchange_time = parameter_message_time(context) + self._averaging_time
+        self._idle_times = [self._exchange_time] * len(graph)  # of each worker's current exchange
         partners = _swap_partners(graph)
         pairs = [(initiator, peer) for initiator, peers in enumerate(partners) for peer in peers]
         self._groups = {pair: group for group, pair in enumerate(pairs)}
@@ -336,9 +334,11 @@ class BackgroundAverager:
             yield self._env.timeout(self._exchange_time)
             return
         context, group = self._context, self._groups[pair]
+        fixed_time = self._latency + self._averaging_time
+        idle_time = self._links.idle_time(group, context.parameter_bytes) + fixed_time
+        self._idle_times[pair[0]] = self._idle_times[pair[1]] = idle_time
         yield self._links.start(group, context.parameter_bytes)
-        latency = self._links.latencies[group] + self._latency
-        yield self._env.timeout(latency + self._averaging_time)
+        yield self._env.timeout(self._links.latencies[group] + fixed_time)
 
     def _exchange_loop(self, worker_index: int, peers: list[int], rng: Random) -> SimProcess:
         while True:
@@ -363,7 +363,8 @@ class BackgroundAverager:
         worker_index, now = worker.index, self._env.now
         if worker_index not in self._uncounted_bytes or not self._exchange_time:
             return
-        elapsed_fraction = (now - self._counted_until[worker_index]) / self._exchange_time
+        elapsed_time = now - self._counted_until[worker_index]
+        elapsed_fraction = elapsed_time / self._idle_times[worker_index]
         new_bytes = min(
             elapsed_fraction * self._context.parameter_bytes, self._uncounted_bytes[worker_index]
         )
