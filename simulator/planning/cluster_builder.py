@@ -67,7 +67,10 @@ def _build_cluster_cached(section: ClusterSection, has_grpc: bool, by_host: bool
     network = _build_nic_link(network_section, device, section) if network_section else NO_LINK
     network = _with_site_fabric(network, network_section) if network_section else network
     fabric = catalogue.get_link(section.fabric) if section.fabric else NO_LINK
-    fabric = replace(fabric, allows_switch_reduction=section.switch_sums)
+    has_switch = section.node is None or section.node.topology == "switch"
+    if section.node and (topology_file := section.read_topology_file()):
+        has_switch = topology_file.is_switch
+    fabric = replace(fabric, allows_switch_reduction=section.switch_sums and has_switch)
     if section.fabric and uses_host_memory(device, fabric, section.peer_to_peer):
         fabric = build_host_memory_link(device)
     if section.devices_per_node > 1 or section.node is not None:
