@@ -167,6 +167,10 @@ class MinNicTraffic:
         else:
             self.total_bytes += max(map(sum, zip(*flows, strict=True)))
 
+    def max_local_share(self, servers, nodes):
+        """Return the share of a push that stays on its node, for the best-placed worker."""
+        return 1 / min(servers, nodes)
+
     def seconds(self):
         node_times = (
             max(self.sent[node], self.received[node]) / rate
@@ -457,4 +461,4 @@ def _add_servers(traffic, plan, settings, num_pushes):
             traffic.server_time = pushed_bytes / (servers * traffic.link_rate)
     else:
         # What a worker pushes to the server on its own node crosses no NIC.
-        traffic.total_bytes += pushed_bytes * (1 - 1 / min(servers, nodes))
+        traffic.total_bytes += pushed_bytes * (1 - traffic.max_local_share(servers, nodes))

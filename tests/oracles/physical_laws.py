@@ -319,7 +319,11 @@ def folding_equals_full(case):
     times = folded.step_time_s, full.step_time_s
     if not _differ(*times):
         return
-    if _has_unequal_routes(case) and not _differ(*times, FOLDED_ROUTES_RTOL):
+    if abs(times[0] - times[1]) <= _max_scalar_delay(case):
+        # Exception: the rounds of a scalar all-reduce take a few bytes' time from different
+        # replicas' messages. Folded into one flow, those messages wait for each of them.
+        case.exceptions["folded_scalars"] = times[0] / times[1]
+    elif _has_unequal_routes(case) and not _differ(*times, FOLDED_ROUTES_RTOL):
         # Exception: where the routes of replicas differ, their messages end at
         # different times, and folding keeps all replicas in lockstep.
         case.exceptions["folded_routes"] = times[0] / times[1]
@@ -335,6 +339,18 @@ def _max_lockstep_delay(folded, full, op):
     )
     is_longer = folded.step_time_s > full.step_time_s
     return is_longer * folded.plan.parallelism.pipeline * (folded_time - full_time)
+
+
+def _max_scalar_delay(case):
+    """Return the time of all ranks' scalars on a routed network, at the slowest message's rate."""
+    rows = case.json["messages"] if case.result.routed else ()
+    scalar_bytes = sum(
+        2 * row["ranks"] * row["count"] * row["bytes"] for row in rows if row["bytes"] <= 8
+    )
+    times_per_byte = (
+        row["alone_s"] / (row["count"] * row["bytes"]) for row in rows if row["bytes"] > 1e5
+    )
+    return scalar_bytes * max(times_per_byte, default=0.0)
 
 
 def _max_misplaced_slowdown(result):
@@ -373,9 +389,11 @@ def _straddles_nodes(case):
         return True  # sites of unequal size divide some groups, but not others
     is_routed = "cluster.network.topology" in case.plan or "cluster.sites.count" in case.plan
     stage_size = parallelism.tensor * parallelism.context * parallelism.data
+    gpus_per_site = case.settings.world_size // case.plan.get("cluster.sites.count", 1)
     return is_routed and any(
-        block_size % gpus_per_node and gpus_per_node % block_size
+        block_size % num_gpus and num_gpus % block_size
         for block_size in (parallelism.tensor, parallelism.tensor * inner_size, stage_size)
+        for num_gpus in (gpus_per_node, gpus_per_site)
     )
 
 

@@ -3,6 +3,7 @@
 It counts the messages of `bounds.py` with each site as one node, and imports no simulator code.
 """
 
+from collections import Counter
 from itertools import accumulate
 
 from tests.oracles import bounds
@@ -16,10 +17,19 @@ class MinSiteTraffic(bounds.MinNicTraffic):
         num_sites = plan["cluster.sites.count"]
         link_rate = float(plan["cluster.sites.bandwidth"].removesuffix(" Gbit/s")) * 1e9 / 8
         self.gpus_per_node, self.site_of_rank = 1, site_of_rank
+        self.site_of_node = site_of_rank[:: plan["cluster.devices_per_node"]]
+        self.servers = plan.get("synchronization.servers")
         self.node_rates = [(num_sites - 1) * link_rate] * num_sites
 
     def add(self, pattern, ranks, size):
         super().add(pattern, [self.site_of_rank[rank] for rank in ranks], size)
+
+    def max_local_share(self, *_):
+        """Return the largest share of the servers, which are spread over the nodes, at one site."""
+        sites = self.site_of_node
+        servers = self.servers or len(sites)
+        counts = Counter(sites[server * len(sites) // servers] for server in range(servers))
+        return max(counts.values()) / servers
 
 
 def _site_of(plan, index, count):
