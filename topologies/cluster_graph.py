@@ -43,6 +43,7 @@ class ClusterGraph:
         from_host_memory: Whether messages between nodes skip the links of the devices themselves.
         bandwidth: Bandwidth of every link [B/s].
         representative: For each link, the link that stands for its bundle of equivalent links.
+        nic_devices: For each NIC, the first device of a node that uses it, without repetitions.
 
     Raises:
         GraphError: The network has too few hosts, or there are several nodes but no NICs.
@@ -54,6 +55,7 @@ class ClusterGraph:
     from_host_memory: bool = False
     bandwidth: FloatArray = field(init=False)
     representative: IntArray = field(init=False, repr=False)
+    nic_devices: list[int] = field(init=False, repr=False)
     # Rows: all pairs of endpoints, then device to NICs, then NICs to device.
     _intra_node_routes: Routes = field(init=False)
 
@@ -77,6 +79,7 @@ class ClusterGraph:
             "num_nodes": num_nodes,
             "bandwidth": bandwidth,
             "representative": np.append(self.inter_node.representative, intra_links),
+            "nic_devices": sorted(set(nic_fractions.argmax(0).tolist())),
             "_intra_node_routes": concat_routes([intra_routes, *nic_routes]),
         }
         for name, value in derived_fields.items():

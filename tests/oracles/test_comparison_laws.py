@@ -263,3 +263,12 @@ def test_nodes_with_a_mesh_of_links_are_not_described_as_a_switch(monkeypatch):
     monkeypatch.setattr(laws, "compare_times", lambda _, worse_keys, __: worse_keys)
     drawn = [laws.default_node_instead_of_described(plan, Random(seed)) for seed in range(10)]
     assert {key for law in drawn for key in law(None)} == {"cluster.topology_file"}
+
+
+@pytest.mark.parametrize("scheme", ["all-reduce", "parameter-server"])
+def test_three_nics_on_two_pcie_switches_all_carry_traffic(scheme):
+    plan = DDP | {"cluster.devices_per_node": 4, "batch.global": 8, LINK: "roce-10", SCHEME: scheme}
+    plan |= {"cluster.node.topology": "nvlink-pairs", "cluster.node.pcie": "pcie-4-x16"}
+    plan |= {"synchronization.algorithm": "ring"}
+    two, three, four = (PlanCase(plan | {NICS: num_nics}).time for num_nics in (2, 3, 4))
+    assert two > three > four

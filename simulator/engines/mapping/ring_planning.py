@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import groupby, product
+from itertools import chain, groupby, product
 from math import ceil, prod
 from operator import ne
 from typing import NamedTuple
@@ -125,14 +125,24 @@ class RingPlanner:
             devices_per_node if has_rails(self.router) else self.endpoint_costs.nics_per_node
         )
         num_rings = max(1, min(num_ports, min_local_ranks))
-        return [
-            tuple(
-                device
-                for node_devices in devices_by_node
-                for device in _rotate_devices(node_devices, ring, num_rings)
-            )
-            for ring in range(num_rings)
+        rotations_by_node = [
+            [devices[first:] + devices[:first] for first in self.nic_ranks(len(devices), num_rings)]
+            for devices in devices_by_node
         ]
+        return [tuple(chain(*rotations)) for rotations in zip(*rotations_by_node, strict=True)]
+
+    def nic_ranks(self, num_ranks: int, num_nics: int) -> list[int]:
+        """Return the first of a node's `num_ranks` ranks that uses each of `num_nics` NICs.
+
+        A node's graph knows which GPU is next to which NIC. Parts of a node divide them evenly.
+        """
+        router = self.router
+        if isinstance(router, ClusterGraph) and (
+            router.node.num_devices,
+            len(router.nic_devices),
+        ) == (num_ranks, num_nics):
+            return router.nic_devices
+        return [ceil(nic * num_ranks / num_nics) for nic in range(num_nics)]
 
     @property
     def _devices_per_node(self) -> int:
@@ -170,11 +180,6 @@ class RingPlanner:
         hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._devices_per_node))
         load = ring_load(self.router, hosts)
         return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
-
-
-def _rotate_devices(devices: list[int], ring_index: int, num_rings: int) -> list[int]:
-    shift = ceil(ring_index * len(devices) / num_rings)  # the first GPU of that ring's NIC
-    return devices[shift:] + devices[:shift]
 
 
 class GridLayout(NamedTuple):

@@ -121,7 +121,7 @@ def _check_message_count(
 def build_server_round(
     message: Message,
     groups: Sequence[DeviceGroup],
-    endpoint_costs: EndpointCosts,
+    ring_planner: RingPlanner,
     servers: ParameterServers,
     first_node: int,
 ) -> tuple[DeviceGroup, Round]:
@@ -130,6 +130,7 @@ def build_server_round(
     A node first reduces across its replicas. It then sends and receives through one device per NIC,
     each with an equal fraction of the bytes.
     """
+    endpoint_costs = ring_planner.endpoint_costs
     device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
     nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
     num_servers = len(servers.shard_fractions)
@@ -143,8 +144,7 @@ def build_server_round(
     is_remote = (worker != server) & (size > 0)
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
     endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
-    # The first GPU of each NIC, also if the NICs do not divide the GPUs.
-    nic_offsets = (np.arange(num_nics) * endpoint_costs.devices_per_node + num_nics - 1) // num_nics
+    nic_offsets = ring_planner.nic_ranks(endpoint_costs.devices_per_node, num_nics)
     endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
     used_devices, indices = np.unique(endpoints, return_inverse=True)
     sender, receiver = indices.reshape(2, -1)
@@ -569,7 +569,7 @@ class TrafficBuilder:
             devices_per_node = self.endpoint_costs.devices_per_node
             first_node = self.mesh.first_device // devices_per_node
             devices, round_ = build_server_round(
-                message, groups, self.endpoint_costs, self.servers, first_node
+                message, groups, self.ring_planner, self.servers, first_node
             )
             intra_node_time = self.servers.intra_node_time(
                 message.pattern, message.num_bytes, message.pair[0]

@@ -110,9 +110,10 @@ def compute_node_slowdowns(
     device_names = node_device_names(cluster)
     steps = {cluster.device: step}
     for name in set(device_names).difference(steps):
-        steps[name] = predict(
-            replace(placed_plan, plan=with_uniform_device(placed_plan.plan, name))
-        )
+        plan = placed_plan.plan
+        if "fabric" not in cluster.model_fields_set:  # another GPU lacks a topology file's links
+            plan = plan.replace({"cluster.fabric": None})
+        steps[name] = predict(replace(placed_plan, plan=with_uniform_device(plan, name)))
     delays = [steps[name].step_time_s - step.step_time_s for name in device_names]
     for straggler, nodes in iter_straggler_nodes(cluster):
         if straggler.slowdown == 1:
