@@ -340,7 +340,7 @@ class BackgroundAverager:
         yield self._links.start(group, context.parameter_bytes)
         yield self._env.timeout(self._links.latencies[group] + fixed_time)
 
-    def _exchange_loop(self, worker_index: int, peers: list[int], rng: Random) -> SimProcess:
+    def _exchange_loop(self, worker_index: int, peers: Sequence[int], rng: Random) -> SimProcess:
         while True:
             peer = rng.choice(peers)
             pair = worker_index, peer
