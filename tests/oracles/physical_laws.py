@@ -258,6 +258,16 @@ def more_micro_batches(case):
         yield f"{case.time:.6g} s, but {larger.time:.6g} s with batch.global = {samples}"
 
 
+def _max_gossip_convoy_time(case):
+    """Return the time for which gossip leaves a nearly saturated link between sites idle.
+
+    Exception: messages that share the link end together, and it idles while their receivers wait
+    for other senders. Any change of the timing shifts the workers, and can fill these gaps.
+    """
+    idle_share = 1 - case.json.get("sites", {}).get("utilization", 0.0)
+    return idle_share * case.time if idle_share < 0.1 else 0.0
+
+
 def max_convoy_time(bunched, spread):
     """Return how much longer a step can be if asynchronous workers reach their servers together.
 
@@ -267,6 +277,8 @@ def max_convoy_time(bunched, spread):
     these patterns. At most the transfers of the shorter direction are at stake.
     """
     run = spread.json.get("run")
+    if run and run["scheme"] == "gossip":
+        return _max_gossip_convoy_time(bunched)
     if not run or run["utilization"] >= 0.8:
         return 0.0
     times = {row["op"]: row["alone_s"] for row in bunched.json["messages"]}
@@ -303,6 +315,14 @@ def folding_equals_full(case):
         # too. Separate groups then miss each other, although they send in the same few rounds.
         case.exceptions["folded_site_rounds"] = ratio
         return
+    if has_site_latency and ratio > 1 and _straddles_nodes(case):
+        # Exception: groups within a site finish while the others wait for the latency, whereas in
+        # lockstep they share the NICs. That doubles transfers; the law holds without the latency.
+        without_latency = case.with_overrides({"cluster.sites.latency": "0 s"})
+        if difference <= without_latency.result.breakdown.exposed_communication_s / 2:
+            case.exceptions["folded_site_latency"] = ratio
+            yield from folding_equals_full(without_latency)
+            return
     if _pushes_tensor_shards(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
         # Exception: as above. A TP rank that is near a server ends its push first, and its pull
         # then shares links with the pushes of the others.
