@@ -27,7 +27,10 @@ def test_report_of_a_small_plan_matches_its_golden_values(name):
     for line, golden_line in zip(lines, golden_lines, strict=False):
         if line != golden_line:
             # Only the last digits may differ between machines.
-            expected = pytest.approx(list(parse_words(golden_line)), rel=1e-7, abs=2e-12)
+            expected = [
+                word if isinstance(word, str) else pytest.approx(word, rel=1e-7, abs=2e-12)
+                for word in parse_words(golden_line)
+            ]
             assert list(parse_words(line)) == expected, f"{FAILURE_HINT}\n{golden_line}\n{line}"
     assert len(lines) == len(golden_lines), FAILURE_HINT
 
