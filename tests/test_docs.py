@@ -66,6 +66,10 @@ def test_readme_links_every_page():
     assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
+def test_manual_has_few_enough_pages_to_choose_from():
+    assert len(list(DOCS.glob("*.md"))) <= 21
+
+
 def count_words(page: Path) -> int:
     return len(page.read_text("utf-8").split())
 

@@ -113,7 +113,7 @@ def test_first_cells_give_readable_results(outputs):
 
 
 def test_recipes_answer_in_six_lines_each(tmp_path):
-    page = (ROOT / "docs" / "python.md").read_text("utf-8")
+    page = (ROOT / "docs" / "questions.md").read_text("utf-8")
     setup, *recipes = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert max(len(recipe.splitlines()) for recipe in recipes) <= 6
     cells = run_cells([setup, *recipes, RECIPE_CHECKS], tmp_path)

@@ -150,7 +150,7 @@ class TrainingSection(Section):
         " PyTorch's memory-`efficient` kernel, which fp32 and tf32 always use. AMD: `aiter`, `ck`"
         " (Composable Kernel) or `triton`. `sdpa` is PyTorch's choice: FlashAttention 2, cuDNN on"
         " B200 and later, `triton` on AMD. A GPU that lacks the kernel uses [its"
-        " counterpart](kernel-rates.md). For eager attention, set"
+        " counterpart](how-it-works.md#kernel-and-link-rates). For eager attention, set"
         ' model.attention = "materialized". Default: the library\'s.',
         examples=["flash-3"],
     )
