@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, overload
 from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
@@ -145,6 +146,7 @@ class Result(Unread, Prediction):
         """
         return to_data_frame([row.to_json() for row in self.messages[0]])
 
+    @notebook_html
     def _repr_html_(self) -> str:
         """Render the summary of the HTML report in a notebook."""
         from rehearsal.simulator.output.page.notebook_summary import render_summary

@@ -15,6 +15,7 @@ from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
 from rehearsal.calibration.from_run.responses import Response
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -145,6 +146,7 @@ class Calibration:
             "notes": list(self.notes),
         }
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return f"<pre>{escape(self.text())}</pre>"
 

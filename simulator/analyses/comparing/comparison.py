@@ -17,6 +17,7 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     format_comparison_html,
 )
 from rehearsal.simulator.analyses.point_columns import list_verdict_columns, metric_column
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.table import Column, build_row
@@ -108,5 +109,6 @@ class Comparison(ComparisonData, Tabular):
     def __repr__(self) -> str:
         return f"<Comparison: {len(self.differences)} differences>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return format_comparison_html(self, self._totals)

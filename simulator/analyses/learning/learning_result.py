@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_rate
 from rehearsal.simulator.planning.plan import Plan
@@ -175,5 +176,6 @@ class Learning(Tabular):
     def __repr__(self) -> str:
         return f"<Learning: {self.problem}, {len(self.plans)} plans>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return f"<pre>{escape(self.text())}</pre>"

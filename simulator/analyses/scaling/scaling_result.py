@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import format_scaling, format_scaling_html
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -150,5 +151,6 @@ class Scaling(ScalingData, Tabular):
     def __repr__(self) -> str:
         return f"<Scaling: {self.title}, {len(self.points)} points>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return format_scaling_html(self)

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.search.hardware_report import (
     format_hardware_html,
     format_hardware_search,
 )
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -96,5 +97,6 @@ class HardwareSearch(HardwareSearchData, Tabular):
     def __repr__(self) -> str:
         return f"<HardwareSearch: {len(self.results)} clusters>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return format_hardware_html(self)

@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.search.search_summary import (
     format_advice,
     format_incomplete_warning,
 )
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.plan import Plan
@@ -144,5 +145,6 @@ class Search(SearchData, Tabular):
     def __repr__(self) -> str:
         return f"<Search: {plan_name(self.request.plan)}, {len(self.ranked)} plans>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return format_search_html(self)

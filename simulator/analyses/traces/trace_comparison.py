@@ -13,6 +13,7 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
@@ -134,6 +135,7 @@ class TraceComparison(Tabular):
     def __repr__(self) -> str:
         return f"<TraceComparison: {self.trace.source}>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return f"<pre>{escape(self.text())}</pre>"
 

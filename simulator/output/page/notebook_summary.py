@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 
 from rehearsal.simulator.output.page import report_sections
 from rehearsal.simulator.output.page.html_elements import (
@@ -15,7 +14,7 @@ from rehearsal.simulator.prediction.results.prediction import Prediction
 
 
 def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: str) -> str:
-    """Render an HTML fragment whose styles affect nothing outside it.
+    """Render a prediction as an HTML fragment.
 
     Args:
         result: The prediction.
@@ -23,7 +22,6 @@ def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: 
         notes: The notes on the plan.
         trials: The summary of Monte Carlo trials, if any.
     """
-    style = Path(__file__).with_name("notebook.css").read_text("utf-8")
     parts = (
         # The notebook's table of contents must not list the result.
         report_sections.render_headline(result).replace("h1>", "b>"),
@@ -35,7 +33,7 @@ def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: 
         _fold(render_section(f"Notes ({len(notes)})", *map(render_paragraph, notes))),
         render_collapsible("Text report", text),
     )
-    return f'<style>{style}</style><div class="rehearsal">{"".join(parts)}</div>'
+    return f'<div class="prediction">{"".join(parts)}</div>'
 
 
 def _fold(section: str) -> str:

@@ -13,6 +13,7 @@ from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -105,6 +106,7 @@ class Catalog(Tabular):
     def __repr__(self) -> str:
         return self.text()
 
+    @notebook_html
     def _repr_html_(self) -> str:
         rows = self._build_shown_rows()
         cells = [list(rows[0]), *([*map(_format_cell, row.values())] for row in rows)]
