@@ -148,7 +148,7 @@ def apply_lora(
     if _EXPERTS in lora.seen_modules and not has_expert_adapters and target_modules == "all":
         notes.append(
             f'routed experts get no LoRA adapters; list "{_EXPERTS}" in'
-            " model.adapter_matrices to add them"
+            " model.lora_targets to add them"
         )
     return replace(lora_model, notes=(*model.notes, *notes))
 

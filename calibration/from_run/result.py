@@ -15,6 +15,7 @@ from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
 from rehearsal.calibration.from_run.responses import Response
+from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
@@ -306,7 +307,8 @@ def _format_gpus(count: int) -> str:
 
 def _format_flags(changes: Mapping[str, Any]) -> str:
     return " ".join(
-        f"--set {shlex.quote(f'{key}={_format_value(value)}')}" for key, value in changes.items()
+        f"--set {shlex.quote(f'{usual_key(key)}={_format_value(value)}')}"
+        for key, value in changes.items()
     )
 
 

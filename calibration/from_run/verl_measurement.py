@@ -14,6 +14,7 @@ from rehearsal.simulator.interop.logs.lines import iter_lines
 from rehearsal.simulator.interop.logs.verl import (
     VerlLog,
 )
+from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -85,7 +86,7 @@ def _list_length_changes(log: VerlLog, plan: ResolvedPlan) -> dict[str, float]:
 
 def _iter_notes(log: VerlLog, changes: dict[str, float], other_share: Ratio) -> Iterator[str]:
     if changes:
-        flags = " ".join(f"--set {key}={value}" for key, value in changes.items())
+        flags = " ".join(f"--set {usual_key(key)}={value}" for key, value in changes.items())
         yield f"fitted at the log's lengths, which the profile does not hold; predict with {flags}"
     lengths = log.list_values("response_length/mean")
     if lengths and max(lengths) > _MAX_UNNOTICED_RATIO * min(lengths):

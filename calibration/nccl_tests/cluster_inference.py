@@ -19,7 +19,7 @@ _DEVICE_HINT = (
     "add --set cluster.device=NAME with the closest entry of `simulate list devices`,"
     " or with a device TOML file"
 )
-_RANKS_HINT = "add --set cluster.nodes=N --set cluster.devices_per_node=N"
+_RANKS_HINT = "add --set cluster.nodes=N --set cluster.gpus_per_node=N"
 
 
 def infer_cluster(log: NcclTestLog, overrides: Sequence[str], source: str) -> dict[str, Any]:

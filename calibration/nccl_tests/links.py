@@ -155,7 +155,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
         return _build_samples(log, cluster | {"peer_to_peer": True})
     keys = "cluster.fabric"
     if "network" in cluster:
-        keys = "cluster.network.link or cluster.network.adapters_per_node"
+        keys = "cluster.network.link or cluster.network.nics_per_node"
     report(
         f"warning: the log shows {line_rate_fraction:.2f} times the line rate of the assumed"
         f" link, {link.name}; specify the actual links with --set {keys}"

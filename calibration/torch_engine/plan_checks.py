@@ -204,7 +204,7 @@ def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         yield PlanIssue(key, problem, "set pipeline = 1", related_keys=("parallelism.pipeline",))
     if plan.built_cluster.devices_per_node % parallelism.tensor:
         problem = f"a parameter server with tensor parallelism across nodes {UNSUPPORTED_MESSAGE}"
-        hint = "let tensor divide devices_per_node"
+        hint = "let tensor divide gpus_per_node"
         yield PlanIssue(key, problem, hint, related_keys=("parallelism.tensor",))
     if plan.synchronization.sum_on == "devices":
         problem = f"sharding the reduction across a node's devices {UNSUPPORTED_MESSAGE}"

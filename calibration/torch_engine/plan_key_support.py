@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
@@ -302,7 +303,7 @@ class KeyChange(NamedTuple):
             "default" if value is None else toml_value(value) for value in (self.planned, self.used)
         )
         reason = f" ({self.reason})" if self.reason else ""
-        return f"{self.key}: {planned} → {used}{reason}"
+        return f"{usual_key(self.key)}: {planned} → {used}{reason}"
 
 
 def apply_backend_overrides(plan: Plan) -> Plan:

@@ -68,9 +68,9 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
             precision=section.adapter_precision or "base",
         )
     elif section.adapter_precision is not None:
-        raise ValueError("adapter_precision: LoRA adapters require adapter_rank")
+        raise ValueError("adapter_precision: LoRA adapters require lora_rank")
     elif section.adapter_matrices is not None:
-        raise ValueError("adapter_matrices: LoRA targets require adapter_rank")
+        raise ValueError("adapter_matrices: LoRA targets require lora_rank")
     try:
         return _apply_quantization(model, section, source)
     except ConfigError as error:
@@ -128,7 +128,7 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
         return model
     if not has_adapters:
         raise ValueError(
-            "quantization: quantized weights cannot be trained; set adapter_rank"
+            "quantization: quantized weights cannot be trained; set lora_rank"
             " to train LoRA adapters on them"
         )
     return quantize_frozen_weights(

@@ -66,7 +66,7 @@ class PlanFile(SettledSection):
         Raises:
             PlanError: with every error. It is also a `ValueError`.
 
-        >>> Plan(model="llama3-8b", batch={"global": 64}, gpu="h100")  # doctest: +SKIP
+        >>> Plan(model="llama3-8b", batch={"global": 64}, device="h100")  # doctest: +SKIP
         """
         # A subclass may declare further fields, which pydantic validates.
         own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}

@@ -43,7 +43,7 @@ def test_row_takes_aliases_but_not_one_key_twice(tmp_path):
     row = '[[row]]\nmeasured = { step_time_s = 1 }\nset = { "cluster.gpus_per_node" = 2%s }\n'
     (only,) = read_score_file(write(tmp_path, PLAN + row % "")).rows
     assert only.overrides == {"cluster.devices_per_node": 2}
-    with pytest.raises(PlanError, match=r"sets cluster\.devices_per_node again"):
+    with pytest.raises(PlanError, match=r"sets cluster\.gpus_per_node again"):
         read_score_file(write(tmp_path, PLAN + row % ', "cluster.nproc_per_node" = 4'))
 
 

@@ -238,7 +238,7 @@ def test_import_reads_file_arguments_after_a_config_as_additional_configs(tmp_pa
 @pytest.mark.parametrize(
     ("extra_yaml", "warning"),
     [
-        ("", "cluster.devices_per_node = 1 is assumed"),
+        ("", "cluster.gpus_per_node = 1 is assumed"),
         ("deepspeed: elsewhere/zero3.json", "parallelism.zero = 3 is assumed"),
         ("lora_modules_to_save: [lm_head]", "lora_modules_to_save"),
         ("micro_batch_size: two", "micro_batch_size = two: not an integer"),

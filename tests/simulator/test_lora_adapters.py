@@ -58,7 +58,7 @@ def test_lora_can_target_only_qkv():
 
 def test_lora_targets_require_a_rank():
     changes = {"model.adapter_rank": None, "model.adapter_matrices": "qkv"}
-    with pytest.raises(PlanError, match="LoRA targets require adapter_rank"):
+    with pytest.raises(PlanError, match="LoRA targets require lora_rank"):
         lora_plan().replace(changes)
 
 
@@ -208,5 +208,5 @@ def test_the_derived_adapter_precision_follows_a_change_of_library():
 
 
 def test_adapter_precision_needs_adapters():
-    with pytest.raises(PlanError, match="require adapter_rank"):
+    with pytest.raises(PlanError, match="require lora_rank"):
         peft_plan(model__adapter_rank=None, model__adapter_precision="fp32")

@@ -50,7 +50,7 @@ def parse_nccl_xml(text: str) -> NodeTopology:
     if next(root.iter("xgmi"), None) is not None:
         raise NodeFileError(
             "describes AMD GPUs, whose topology files are not supported; set"
-            " devices_per_node and fabric instead"
+            " gpus_per_node and fabric instead"
         )
     parents = {child: parent for parent in root.iter() for child in parent}
     devices = [_build_endpoint(element, parents) for element in root.iter("gpu")]

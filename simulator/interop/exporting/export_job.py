@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
@@ -142,7 +143,9 @@ class ExportJob:
         lines += [*self._site_comments(), *self.notes]
         if unapplied_keys := self._unapplied_keys():
             lines += ["The prediction also assumes these settings, which this file does not apply:"]
-            lines += [f"  {key} = {toml_value(self.get_value(key))}" for key in unapplied_keys]
+            lines += [
+                f"  {usual_key(key)} = {toml_value(self.get_value(key))}" for key in unapplied_keys
+            ]
         return [one_line(line) for line in lines]
 
     def _site_comments(self) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
 from rehearsal.topologies.units import format_quantity
@@ -101,7 +102,9 @@ class PlanBuilder:
 
     def guess(self, key: str, value: Any, remark: str) -> None:
         """Set an unset plan key to a guess, with a warning that the job's files omit it."""
-        self.set_default(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {key}=…")
+        self.set_default(
+            key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {usual_key(key)}=…"
+        )
 
     def replace_with_guess(self, key: str, value: Any, remark: str) -> None:
         """Set a plan key to a guess in place of its current value."""
@@ -162,7 +165,7 @@ class PlanBuilder:
     def warnings(self) -> tuple[str, ...]:
         """Return one warning line per guessed value and per reason for ignoring settings."""
         guesses = (
-            f"{key} = {toml_value(value)} is {self.notes[key]}"
+            f"{usual_key(key)} = {toml_value(value)} is {self.notes[key]}"
             for key, value in self.values.items()
             if self.is_guess(key)
         )

@@ -52,7 +52,7 @@ _EMPTY_STATS = dict.fromkeys(
 )
 _EXAMPLE_DEVICES = 8
 # The plan keys of generator parameters that are derived from the cluster.
-_PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_node"}
+_PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "gpus_per_node"}
 
 
 def build_topology_rows() -> list[TopologyRow]:
@@ -140,7 +140,7 @@ def _intra_node_topology_row(name: str, summary: str) -> TopologyRow:
     )
     return {
         **_base_row(name, summary, _INTRA_NODE, defaults_by_key),
-        "example": f"devices_per_node = {_EXAMPLE_DEVICES}{pcie}",
+        "example": f"gpus_per_node = {_EXAMPLE_DEVICES}{pcie}",
         "hosts": _EXAMPLE_DEVICES,
         "switches": node.network.num_switches,
         "cables": node.network.num_links // 2,

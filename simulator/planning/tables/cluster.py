@@ -348,7 +348,7 @@ class ClusterSection(SettledSection):
     nvlink_domain: PositiveCount | None = Field(
         default=None,
         description="GPUs of the job that share one NVLink domain across consecutive"
-        " nodes, such as 64 of the 72 in an NVL72 rack. Set it to `devices_per_node`"
+        " nodes, such as 64 of the 72 in an NVL72 rack. Set it to `gpus_per_node`"
         " if NVLink ends at the node. Default: one node; for GB200 and GB300 nodes of"
         " 2 to 4 GPUs, equal shares of racks of 72 GPUs.",
         examples=[64],

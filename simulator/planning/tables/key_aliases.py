@@ -10,6 +10,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, Self
 
+from rehearsal.simulator.key_names import USUAL_NAMES, usual_key
+
 ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.layers": ("num_layers", "num_hidden_layers"),
     "model.hidden": ("hidden_size",),
@@ -78,17 +80,6 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
 }
 """Aliases by canonical dotted key."""
 
-USUAL_NAMES: Mapping[str, str] = {
-    key: ALIASES[key][0]
-    for key in (
-        *("model.adapter_rank", "model.adapter_matrices", "model.head_width", "model.query_rank"),
-        *("model.kv_rank", "model.plain_width", "model.rotary_width", "model.value_width"),
-        *("parallelism.recompute_divided", "training.scale_group", "cluster.devices_per_node"),
-        *("cluster.switch_sums", "cluster.node.adapters_on", "cluster.network.adapters_per_node"),
-    )
-}
-"""The aliases that tables and messages show in place of canonical keys that few people know."""
-
 BOOLEAN_ALIASES: Mapping[str, Mapping[bool, str]] = {
     "parallelism.recompute": {True: "full", False: "none"}
 }
@@ -128,9 +119,7 @@ def display_key(key: str) -> str:
     >>> display_key("model.adapter_rank"), display_key(WrittenKey("cluster.device", "gpu"))
     ('model.lora_rank', 'gpu')
     """
-    if isinstance(key, WrittenKey):
-        return key.spelling
-    return f"{key.rpartition('.')[0]}.{USUAL_NAMES[key]}" if key in USUAL_NAMES else key
+    return key.spelling if isinstance(key, WrittenKey) else usual_key(key)
 
 
 def shortest_name(key: str) -> str:

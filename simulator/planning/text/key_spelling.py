@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.key_names import USUAL_NAMES
 from rehearsal.simulator.planning.tables.key_aliases import (
-    USUAL_NAMES,
     canonical_key,
     display_key,
     respell_text,

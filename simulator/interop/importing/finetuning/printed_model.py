@@ -133,9 +133,9 @@ def guess_lora_from_count(
         builder.guess("model.adapter_matrices", list(targets), remark)
         values["use_lora"] = True
     else:
-        reason = "no common LoRA setting gives that number; set model.adapter_rank if it is LoRA"
+        reason = "no common LoRA setting gives that number; set model.lora_rank if it is LoRA"
         line = f"the job trains {count:,} of {num_parameters:,} parameters"
-        builder.warn(line, reason, key="model.adapter_rank")
+        builder.warn(line, reason, key="model.lora_rank")
 
 
 def _build_shape_and_count(

@@ -101,7 +101,7 @@ def read_grpo_rollout(
         builder.set("batch.global", num_samples, "the job accumulates gradients over RL steps")
     if num_samples % group_size:
         problem = f"{group_size} does not divide the {num_samples} samples of a generation batch"
-        hint = "check the GPU count; set it with --set cluster.devices_per_node=…"
+        hint = "check the GPU count; set it with --set cluster.gpus_per_node=…"
         builder.issues.append(PlanIssue(TRL_OPTIONS[group_key], problem, hint))
     builder.set("rollout.prompts", max(num_samples // group_size, 1))
     builder.set(group_key, group_size)

@@ -45,7 +45,7 @@ LIBRARIES = (
                 LayoutConflict(
                     "shard",
                     "shard groups other than one node or all GPUs",
-                    "use cluster.devices_per_node",
+                    "use cluster.gpus_per_node",
                     lambda plan, layout: (
                         is_hybrid_sharded(layout) and layout.shard != plan.cluster.devices_per_node
                     ),

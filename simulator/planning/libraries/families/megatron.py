@@ -211,7 +211,7 @@ _SUPPORT = LibrarySupport(
         LayoutConflict(
             "recompute_modules",
             "recomputing moe_act or layernorm with delayed FP8 scaling",
-            "remove them, or training.scale_group",
+            "remove them, or training.amax_reduction_group",
             lambda plan, _: (
                 plan.training.scale_group != "none"
                 and _recomputes_any(plan, "moe_act", "layernorm")
