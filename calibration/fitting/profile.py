@@ -22,7 +22,7 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from importlib.metadata import PackageNotFoundError, version
+from importlib.metadata import version
 from itertools import compress
 from pathlib import Path
 from platform import python_version
@@ -40,6 +40,7 @@ from rehearsal.calibration.scoring.conformal import central_interval
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile_file import parse_profile
 from rehearsal.topologies.units import Ratio, format_quantity
@@ -305,12 +306,8 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
 
 
 def _format_versions() -> str:
-    try:
-        rehearsal = version("rehearsal")
-    except PackageNotFoundError:
-        rehearsal = "unknown"
     packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "scipy"))
-    return f"rehearsal {rehearsal}, {packages}, python {python_version()}"
+    return f"rehearsal {VERSION}, {packages}, python {python_version()}"
 
 
 @click.command("fitting.profile", epilog=f"NAME: {', '.join(list_fit_configs())}")
