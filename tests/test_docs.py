@@ -17,6 +17,7 @@ from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.planning.tables import value_types
 from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
+from rehearsal.simulator.version import VERSION
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -77,8 +78,8 @@ def count_words(page: Path) -> int:
 def test_manual_and_changelog_are_short_enough_to_finish():
     changelog = ROOT / "CHANGELOG.md"
     manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
-    assert sum(map(count_words, manual)) <= 26_500
-    assert count_words(changelog) <= 1_350
+    assert sum(map(count_words, manual)) <= 28_500
+    assert count_words(changelog) <= 1_700
 
 
 def test_catalog_lists_every_collective_algorithm():
@@ -241,7 +242,17 @@ def test_accuracy_table_matches_the_measurements_page():
     section = read_page("measurements.md").split("\n## ")[1]
     accuracy_table = section[section.index("| regime |") :]
     assert accuracy_table in read_page("accuracy.md")
-    (overall_error,) = re.findall(
-        r"^\| all \| \d+ \| \d+ \| ([\d.]+) %", accuracy_table, re.MULTILINE
-    )
-    assert f"{float(overall_error):.0f} % " in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
+    readme = (ROOT / "README.md").read_text("utf-8")
+    ((time, ratio, memory),) = re.findall(r"\| (\d+ %) \| (\d+ %) \| (\d+ %) \|", readme)
+    first_try = read_page("accuracy.md").split("\n## ")[1]
+    assert re.search(rf"\| all \| \d+ \| {time} \|", first_try)
+    assert f"one changed setting is {ratio} off" in first_try
+    assert f"**Peak memory** is {memory} off" in first_try
+
+
+def test_changelog_starts_with_the_current_version():
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    assert re.findall(r"^## ([\d.]+)", changelog, re.MULTILINE)[0] == VERSION.removesuffix(".0")

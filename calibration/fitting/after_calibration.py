@@ -3,7 +3,7 @@
     python -m rehearsal.calibration.fitting.after_calibration
 
 writes `calibration/fits/after-calibration.json` in about two CPU minutes, and prints
-the table of `docs/calibration.md`. `fitting.joint` runs it too.
+the table of `docs/accuracy.md`. `fitting.joint` runs it too.
 
 A site is the runs of one published table on one GPU type; it stands in for a user's cluster. The
 test starts from parameters fitted without that table's organisation, calibrates them on the site's
@@ -142,7 +142,7 @@ def format_error_table(rows: Sequence[CalibratedError]) -> str:
     coverage = mean_by_organisation(rows, lambda row: row.is_inside)
     interval_width = fmean(mean_by_organisation(rows, lambda row: row.high - row.low))
     summary = (
-        f"The test has {len(rows)} runs of {len(coverage)} sources. The calibrated 90 %"
+        f"The sample has {len(rows)} runs of {len(coverage)} sources. The calibrated 90 %"
         f" intervals hold {100 * fmean(coverage):.0f} % of them, and are"
         f" {100 * interval_width:.0f} points wide on average."
     )

@@ -1,6 +1,6 @@
 """The causes that can make a user's cluster (a *site*) differ from a prediction, and their priors.
 
-The priors are assumed, not fitted. `docs/calibration.md` reports their accuracy on simulated sites
+The priors are assumed, not fitted. `docs/accuracy.md` reports their accuracy on simulated sites
 and on published runs.
 """
 

@@ -38,7 +38,7 @@ def test_calibration_beats_rescaling_and_its_intervals_cover_90_percent():
 
 
 def test_docs_contain_the_stored_error_table():
-    page = (ROOT / "docs" / "calibration.md").read_text("utf-8")
+    page = (ROOT / "docs" / "accuracy.md").read_text("utf-8")
     assert format_error_table(load_calibrated_errors()) in page
 
 
