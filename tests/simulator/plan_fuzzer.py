@@ -21,6 +21,7 @@ from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -88,7 +89,7 @@ def random_value(rng, schemas, old_value):
 
 @cache
 def load_base_plan(name):
-    return tomllib.loads((PLANS / f"{name}.toml").read_text("utf-8"))
+    return resolve_aliases(tomllib.loads((PLANS / f"{name}.toml").read_text("utf-8")))
 
 
 def mutate_plan(seed):

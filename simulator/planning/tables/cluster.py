@@ -344,7 +344,9 @@ class ClusterSection(SettledSection):
         json_schema_extra={"catalogue": "devices"},
     )
     nodes: PositiveCount = Field(default=1, description="Number of nodes.")
-    devices_per_node: PositiveCount = Field(default=1, description="GPUs per node.")
+    devices_per_node: PositiveCount = Field(
+        default=1, description="GPUs per node, or CPUs or TPUs if `device` names one."
+    )
     nvlink_domain: PositiveCount | None = Field(
         default=None,
         description="GPUs of the job that share one NVLink domain across consecutive"
