@@ -6,7 +6,6 @@ import os
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from html import escape
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
@@ -89,12 +88,6 @@ def wrap_command(command: str | None) -> list[str]:
             lines[-1:] = f"{lines[-1]} \\", "   "
         lines[-1] += f" {option} {value}"
     return [f'  # after plan.save("{path}")', *lines] if path == UNSAVED.path else lines
-
-
-def format_command_html(command: str | None) -> str:
-    """Format a `learn` command, if there is one, as HTML."""
-    text = "\n".join(wrap_command(command))
-    return text and f"<pre>{escape(text)}</pre>"
 
 
 def _iter_schemes(winner: Plan, rivals: Iterable[Plan]) -> Iterator[str]:

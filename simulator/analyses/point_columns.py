@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
-from operator import attrgetter
+from operator import attrgetter, itemgetter
+from textwrap import fill
 from typing import Any
 
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
-from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.output.table import Column, all_are, is_constant
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     RunFigures,
     SweepPoint,
     get_run,
+    short_names,
 )
 from rehearsal.topologies.units import (
     format_dollars,
@@ -27,6 +29,7 @@ from rehearsal.topologies.units import (
 PointColumn = Column[SweepPoint]
 INTERVAL_HEADING = "90 % interval"
 
+_MAX_LABEL_WIDTH = 28
 _format_percent = "{:.1%}".format
 
 
@@ -46,7 +49,12 @@ def metric_column(
 def _share_column(key: str, heading: str, component: str, priority: int) -> PointColumn:
     """Declare the fraction of the step that a component such as `bubble_s` takes."""
     return metric_column(
-        key, heading, lambda row: row.share(component), format=_format_percent, priority=priority
+        key,
+        heading,
+        lambda row: row.share(component),
+        format=_format_percent,
+        is_redundant=all_are("0.0%"),
+        priority=priority,
     )
 
 
@@ -78,18 +86,27 @@ def _if_run_ends(cell: str) -> Callable[[SweepPoint], str]:
     return lambda point: "-" if DURATION.get(point) is None else cell
 
 
-DEVICES: PointColumn = Column("devices", None, attrgetter("devices"), "{:,}".format)
+DEVICES: PointColumn = Column("devices", None, attrgetter("devices"), "{:,}".format, priority=12)
 DP_SIZE: PointColumn = Column(
-    "data", "data", lambda point: point.plan and point.plan.parallelism.data, priority=6
+    "data",
+    "DP",
+    lambda point: point.plan and point.plan.parallelism.data,
+    is_redundant=is_constant,
+    priority=1,
 )
 GLOBAL_BATCH: PointColumn = Column(
-    "batch_global", "batch", lambda point: point.plan and point.plan.batch.global_, priority=7
+    "batch_global",
+    "batch",
+    lambda point: point.plan and point.plan.batch.global_,
+    is_redundant=is_constant,
+    priority=14,
 )
 SAMPLES_PER_S = metric_column("samples_per_s", "samples/s", format=format_rate, priority=5)
-FITS = metric_column("fits", "fits", attrgetter("memory_verdict"))
+MEMORY = metric_column("memory_peak_bytes", "memory", format=format_memory, priority=13)
+FITS = metric_column("fits", "fits", attrgetter("memory_verdict"), is_redundant=all_are("yes"))
 STANDARD_ERROR = metric_column("standard_error_s")
 RELATIVE_ERROR = metric_column(
-    None, "std. error", _get_relative_error, format=_format_percent, is_optional=True
+    None, "std. error", _get_relative_error, format=_format_percent, is_optional=True, priority=16
 )
 BREAKDOWN = metric_column("breakdown", get=lambda metrics: asdict(metrics.breakdown))
 
@@ -97,17 +114,19 @@ DURATION = _run_column(
     "duration_s",
     "duration",
     format=format_duration,
+    role="answer",
     explain_missing=lambda point: "endless" if get_run(point) else "-",
 )
 COST = _run_column(
     "cost_usd", "cost", format=format_dollars, explain_missing=_if_run_ends("no price")
 )
-GOODPUT = _run_column("goodput", "goodput", format=_format_percent)
+GOODPUT = _run_column("goodput", "goodput", format=_format_percent, priority=11)
 DURATION_INTERVAL = metric_column(
     None,
     INTERVAL_HEADING,
     _get_duration_interval,
     format=lambda bounds: format_interval(bounds, format_duration),
+    priority=7,
 )
 _ENERGY = _run_column(
     "energy_j",
@@ -144,7 +163,7 @@ def _list_range_columns(
             RANGE_HEADING if is_shown else None,
             get_range,
             lambda ends: format_interval(ends, format_end),
-            priority=11,
+            role="answer",
         ),
     ]
 
@@ -159,7 +178,7 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
     # On one cluster size, the efficiency only repeats the speedup.
     has_one_size = len({point.devices for point in peers} - {None}) == 1
     return [
-        metric_column("step_time_s", "step time", format=format_seconds),
+        metric_column("step_time_s", "step time", format=format_seconds, role="answer"),
         RELATIVE_ERROR,
         metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),
         metric_column("interval_high_s", get=lambda metrics: metrics.interval_s[1]),
@@ -169,10 +188,10 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
         ),
         Column(
             "speedup",
-            "speedup",
+            "speedup" if has_one_size else None,
             lambda point: baselines.compare(point)[0],
             "{:.2f}".format,
-            priority=13 if has_one_size else 3,
+            role="answer",
         ),
         *_list_range_columns(
             "speedup",
@@ -182,11 +201,10 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
         ),
         Column(
             "efficiency",
-            "efficiency",
+            None if has_one_size else "efficiency",
             lambda point: baselines.compare(point)[1],
             _format_percent,
-            is_redundant=lambda _: has_one_size,
-            priority=12,
+            role="answer",
         ),
         *_list_range_columns(
             "efficiency",
@@ -194,11 +212,11 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
             "{:.0%}".format,
             is_shown=not has_one_size,
         ),
-        metric_column("mfu", "MFU", format=_format_percent, priority=11),
+        metric_column("mfu", "MFU", format=_format_percent, priority=9),
         _share_column("exposed_communication_share", "comm", "exposed_communication_s", priority=8),
         _share_column("bubble_share", "bubble", "bubble_s", priority=4),
         _share_column("host_share", "host", "host_s", priority=2),
-        metric_column("memory_peak_bytes", "memory", format=format_memory, priority=9),
+        MEMORY,
     ]
 
 
@@ -226,6 +244,27 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
 
 
 def list_run_table_columns(*, has_energy: bool) -> list[PointColumn]:
-    """Return the columns that a table of whole runs displays."""
-    figures = (column for column in _RUN_COLUMNS if has_energy or column is not _ENERGY)
-    return [*figures, FITS, DURATION_INTERVAL]
+    """Return the columns that a table displays of whole runs."""
+    return [DURATION, DURATION_INTERVAL, COST, *[_ENERGY] * has_energy, GOODPUT]
+
+
+def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:
+    """Return a column for each swept key, given the values of every row."""
+    columns: list[Column[Mapping[str, Any]]] = []
+    for key, name in short_names(tuple(settings[0]) if settings else ()).items():
+        values = [row[key] for row in settings]
+        column = Column(
+            key,
+            name,
+            itemgetter(key),
+            format_label,
+            role="setting" if values.count(values[0]) == len(values) else "label",
+            is_text=isinstance(values[0], str),
+        )
+        columns.append(column)
+    return columns
+
+
+def format_label(value: object) -> str:
+    """Format a swept value or a plan's name for a cell; a long one takes several lines."""
+    return fill(str(value), _MAX_LABEL_WIDTH)

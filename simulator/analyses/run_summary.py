@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from rehearsal.simulator.analyses.point_columns import COST, DURATION, GOODPUT
+from rehearsal.simulator.analyses.point_columns import (
+    COST,
+    DURATION,
+    DURATION_INTERVAL,
+    GOODPUT,
+    INTERVAL_HEADING,
+    format_interval,
+)
 from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     format_settings,
     get_run,
 )
+from rehearsal.topologies.units import format_dollars
 
 _MAX_NAMED_EQUALS = 3
 _SUPERLATIVES = {"duration_s": "Shortest run", "cost_usd": "Cheapest run"}
@@ -22,6 +30,14 @@ def describe_run(point: SweepPoint) -> str:
         return "the run never ends"
     duration, cost, goodput = (column.format_cell(point) for column in (DURATION, COST, GOODPUT))
     return f"{duration}, {cost}, goodput {goodput}"
+
+
+def describe_run_interval(point: SweepPoint, *, of_cost: bool = False) -> str:
+    """State the prediction interval of a run's duration or, if asked and known, of its cost."""
+    run, interval = get_run(point), DURATION_INTERVAL.format_cell(point, "unknown")
+    if of_cost and run and run.cost_low_usd and run.cost_high_usd:
+        interval = format_interval((run.cost_low_usd, run.cost_high_usd), format_dollars)
+    return f"{INTERVAL_HEADING}: {interval}"
 
 
 def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
@@ -39,6 +55,7 @@ def format_run_conclusion(points: Sequence[SweepPoint]) -> list[str]:
             continue
         (lowest, best), *others = ranked
         line = f"{superlative}: {_describe_point(best)}"
+        line += f"; {describe_run_interval(best, of_cost=figure == 'cost_usd')}"
         equals = [
             format_settings(point.settings)
             for value, point in others

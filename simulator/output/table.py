@@ -6,14 +6,16 @@ the formatted cells of the same columns, for text and HTML.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
-from typing import Any, Generic, NamedTuple, TypeVar
+from itertools import compress, zip_longest
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
-from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
+REPORT_WIDTH = 100
+DASH = "-"
 
-REPORT_WIDTH = 80
+_GAP = "  "
 
 Item = TypeVar("Item")
 
@@ -29,8 +31,12 @@ class Column(Generic[Item]):
         format: Formats a value with its unit.
         explain_missing: Returns the cell of an item without a value. Default: a dash.
         is_optional: Whether it is displayed only if some item has a value.
-        is_redundant: Whether text omits it, given the set of its cells.
-        priority: Text that is too wide omits the lowest priorities first. None is never omitted.
+        is_redundant: Whether a report omits it without a word, given the set of its cells.
+        priority: A table that is too wide keeps the highest priorities. None always has room.
+        role: What a report does with it. A `figure` or `setting` that is the same in every row is
+            stated once, below the table. So is a `setting` for which the table has no room. A
+            `label` names its row, and stays like an `answer` even if it is constant.
+        is_text: Whether its cells are left-aligned.
     """
 
     key: str | None
@@ -41,8 +47,10 @@ class Column(Generic[Item]):
     is_optional: bool = False
     is_redundant: Callable[[set[str]], bool] | None = None
     priority: int | None = None
+    role: Literal["label", "answer", "setting", "figure"] = "figure"
+    is_text: bool = False
 
-    def format_cell(self, item: Item, dash: str = "-") -> str:
+    def format_cell(self, item: Item, dash: str = DASH) -> str:
         """Format an item's value, or say why it has none."""
         value = self.get(item)
         if value is not None:
@@ -66,35 +74,113 @@ def all_are(cell: str) -> Callable[[set[str]], bool]:
     return lambda cells: cells == {cell}
 
 
+def is_constant(cells: set[str]) -> bool:
+    """Return whether all rows have one cell; a test for `Column.is_redundant`."""
+    return len(cells) == 1
+
+
+def _name_rows(names: Sequence[str]) -> str:
+    """Refer to rows by their labels, as in `row 2` or `rows 1, 3`."""
+    return f"{'row' if len(names) == 1 else 'rows'} {', '.join(names)}"
+
+
+def describe_groups(labels: Sequence[str], groups: Mapping[str, Iterable[bool]]) -> list[str]:
+    """Name the rows that have each property, given by its description; skip those that none has.
+
+    >>> describe_groups(["1", "2"], {"Cheap": [False, True], "Fast": [False, False]})
+    ['Cheap: row 2.']
+    """
+    members = {text: list(compress(labels, flags)) for text, flags in groups.items()}
+    return [
+        f"{text}: {'all rows' if len(names) == len(labels) > 1 else _name_rows(names)}."
+        for text, names in members.items()
+        if names
+    ]
+
+
+def describe_column(
+    heading: str, cells: Mapping[str, str], name: Callable[[Sequence[str]], str] = _name_rows
+) -> str:
+    """Put a column into a sentence, given its cells by the label of their row.
+
+    >>> describe_column("ZeRO", {"1": "1", "2": "3", "3": "1"})
+    'ZeRO: 1 (rows 1, 3); 3 (row 2).'
+    """
+    labels_by_cell: dict[str, list[str]] = {}
+    for label, cell in cells.items():
+        if cell != DASH:
+            labels_by_cell.setdefault(cell, []).append(label)
+    groups = (f"{cell} ({name(labels)})" for cell, labels in labels_by_cell.items())
+    return f"{heading}: {'; '.join(groups)}."
+
+
+def describe_constants(cells: Mapping[str, str]) -> list[str]:
+    """State the constant columns once, given their cell by heading; empty if there are none."""
+    pairs = [f"{heading} = {cell}" for heading, cell in cells.items() if cell not in {"", DASH}]
+    return [f"In every row: {', '.join(pairs)}."] if pairs else []
+
+
 class _FormattedColumn(NamedTuple):
     heading: str
     cells: list[str]
     declaration: Column[Any]
 
+    @property
+    def width(self) -> int:
+        return max(len(line) for cell in (self.heading, *self.cells) for line in cell.split("\n"))
+
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """The displayed columns of a result, with a formatted cell for each item."""
+    """The displayed columns of a result, with a cell of one or more lines for each item.
+
+    Fields:
+        notes: Sentences that stand for columns which are not displayed.
+    """
 
     columns: Sequence[_FormattedColumn]
+    notes: Sequence[str] = ()
 
     @classmethod
-    def build(
-        cls, columns: Iterable[Column[Item]], items: Sequence[Item], dash: str = "-"
-    ) -> Table:
-        """Format the columns that have a heading; `dash` stands for a missing value."""
+    def build(cls, columns: Iterable[Column[Item]], items: Sequence[Item]) -> Table:
+        """Format the columns that have a heading."""
         formatted = []
         for column in columns:
             is_hidden = column.is_optional and all(column.get(item) is None for item in items)
             if column.heading is not None and not is_hidden:
-                cells = [column.format_cell(item, dash) for item in items]
+                cells = [column.format_cell(item) for item in items]
                 formatted.append(_FormattedColumn(column.heading, cells, column))
         return cls(formatted)
 
+    @classmethod
+    def stack(cls, tables: Sequence[Table]) -> Table:
+        """Put tables below each other, with empty cells where one lacks a column of another."""
+        by_heading = [{column.heading: column for column in table.columns} for table in tables]
+        widest_first = sorted(by_heading, key=len, reverse=True)
+        stacked = {
+            heading: column._replace(cells=[])
+            for columns in widest_first
+            for heading, column in columns.items()
+        }
+        for table, columns in zip(tables, by_heading, strict=True):
+            for heading, column in stacked.items():
+                own = columns.get(heading)
+                column.cells.extend(own.cells if own else [""] * table.num_rows)
+        return cls([*stacked.values()], [note for table in tables for note in table.notes])
+
     def __or__(self, other: Table) -> Table:
-        """Join two tables of the same rows side by side, showing a common heading once."""
-        by_heading = {column.heading: column for column in (*self.columns, *other.columns)}
-        return Table(list(by_heading.values()))
+        """Join two tables of the same rows side by side."""
+        return Table([*self.columns, *other.columns], [*self.notes, *other.notes])
+
+    @property
+    def num_rows(self) -> int:
+        """The number of items."""
+        return len(self.columns[0].cells) if self.columns else 0
+
+    @property
+    def width(self) -> int:
+        """The number of characters in the longest line."""
+        return sum(column.width + len(_GAP) for column in self.columns) - len(_GAP)
 
     @property
     def grid(self) -> list[tuple[str, ...]]:
@@ -102,52 +188,81 @@ class Table:
         rows = list(zip(*(column.cells for column in self.columns), strict=True))
         return [tuple(column.heading for column in self.columns), *rows] if rows else []
 
-    def fit(self, width: int) -> list[str]:
-        """Return lines of text, omitting redundant columns and then the least important ones."""
-        columns = [
-            column
-            for column in self.columns
-            if not (is_redundant := column.declaration.is_redundant)
-            or not is_redundant(set(column.cells))
-        ]
-        droppable = [column for column in columns if column.declaration.priority]
-        for column in sorted(droppable, key=lambda column: column.declaration.priority or 0):
-            if _measure_width(columns) > width:
-                columns.remove(column)
-        return _align(columns)
+    def hide_constants(self, failed_rows: Container[int] = ()) -> Table:
+        """Omit redundant columns, and turn constant ones into a note.
 
-    def wrap(self, width: int, num_labels: int = 1) -> list[str]:
-        """Return lines of text. Columns that do not fit continue below, after the label columns."""
-        if not self.grid:
-            return []
-        labels, (first, *others) = self.columns[:num_labels], self.columns[num_labels:]
-        blocks = [[*labels, first]]
-        for column in others:
-            if _measure_width([*blocks[-1], column]) > width:
+        Args:
+            failed_rows: The indices of rows without a prediction, whose dashes do not count.
+        """
+        columns, constants = [], {}
+        for column in self.columns:
+            cells = [
+                cell
+                for row, cell in enumerate(column.cells)
+                if cell != DASH or row not in failed_rows
+            ]
+            declaration = column.declaration
+            if not cells or (declaration.is_redundant and declaration.is_redundant(set(cells))):
+                continue
+            if declaration.role in {"setting", "figure"} and len(cells) > len(set(cells)) == 1:
+                constants[column.heading] = cells[0]
+            else:
+                columns.append(column)
+        return Table(columns, [*self.notes, *describe_constants(constants)])
+
+    def fit(self, width: int) -> Table:
+        """Keep the most important columns that fit; other settings become notes."""
+        optional = [column for column in self.columns if column.declaration.priority]
+        room = width - Table([column for column in self.columns if column not in optional]).width
+        columns, notes = [*self.columns], [*self.notes]
+        for column in sorted(optional, key=lambda column: -(column.declaration.priority or 0)):
+            if column.width + len(_GAP) <= room:
+                room -= column.width + len(_GAP)
+                continue
+            columns.remove(column)
+            if column.declaration.role == "setting":
+                cells = dict(zip(self.columns[0].cells, column.cells, strict=True))
+                notes.append(describe_column(column.heading, cells))
+        return Table(columns, notes)
+
+    def split(self, width: int) -> list[Table]:
+        """Return the table or, if it is too wide, blocks of its columns that repeat the labels."""
+        if self.width <= width:
+            return [self] if self.num_rows else []
+        labels = [column for column in self.columns if column.declaration.role == "label"]
+        if Table(labels).width > width // 2:  # they would leave no room
+            labels = labels[:1]
+        blocks = [[*labels]]
+        for column in (column for column in self.columns if column not in labels):
+            if blocks[-1] != labels and Table([*blocks[-1], column]).width > width:
                 blocks.append([*labels])
             blocks[-1].append(column)
-        return [line for block in blocks for line in ("", *_align(block))][1:]
+        return [*map(Table, blocks)]
 
-    def to_html(self, title: str, captions: Iterable[str] = ()) -> str:
-        """Return all columns as HTML, between a title and lines of text."""
-        return format_html_table(title, self.grid, captions)
+    def wrap(self, width: int) -> list[str]:
+        """Return the blocks of `split` as lines of text."""
+        return [line for block in self.split(width) for line in ("", *_align(block))][1:]
 
-    def to_annotated_html(self, remarks: Iterable[str]) -> str:
-        """Return all columns as an HTML table, with each row's remark, if any, below that row."""
-        head = "".join(f"<th>{escape(column.heading)}</th>" for column in self.columns)
-        lines = []
-        for row, remark in zip(self.grid[1:], map(escape, remarks), strict=True):
-            tooltip = f' title="{remark}"' if remark else ""
-            cells = "".join(f"<td>{escape(cell)}</td>" for cell in row)
-            lines.append(f"<tr{tooltip}>{cells}</tr>")
-            if remark:
-                lines.append(f'<tr><td colspan="{len(row)}"><i>{remark}</i></td></tr>')
-        return f"<table><thead><tr>{head}</tr></thead><tbody>{''.join(lines)}</tbody></table>"
+    def to_html(self) -> str:
+        """Return the columns as an HTML table."""
+        classes = [' class="text"' * column.declaration.is_text for column in self.columns]
+
+        def render_row(row: Sequence[str], tag: str) -> str:
+            texts = (escape(cell.strip()).replace("\n", "<br>") for cell in row)
+            cells = (
+                f"<{tag}{css}>{text}</{tag}>" for css, text in zip(classes, texts, strict=True)
+            )
+            return f"<tr>{''.join(cells)}</tr>"
+
+        headings, *rows = self.grid
+        body = "".join(render_row(row, "td") for row in rows)
+        return f"<table><thead>{render_row(headings, 'th')}</thead><tbody>{body}</tbody></table>"
 
 
-def _align(columns: Sequence[_FormattedColumn]) -> list[str]:
-    return align_columns(Table(columns).grid, num_left=0)
-
-
-def _measure_width(columns: Sequence[_FormattedColumn]) -> int:
-    return max(map(len, _align(columns)), default=0)
+def _align(table: Table) -> list[str]:
+    specs = [f"{'<' if c.declaration.is_text else '>'}{c.width}" for c in table.columns]
+    return [
+        _GAP.join(map(format, line, specs)).rstrip()
+        for row in table.grid
+        for line in zip_longest(*(cell.split("\n") for cell in row), fillvalue="")
+    ]

@@ -75,7 +75,7 @@ def test_plan_keys_that_are_only_valid_together_are_compared_as_one_change():
     groups = {frozenset(difference.values) for difference in comparison.differences}
     pair = {"parallelism.schedule", "parallelism.virtual_stages"}
     assert groups == {frozenset(pair), frozenset({"parallelism.recompute"})}
-    assert max(map(len, comparison.text().splitlines())) <= 80
+    assert max(map(len, comparison.text().splitlines())) <= 100
 
 
 def test_plans_differing_only_in_title_or_explicit_defaults_have_no_differences():

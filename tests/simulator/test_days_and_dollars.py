@@ -163,7 +163,7 @@ def test_cluster_search_keeps_rows_that_cannot_win():
     assert run_columns(rows[1]) == run_totals(result.best)
     assert "--micro-batch-size 8" in export_plan(result.best, "megatron-lm")
     assert "No price is known for mi300x" in result.answer
-    assert max(map(len, result.text(energy=True).splitlines())) <= 80
+    assert max(map(len, result.text(energy=True).splitlines())) <= 100
     assert json.loads(json.dumps(result.to_json()))["rows"][1]["is_best"]
     labels = {line.get_label() for line in result.plot().axes[0].get_lines()}
     assert labels >= {"Pareto front", "best", "deadline", "budget"}

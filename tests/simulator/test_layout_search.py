@@ -84,7 +84,7 @@ def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, t
 @pytest.mark.slow
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
-    assert max(map(len, lines)) <= 80
+    assert max(map(len, lines)) <= 100
     assert {"GiB", "schedule", "recompute"} <= set(lines[2].split())
     assert sum("yours" in line for line in lines) == 1
     assert [row["is_own"] for row in search_result.rows].count(True) == 1

@@ -11,10 +11,9 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData, RunTotals
 from rehearsal.simulator.analyses.comparing.comparison_report import (
+    build_comparison_report,
     build_ratio_row,
     build_run_row,
-    format_comparison,
-    format_comparison_html,
 )
 from rehearsal.simulator.analyses.point_columns import list_verdict_columns, metric_column
 from rehearsal.simulator.output.notebook import notebook_html
@@ -48,8 +47,8 @@ class Comparison(ComparisonData, Tabular):
     _totals: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
 
     def text(self) -> str:
-        """Return the table that `simulate compare` prints."""
-        return format_comparison(self, self._totals)
+        """Return the conclusion and the table that `simulate compare` prints."""
+        return build_comparison_report(self, self._totals).text()
 
     @property
     @override
@@ -111,4 +110,4 @@ class Comparison(ComparisonData, Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return format_comparison_html(self, self._totals)
+        return build_comparison_report(self, self._totals).to_html()

@@ -1,11 +1,10 @@
-"""Format a comparison of two plans as text or HTML."""
+"""The report of a comparison of two plans."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import fields
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
 from functools import partial
-from itertools import starmap
 from operator import attrgetter
 from typing import Any
 
@@ -18,7 +17,6 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
 )
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
 from rehearsal.simulator.analyses.learn_command import (
-    format_command_html,
     format_step_warning,
     wrap_command,
 )
@@ -31,11 +29,10 @@ from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.simulator.output.reporting.table_formatting import (
-    align_columns,
-    format_html_table,
     format_seconds,
 )
-from rehearsal.simulator.output.table import Column, Item, build_row
+from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Item, Table, build_row
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
@@ -69,9 +66,13 @@ def _name_largest_component(metrics: StepMetrics, *, of_time: bool) -> str:
 # Each column describes a plan's total as well as a key's contribution to its change.
 _STEP_COLUMNS: list[Column[StepMetrics]] = [
     Column(None, "step", attrgetter("step_time_s"), format_seconds),
-    Column(None, "mainly", partial(_name_largest_component, of_time=True)),
+    Column(
+        None, "mainly", partial(_name_largest_component, of_time=True), priority=4, is_text=True
+    ),
     Column(None, "memory", attrgetter("memory_peak_bytes"), format_memory),
-    Column(None, "mainly", partial(_name_largest_component, of_time=False)),
+    Column(
+        None, "mainly", partial(_name_largest_component, of_time=False), priority=2, is_text=True
+    ),
 ]
 
 
@@ -83,10 +84,16 @@ def _list_run_columns(comparison: ComparisonData) -> list[Column[RunCost | RunTo
         return run.money if has_prices or isinstance(run, RunCost) else None
 
     return [
-        Column("duration_s", "run time", attrgetter("time_s"), format_duration),
+        Column("duration_s", "duration", attrgetter("time_s"), format_duration),
         Column("cost_usd", "cost", get_cost, format_dollars),
-        Column(None, "energy", attrgetter("energy_j"), lambda energy: format_quantity(energy, "J")),
-        Column("goodput", "goodput", attrgetter("goodput"), "{:.1%}".format),
+        Column(
+            None,
+            "energy",
+            attrgetter("energy_j"),
+            lambda energy: format_quantity(energy, "J"),
+            priority=3,
+        ),
+        Column("goodput", "goodput", attrgetter("goodput"), "{:.1%}".format, priority=1),
     ]
 
 
@@ -95,58 +102,84 @@ def build_run_row(comparison: ComparisonData, difference: Difference) -> dict[st
     return build_row(_list_run_columns(comparison), difference.run) if difference.run else {}
 
 
-def format_comparison(comparison: ComparisonData, points: Sequence[SweepPoint]) -> str:
-    """Format the tables and the conclusion as text; `points` are the two plans' predictions."""
-    lines = []
-    for grid in filter(None, (_build_step_grid(comparison), _build_run_grid(comparison))):
-        lines += [*align_columns(grid, num_left=1), ""]
-    lines += _format_conclusion(comparison, points)
-    if command := wrap_command(comparison.learn_command):
-        lines += ["", *command]
-    return "\n".join(lines)
-
-
-def format_comparison_html(comparison: ComparisonData, points: Sequence[SweepPoint]) -> str:
-    """Format the tables and the conclusion as HTML; `points` are the two plans' predictions."""
-    run_grid, conclusion = _build_run_grid(comparison), _format_conclusion(comparison, points)
-    html = format_html_table(
-        "Effect of each change", _build_step_grid(comparison), () if run_grid else conclusion
+def build_comparison_report(
+    comparison: ComparisonData, points: Sequence[SweepPoint]
+) -> TableReport:
+    """Return the conclusion and each key's effect; `points` are the two plans' predictions."""
+    notes = [run.run_note for run in map(get_run, points) if run]
+    notes += describe_guesses(comparison.first, comparison.second)
+    notes += list_fabric_notes(points)
+    return TableReport(
+        title="",
+        conclusion=_format_conclusion(comparison, points),
+        command=wrap_command(comparison.learn_command),
+        table=_build_table(comparison).fit(REPORT_WIDTH),
+        details=[f"Note: {note}." for note in dict.fromkeys(notes) if note],
     )
-    if run_grid:
-        html += format_html_table("Effect on the whole run", run_grid, conclusion)
-    return html + format_command_html(comparison.learn_command)
 
 
-def _build_step_grid(comparison: ComparisonData) -> list[list[str]]:
-    """Return the table of step time and memory, largest change in time first."""
-    changes = [(diff, diff.contribution) for diff in comparison.differences if diff.affects_step]
-    changes.sort(key=lambda pair: -abs(pair[1].step_time_s))
-    totals = comparison.before, comparison.after
-    return _build_grid(_STEP_COLUMNS, totals, changes) if changes else []
+def rank_differences(comparison: ComparisonData) -> list[Difference]:
+    """Return the differences that can matter, the largest change in cost or else in time first."""
+    return sorted(
+        (diff for diff in comparison.differences if diff.affects_step or comparison.costs),
+        key=lambda diff: (
+            -abs(diff.run.money if diff.run else 0),
+            -abs(diff.contribution.step_time_s),
+        ),
+    )
 
 
-def _build_run_grid(comparison: ComparisonData) -> list[list[str]]:
-    """Return the table of training time, cost and energy, largest change in cost first."""
-    changes = [(diff, diff.run) for diff in comparison.differences if diff.run]
-    changes.sort(key=lambda pair: -abs(pair[1].money))
-    if not changes or comparison.costs is None:
-        return []
-    return _build_grid(_list_run_columns(comparison), comparison.costs, changes)
+def label_difference(difference: Difference) -> str:
+    """Return one line for each changed value, such as `tensor 8 -> 4`."""
+    return "\n  and ".join(
+        line for key, pair in difference.values.items() for line in _list_changes(key, *pair)
+    )
 
 
-def _build_grid(
-    columns: Sequence[Column[Item]],
-    totals: tuple[Item, Item],
-    changes: Iterable[tuple[Difference, Item]],
-) -> list[list[str]]:
-    """Return the headings, the first plan's totals, a row per changed key, and the second's."""
-    before, after = ([_format_total(column, total) for column in columns] for total in totals)
-    grid = [["", *(column.heading or "" for column in columns)], ["before", *before]]
-    for difference, change in changes:
-        first_label, *other_labels = starmap(format_change, difference.values.items())
-        grid.append([first_label, *(_format_contribution(column, change) for column in columns)])
-        grid += [[f"  and {label}", *[""] * len(columns)] for label in other_labels]
-    return [*grid, ["after", *after]]
+def _list_changes(key: str, before: Any, after: Any) -> list[str]:
+    """Describe a change of a key or, for a table, of the keys in it."""
+    if not (isinstance(before, Mapping) and isinstance(after, Mapping)):
+        return [format_change(key, (before, after))]
+    return [
+        line
+        for name in {**before, **after}
+        if before.get(name) != after.get(name)
+        for line in _list_changes(f"{key}.{name}", before.get(name), after.get(name))
+    ]
+
+
+def _build_table(comparison: ComparisonData) -> Table:
+    """Return the first plan's totals, a row per changed key, and the second plan's totals."""
+    differences = rank_differences(comparison)
+    if not differences:
+        return Table([])
+    labels = ["before", *map(label_difference, differences), "after"]
+    table = Table.build([Column(None, "", str, role="label", is_text=True)], labels)
+    if any(difference.affects_step for difference in differences):
+        steps = [difference.contribution for difference in differences]
+        table |= _build_changes(_STEP_COLUMNS, (comparison.before, comparison.after), steps)
+    if comparison.costs:
+        runs = [difference.run for difference in differences if difference.run]
+        table |= _build_changes(_list_run_columns(comparison), comparison.costs, runs)
+    return table
+
+
+def _build_changes(
+    columns: Sequence[Column[Item]], totals: tuple[Item, Item], changes: Sequence[Item]
+) -> Table:
+    """Return signed changes between two totals; a column that nothing changes becomes a note."""
+    table, constants = Table([]), []
+    for column in columns:
+        before, after = (_format_total(column, total) for total in totals)
+        cells = [_format_contribution(column, change) for change in changes]
+        if before != after or set(cells) - {"", "0", "unknown"} or column is columns[0]:
+            shown: Column[str] = Column(
+                None, column.heading, str, priority=column.priority, is_text=column.is_text
+            )
+            table |= Table.build([shown], [before, *cells, after])
+        elif before:
+            constants.append(f"{column.heading} = {before}")
+    return replace(table, notes=[f"In both plans: {', '.join(constants)}."] if constants else [])
 
 
 def _format_total(column: Column[Item], total: Item) -> str:
@@ -175,10 +208,7 @@ def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint])
             )
         if error := RELATIVE_ERROR.format_cell(point, dash=""):
             lines.append(f"Standard error of the step time {name}: {error}.")
-    notes = [run.run_note for run in map(get_run, points) if run]
-    notes += describe_guesses(comparison.first, comparison.second)
-    notes += list_fabric_notes(points)
-    return [*lines, *(f"Note: {note}." for note in dict.fromkeys(notes) if note)]
+    return lines
 
 
 def build_ratio_row(points: Sequence[SweepPoint]) -> dict[str, Any]:
@@ -224,6 +254,8 @@ def _format_summary(comparison: ComparisonData) -> str:
     relative_change = after.step_time_s / before.step_time_s - 1
     direction = "more" if relative_change > 0 else "less"
     summary = f"A step takes {abs(relative_change):.1%} {direction} time."
+    if relative_change > 1:
+        summary = f"A step takes {1 + relative_change:.1f}x as long."
     for name, plan, metrics in (
         ("before", comparison.first, before),
         ("after", comparison.second, after),

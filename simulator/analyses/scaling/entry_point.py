@@ -25,6 +25,7 @@ def scale(
     *,
     overrides: Overrides | None = None,
     weak: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
     keep: Callable[[Scaling], None] | None = None,
@@ -39,6 +40,7 @@ def scale(
     *,
     overrides: Overrides | None = None,
     weak: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
     keep: Callable[[ScalingStudy], None] | None = None,
@@ -52,6 +54,7 @@ def scale(  # noqa: PLR0913 - public API
     *,
     overrides: Overrides | None = None,
     weak: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
     keep: Callable[[Any], None] | None = None,
@@ -71,6 +74,7 @@ def scale(  # noqa: PLR0913 - public API
             keys varies together and takes tuples of values.
         engine, overrides: as for `simulate`.
         weak: keep the batch size per GPU constant (weak scaling).
+        energy: also show the energy of each run in the report; `rows` always has it.
         on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
             all local CPU cores.
         fresh: ignore cached predictions from earlier sweeps.
@@ -86,9 +90,13 @@ def scale(  # noqa: PLR0913 - public API
     plans = [to_plan(source, overrides) for source in sources]
     result: Scaling | ScalingStudy
     if isinstance(plan, Plan | str | os.PathLike | Mapping):
-        result = sweep_plan(plans[0], over, engine, weak=weak, on=on, fresh=fresh, keep=keep)
+        result = sweep_plan(
+            plans[0], over, engine, weak=weak, energy=energy, on=on, fresh=fresh, keep=keep
+        )
     else:
-        result = run_study(plans, over, engine, weak=weak, on=on, fresh=fresh, on_progress=keep)
+        result = run_study(
+            plans, over, engine, weak=weak, energy=energy, on=on, fresh=fresh, on_progress=keep
+        )
     return with_origins(result, sources, overrides)
 
 

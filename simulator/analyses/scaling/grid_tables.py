@@ -1,8 +1,9 @@
-"""The tables of a sweep over several categorical keys: its step times, and what else differs."""
+"""The table of a sweep over several categorical keys: its step times, and what else differs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from statistics import fmean
@@ -10,85 +11,134 @@ from statistics import fmean
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.point_columns import (
     GLOBAL_BATCH,
+    GOODPUT,
+    MEMORY,
     RELATIVE_ERROR,
     PointColumn,
-    list_step_columns,
+    format_label,
+    list_run_table_columns,
 )
-from rehearsal.simulator.analyses.scaling.exchange_columns import DASH, EXCHANGE_COLUMNS
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
+from rehearsal.simulator.analyses.scaling.exchange_columns import list_exchange_columns
 from rehearsal.simulator.analyses.scaling.sweep_axes import Grid, SweepAxis, group_points
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.table import Column, Table
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.output.table import (
+    DASH,
+    Column,
+    Table,
+    describe_column,
+    describe_constants,
+)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.topologies.units import Ratio
 
-_SCHEME_KEY = "synchronization.scheme"
 _MIN_SHOWN_ERROR: Ratio = 0.01
 
 GroupColumn = Column[Sequence[SweepPoint | None]]
 """A figure of several points: its value, or its range if they differ."""
 
 
-def build_time_table(
-    grid: Grid, points: Sequence[SweepPoint], cite: Callable[[SweepPoint], str]
-) -> tuple[str, Table]:
-    """Return the grid of step times with its caption; `cite` gives a point's footnote numbers."""
-    has_sizes = len({point.devices for point in points} - {None}) > 1
-    baselines = Baselines(points)
+def build_grid_table(view: SweepView, width: int, *, has_energy: bool) -> Table:
+    """Return the grid, with the other figures of rows beside it and of columns below it.
 
-    def format_cell(point: SweepPoint) -> str:
+    Figures that are constant, or that would exceed `width`, become the table's notes.
+    """
+    grid, points = view.grid, view.scaling.points
+    assert grid is not None
+    table = _build_cells(grid, view, has_energy=has_energy)
+    # The figures of columns are rows with the same headings.
+    cell_columns = [column.declaration for column in table.columns]
+    constants, notes, footer = {}, [], []
+    for figure in _list_figures(grid, points):
+        heading, cells = str(figure.heading), {figure.format_cell(p) for p in points} - {DASH}
+        if not cells or (figure.is_redundant and figure.is_redundant(cells)):
+            continue
+        axis = min([*grid.down, grid.across], key=partial(_measure_spread, figure, points))
+        column: GroupColumn = Column(
+            None, heading, partial(_get_range, figure), partial(_format_range, figure)
+        )
+        widened = table | Table.build([column], [*grid.rows.values()])
+        if len(cells) == 1:
+            constants[heading] = cells.pop()
+        elif axis == grid.across:
+            labels = [heading, *[""] * (len(grid.down) - 1)]
+            footer.append([*labels, *map(column.format_cell, grid.columns.values())])
+        elif Table.stack([widened, Table.build(cell_columns, footer)]).width <= width:
+            table = widened
+        else:
+            groups = group_points(points, [axis]).items()
+            by_label = {label: column.format_cell(group) for (label,), group in groups}
+            notes.append(describe_column(f"{heading} by {axis.name}", by_label, ", ".join))
+    table = Table.stack([table, Table.build(cell_columns, footer)])
+    return replace(table, notes=[*describe_constants(constants), *notes])
+
+
+def describe_cells(view: SweepView, *, has_energy: bool) -> str:
+    """Say what the cells of a grid are, such as `Step time by topology`."""
+    assert view.grid is not None
+    points = view.scaling.points
+    figures = ["Step time", *[f"scaling efficiency ({RANGE_HEADING})"] * _has_sizes(points)]
+    figures += [str(column.heading) for column in _list_run_figures(points, has_energy=has_energy)]
+    errors = " (± standard error)" * any(map(_format_error, points))
+    return f"{', '.join(figures)} by {view.grid.across.name}{errors}"
+
+
+def _build_cells(grid: Grid, view: SweepView, *, has_energy: bool) -> Table:
+    """Return the labels of the rows, and a cell for each point with one line per figure."""
+    points = view.scaling.points
+    baselines, has_sizes = Baselines(points), _has_sizes(points)
+    run_figures = _list_run_figures(points, has_energy=has_energy)
+
+    def format_cell(point: SweepPoint | None) -> str:
+        if point is None:
+            return ""
         if not (point.is_feasible and point.measures):
-            return "OOM" if point.status == "out_of_memory" else point.status
-        time = format_seconds(point.measures.step_time_s)
-        return f"{time}, {baselines.compare(point)[1]:4.0%}" if has_sizes else time
+            return ("OOM" if point.status == "out_of_memory" else point.status) + view.cite(point)
+        lines = [
+            format_seconds(point.measures.step_time_s) + _format_error(point) + view.cite(point)
+        ]
+        if has_sizes and (ends := baselines.estimate_ranges(point)[1]):
+            lines.append(f"{baselines.compare(point)[1]:.0%} ({ends.low:.0%} … {ends.high:.0%})")
+        return "\n".join([*lines, *(figure.format_cell(point) for figure in run_figures)])
 
-    def annotate(point: SweepPoint) -> str:
-        error = RELATIVE_ERROR.get(point) or 0
-        return f" ±{error:.0%}" * (error >= _MIN_SHOWN_ERROR) + cite(point)
-
-    headings = [axis.name for axis in grid.down]
-    rows = [list(labels) for labels in grid.rows]
-    for label, column in grid.columns.items():
-        # Padded annotations keep the times aligned.
-        width = max(len(annotate(point)) for point in column if point)
-        headings.append(label + " " * width)
-        for row, point in zip(rows, column, strict=True):
-            row.append(format_cell(point) + annotate(point).ljust(width) if point else "")
-    columns = [Column(None, heading, itemgetter(index)) for index, heading in enumerate(headings)]
-    caption = f"step time{' and scaling efficiency' * has_sizes} by {grid.across.name}"
-    caption += " (± standard error)" * any("±" in annotate(point) for point in points)
-    return caption, Table.build(columns, rows)
-
-
-def build_difference_tables(grid: Grid, points: Sequence[SweepPoint]) -> list[Table]:
-    """Return a table for each axis along which more than the step time differs."""
-    tables = []
-    for axis, columns in list_differences(grid, points).items():
-        groups = group_points(points, [axis])
-        labels = Table.build([Column(None, axis.name, itemgetter(0))], list(groups))
-        tables.append(labels | Table.build(columns, list(groups.values()), DASH))
-    return tables
+    columns: list[Column[list[str]]] = [
+        Column(
+            None,
+            heading,
+            itemgetter(index),
+            role="label" if index < len(grid.down) else "answer",
+            is_text=True,
+        )
+        for index, heading in enumerate(
+            [*(axis.name for axis in grid.down), *map(format_label, grid.columns)]
+        )
+    ]
+    rows = [
+        [*map(format_label, labels), *map(format_cell, row)] for labels, row in grid.rows.items()
+    ]
+    return Table.build(columns, rows)
 
 
-def list_differences(
-    grid: Grid, points: Sequence[SweepPoint]
-) -> dict[SweepAxis, list[GroupColumn]]:
-    """Assign each figure that varies to the axis within whose values it varies least."""
-    # A figure that never varies goes to the first axis, which is that of the scheme.
-    axes = sorted([*grid.down, grid.across], key=lambda axis: _SCHEME_KEY not in axis.keys)
-    is_relaxed = any(
-        point.plan and point.plan.synchronization.spec.has_independent_workers for point in points
-    )
-    memory = [column for column in list_step_columns(points) if column.heading == "memory"]
-    differences: dict[SweepAxis, list[GroupColumn]] = {}
-    for column in (*EXCHANGE_COLUMNS, GLOBAL_BATCH, *memory):
-        cells = {column.format_cell(point, "") for point in points} - {""}
-        # Even if it is the same everywhere, an exchange says how relaxed a scheme is.
-        min_cells = 1 if is_relaxed and column in EXCHANGE_COLUMNS else 2
-        if len(cells) >= min_cells and all(axis.name != column.heading for axis in axes):
-            get, format_range = partial(_get_range, column), partial(_format_range, column)
-            axis = min(axes, key=partial(_measure_spread, column, points))
-            differences.setdefault(axis, []).append(Column(None, column.heading, get, format_range))
-    return differences
+def _has_sizes(points: Sequence[SweepPoint]) -> bool:
+    return len({point.devices for point in points} - {None}) > 1
+
+
+def _format_error(point: SweepPoint) -> str:
+    error = RELATIVE_ERROR.get(point) or 0
+    return f" ±{error:.0%}" if error >= _MIN_SHOWN_ERROR else ""
+
+
+def _list_run_figures(points: Sequence[SweepPoint], *, has_energy: bool) -> list[PointColumn]:
+    columns = list_run_table_columns(has_energy=has_energy) if any(map(get_run, points)) else []
+    return [column for column in columns if column.priority is None]
+
+
+def _list_figures(grid: Grid, points: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return what can make points unequal besides their cells, unless it is an axis."""
+    axis_names = {axis.name for axis in (*grid.down, grid.across)}
+    figures = (*list_exchange_columns(points), GLOBAL_BATCH, MEMORY, GOODPUT)
+    return [figure for figure in figures if figure.heading not in axis_names]
 
 
 def _measure_spread(column: PointColumn, points: Sequence[SweepPoint], axis: SweepAxis) -> float:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.output.reporting.dataframes import Tabular
@@ -50,8 +51,8 @@ class ScalingStudy(Tabular):
         return [empty_row | row for row in rows]
 
     def text(self, *, energy: bool = False) -> str:
-        """Return the scaling reports of all plans as one text."""
-        return "\n\n\n".join(scaling.text(energy=energy) for scaling in self.scalings)
+        """Return the conclusion for each plan, then one table of all plans."""
+        return build_scaling_report(self.scalings, has_energy=energy).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -78,7 +79,7 @@ class ScalingStudy(Tabular):
         return f"<ScalingStudy: {names}, {len(self.rows)} points>"
 
     def _repr_html_(self) -> str:
-        return "".join(scaling._repr_html_() for scaling in self.scalings)
+        return build_scaling_report(self.scalings).to_html()
 
 
 def run_study(  # noqa: PLR0913 - as `scale`
@@ -87,6 +88,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
     engine: Engine = "event",
     *,
     weak: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
     on_progress: Callable[[ScalingStudy], None] | None = None,
@@ -109,7 +111,16 @@ def run_study(  # noqa: PLR0913 - as `scale`
 
     for plan in plans:
         scalings.append(
-            sweep_plan(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=report_progress)
+            sweep_plan(
+                plan,
+                over,
+                engine,
+                weak=weak,
+                energy=energy,
+                on=on,
+                fresh=fresh,
+                keep=report_progress,
+            )
         )
         if scalings[-1].is_interrupted:
             break

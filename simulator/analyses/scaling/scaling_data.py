@@ -39,6 +39,7 @@ class ScalingData:
     points: tuple[SweepPoint, ...]
     is_interrupted: bool = False
     key_groups: tuple[tuple[str, ...], ...] = ()
+    shows_energy: bool = False
     _origin: PlanOrigin = UNSAVED
 
     @property

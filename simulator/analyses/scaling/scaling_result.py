@@ -18,7 +18,7 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.scaling.exchange_columns import EXCHANGE_COLUMNS
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
-from rehearsal.simulator.analyses.scaling.scaling_report import format_scaling, format_scaling_html
+from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
@@ -58,6 +58,7 @@ class Scaling(ScalingData, Tabular):
         points: the predictions, in sweep order.
         is_interrupted: whether Ctrl-C ended the sweep early.
         key_groups: the swept keys, with those that vary together in one tuple.
+        shows_energy: whether the report has the energy of each run.
     """
 
     @property
@@ -91,13 +92,13 @@ class Scaling(ScalingData, Tabular):
         return Baselines(self.points).compare(point)
 
     def text(self, *, energy: bool = False) -> str:
-        """Return the report that `simulate scale` prints, at most 80 columns wide, a grid 100.
+        """Return the report that `simulate scale` prints: the conclusion, then one table.
 
-        Columns that do not fit are omitted; `rows` has all of them. Points are sorted
-        by GPU count, then by throughput. With `[run]`, a second table gives each whole
-        run, and `energy` adds that column to it.
+        It is at most 100 columns wide. Constant columns are stated once, and those that do not
+        fit are omitted; `rows` has all of them. Points are sorted by GPU count, then by
+        throughput. With `[run]`, `energy` adds that column.
         """
-        return format_scaling(self, energy=energy)
+        return build_scaling_report([self], has_energy=energy).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -153,4 +154,4 @@ class Scaling(ScalingData, Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return format_scaling_html(self)
+        return build_scaling_report([self]).to_html()

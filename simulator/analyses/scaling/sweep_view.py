@@ -13,32 +13,35 @@ _MAX_CURVES = 6  # with more, a grid replaces their plot and the sentence on eac
 class SweepView:
     """A sweep's grid, and why its points fail or tie.
 
+    Args:
+        numbers: The number of each footnote, if several sweeps share a table. New ones are added.
+
     Fields:
         grid: None for fewer than two categorical axes.
         has_curves: Whether there are several GPU counts, and few enough curves over them to plot.
         footnotes: Each reason once, after its number.
     """
 
-    def __init__(self, scaling: ScalingData) -> None:
-        self._scaling, points = scaling, scaling.points
+    def __init__(self, scaling: ScalingData, numbers: dict[str, int] | None = None) -> None:
+        self.scaling, points = scaling, scaling.points
         axes = list_axes(scaling.key_groups, points)
         self.grid, self._ties = build_grid(axes, points), explain_ties(axes, points)
         self._curves = group_by_curve_label(points)
         num_sizes = len({point.measures.devices for point in points if point.measures})
         self.has_curves = num_sizes > 1 and (not self.grid or len(self._curves) <= _MAX_CURVES)
-        reasons = dict.fromkeys(reason for point in points for reason in self._list_reasons(point))
-        self._numbers = {reason: number for number, reason in enumerate(reasons, 1)}
+        self._numbers = {} if numbers is None else numbers
+        for point in points:
+            for reason in self._list_reasons(point):
+                self._numbers.setdefault(reason, len(self._numbers) + 1)
         self.footnotes = [f"[{number}] {reason}" for reason, number in self._numbers.items()]
 
     def list_conclusions(self) -> list[str]:
-        """Return the lines of the answer, except those on single curves that the grid replaces."""
-        replaced = () if self.has_curves else tuple(f"{label}: " for label in self._curves)
-        lines = self._scaling.answer.splitlines()
-        return [line for line in lines if not line.startswith(replaced)] or lines
-
-    def explain(self, point: SweepPoint) -> str:
-        """Return why a point has no prediction or ties with another; empty if neither holds."""
-        return point.reason or self.explain_ties(point)
+        """Return the overall answer, then that of each curve unless the grid replaces them."""
+        prefixes = tuple(f"{label}: " for label in self._curves)
+        lines = self.scaling.answer.splitlines()
+        overall = [line for line in lines if not line.startswith(prefixes)]
+        of_curves = [line for line in lines if line.startswith(prefixes)]
+        return overall + of_curves if self.has_curves or not overall else overall
 
     def explain_ties(self, point: SweepPoint) -> str:
         """Return why a point ties with others; empty if it does not."""
@@ -50,4 +53,4 @@ class SweepView:
         return f" {numbers}" if numbers else ""
 
     def _list_reasons(self, point: SweepPoint) -> list[str]:
-        return [*filter(None, self.explain(point).split(" | "))]
+        return [*filter(None, (point.reason or self.explain_ties(point)).split(" | "))]

@@ -37,6 +37,7 @@ def search(
     within: Mapping[str, float | str] | None = None,
     budget: Seconds | None = None,
     any_library: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
 ) -> Search: ...
@@ -55,6 +56,7 @@ def search(
     within: Mapping[str, float | str] | None = None,
     budget: Seconds | None = None,
     any_library: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
 ) -> HardwareSearch: ...
@@ -72,6 +74,7 @@ def search(  # noqa: PLR0913 - public API
     within: Mapping[str, float | str] | None = None,
     budget: Seconds | None = None,
     any_library: bool = False,
+    energy: bool = False,
     on: str | None = None,
     fresh: bool = False,
 ) -> Search | HardwareSearch:
@@ -96,7 +99,7 @@ def search(  # noqa: PLR0913 - public API
             `{"days": 30, "cost": 250000, "energy": "500 MWh"}`.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
-        overrides, on, fresh: as for `scale`.
+        overrides, energy, on, fresh: as for `scale`.
 
     Raises:
         NoCluster: no scheduler answers at `on`.
@@ -119,8 +122,8 @@ def search(  # noqa: PLR0913 - public API
         fresh=fresh,
     )
     if over is not None:
-        return search_hardware(search_input, over, options)
-    result = search_layouts(search_input, options)
+        return replace(search_hardware(search_input, over, options), shows_energy=energy)
+    result = replace(search_layouts(search_input, options), shows_energy=energy)
     if result.is_interrupted or not search_input.plan.is_run:
         return result
     try:

@@ -44,6 +44,7 @@ class HardwareSearchData:
 
     results: tuple[HardwareResult, ...]
     limits: Mapping[str, float]
+    shows_energy: bool = False
 
     @property
     def is_interrupted(self) -> bool:

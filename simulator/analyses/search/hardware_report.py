@@ -1,13 +1,14 @@
-"""Format a search over hardware as rows of data, text or HTML."""
+"""The rows and the report of a search over hardware."""
 
 from __future__ import annotations
 
-from itertools import starmap
-from textwrap import wrap
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.point_columns import (
+    DURATION_INTERVAL,
     FITS,
     INTERVAL_HEADING,
     RELATIVE_ERROR,
@@ -15,6 +16,7 @@ from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     format_interval,
     list_run_table_columns,
+    list_setting_columns,
     metric_column,
 )
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
@@ -34,8 +36,9 @@ from rehearsal.simulator.analyses.search.hardware_data import (
     list_shown_results,
 )
 from rehearsal.simulator.analyses.search.layout_columns import (
-    LAYOUT_COLUMNS,
+    MEMORY_GIB,
     NODES,
+    SETTING_COLUMNS,
     STEP_TIME,
     build_layout_row,
 )
@@ -46,6 +49,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     format_step_time,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.report import OBJECTIVE_LABELS
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_speedup
@@ -54,8 +58,10 @@ from rehearsal.simulator.output.table import (
     Column,
     Table,
     build_row,
+    describe_groups,
     membership_column,
 )
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     format_settings,
@@ -73,12 +79,11 @@ _VERDICTS = {
     "money": "costs {saving:.1%} less than",
     "energy": "uses {saving:.1%} less energy than",
 }
-_STEP_COLUMNS = (  # for a plan without `[run]`
-    STEP_TIME,
-    FITS,
-    metric_column(
-        None, INTERVAL_HEADING, lambda metrics: format_interval(metrics.interval_s, format_duration)
-    ),
+_STEP_INTERVAL = metric_column(
+    None,
+    INTERVAL_HEADING,
+    lambda metrics: format_interval(metrics.interval_s, format_duration),
+    priority=7,
 )
 
 
@@ -100,62 +105,57 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     ]
 
 
-def format_hardware_search(search: HardwareSearchData, *, energy: bool) -> str:
-    """Format the table of whole runs, the table of layouts, the legend and the conclusion."""
-    summaries, layouts = _build_tables(search, energy=energy)
-    paragraphs = [
-        [] if search.is_complete else [_INCOMPLETE_WARNING],
-        summaries.wrap(REPORT_WIDTH),
-        layouts.fit(REPORT_WIDTH),
-        *(
-            [line for sentence in sentences for line in wrap(sentence, REPORT_WIDTH)]
-            for sentences in (_format_legend(search), format_hardware_conclusion(search))
-        ),
-    ]
-    return "\n\n".join("\n".join(lines) for lines in paragraphs if lines)
-
-
-def format_hardware_html(search: HardwareSearchData) -> str:
-    """Format the search as one HTML table with all columns, and its conclusion."""
-    summaries, layouts = _build_tables(search, energy=False)
-    captions = [] if search.is_complete else [_INCOMPLETE_WARNING]
-    captions += [*_format_legend(search), *format_hardware_conclusion(search)]
-    return (summaries | layouts).to_html("The best layout on each cluster", captions)
-
-
-def _build_tables(search: HardwareSearchData, *, energy: bool) -> tuple[Table, Table]:
-    """Return the table of verdicts and totals, and the table of layouts."""
+def build_hardware_report(search: HardwareSearchData, *, has_energy: bool = False) -> TableReport:
+    """Return the best cluster, and a table of each cluster's totals and layout."""
     results = list_shown_results(search)
-    if not results:
-        return Table([]), Table([])
-    points, front_ids = [*map(_get_point, results)], {*map(id, search.front)}
+    labels = [str(number) for number in range(1, len(results) + 1)]
+    table = Table([])
+    if results:
+        table = Table.build([Column(None, "", str, role="label")], labels)
+        table |= _build_table(search, results, has_energy=has_energy or search.shows_energy)
+    return TableReport(
+        title=format_hardware_title(search),
+        conclusion=format_hardware_conclusion(search),
+        table=table.hide_constants().fit(REPORT_WIDTH),
+        legend=_format_legend(search, results, labels),
+        details=format_hardware_details(search),
+    )
+
+
+def format_hardware_title(search: HardwareSearchData) -> str:
+    """Name the swept keys and the objective. The plan's title may name one cluster, so omit it."""
+    keys = ", ".join(short_names(tuple(search.results[0].settings)).values())
+    searches = (result.search for result in (*search.ranked, *search.results))
+    first = next(filter(None, searches), None)
+    ranking = f", by {OBJECTIVE_LABELS[first.request.objective]}" if first else ""
+    return f"Search over {keys}{ranking}"
+
+
+def _build_table(
+    search: HardwareSearchData, results: Sequence[HardwareResult], *, has_energy: bool
+) -> Table:
+    """Return the swept values, the verdict, the totals and the layout of each configuration."""
     verdicts = {id(result): "equal" for result in search.equal}
     verdicts |= {id(result): "best" for result in search.ranked[:1]}
-
-    def format_label(result: HardwareResult) -> str:
-        number = next(number for number, other in enumerate(results, 1) if other is result)
-        metrics = _get_point(result).measures
-        assert metrics
-        return f"{number}{'*' * (id(result) in front_ids)}{'!' * (not metrics.has_measured_rates)}"
 
     def format_verdict(result: HardwareResult) -> str:
         return result.excluded or verdicts.get(id(result), "")
 
     assert results[0].search
-    request, names = results[0].search.request, short_names(tuple(results[0].settings))
-    labels = Table.build([Column(None, "", format_label)], results)
-    summaries = labels | Table.build(starmap(_setting_column, names.items()), results)
-    if len(request.nodes) > 1:
-        summaries |= Table.build([NODES], points)
-    summaries |= Table.build([Column(None, "verdict", format_verdict)], results)
-    run_columns = list_run_table_columns(has_energy=energy or request.has_energy)
-    totals = run_columns if get_run(points[0]) else _STEP_COLUMNS
-    summaries |= Table.build([*totals, RELATIVE_ERROR], points)
-    return summaries, labels | Table.build([*LAYOUT_COLUMNS, SAMPLES_PER_S], points)
-
-
-def _setting_column(key: str, heading: str) -> Column[HardwareResult]:
-    return Column(key, heading, lambda result: str(result.settings[key]))
+    request, points = results[0].search.request, [*map(_get_point, results)]
+    totals = [STEP_TIME, _STEP_INTERVAL, SAMPLES_PER_S]
+    if get_run(points[0]):
+        totals = [*list_run_table_columns(has_energy=has_energy or request.has_energy), STEP_TIME]
+    settings = [result.settings for result in results]
+    nodes = [replace(NODES, is_redundant=None)] if len(request.nodes) > 1 else []
+    return (
+        Table.build(list_setting_columns(settings), settings)
+        | Table.build(nodes, points)
+        | Table.build(
+            [Column(None, "verdict", format_verdict, role="answer", is_text=True)], results
+        )
+        | Table.build([*totals, RELATIVE_ERROR, MEMORY_GIB, FITS, *SETTING_COLUMNS], points)
+    )
 
 
 def _get_point(result: HardwareResult) -> SweepPoint:
@@ -163,14 +163,18 @@ def _get_point(result: HardwareResult) -> SweepPoint:
     return result.point
 
 
-def _format_legend(search: HardwareSearchData) -> list[str]:
-    lines = ["* Pareto-optimal in duration and cost."] if search.front else []
-    if any(r.point and r.point.plan and r.point.plan.rollout for r in search.results):
-        lines.append(GENERATOR_LEGEND)
-    predictions = (result.point.measures for result in search.results if result.point)
-    if any(metrics and not metrics.has_measured_rates for metrics in predictions):
-        lines.append("! No measured rates for this GPU or its links.")
-    return lines
+def _format_legend(
+    search: HardwareSearchData, results: Sequence[HardwareResult], labels: Sequence[str]
+) -> list[str]:
+    points, front_ids = [*map(_get_point, results)], {*map(id, search.front)}
+    groups = {
+        "Pareto-optimal in duration and cost": [id(result) in front_ids for result in results],
+        "No measured rates for the GPU or its links": [
+            not (point.measures and point.measures.has_measured_rates) for point in points
+        ],
+    }
+    has_generators = any(point.plan and point.plan.rollout for point in points)
+    return [*[GENERATOR_LEGEND] * has_generators, *describe_groups(labels, groups)]
 
 
 def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
@@ -188,6 +192,7 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
         if result.search and (result.point or result.search.is_complete)
     ]
     return [
+        *([] if search.is_complete else [_INCOMPLETE_WARNING]),
         *format_memory_limits(outcomes),
         *lines,
         *format_run_notes(points),
@@ -196,14 +201,24 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
             for result in search.results
             if not result.point
         ),
-        *(f"Note: {line}." for line in describe_guesses(*(p.plan for p in points if p.plan))),
+    ]
+
+
+def format_hardware_details(search: HardwareSearchData) -> list[str]:
+    """Return what follows the table: how to state a fabric, and an import's guesses."""
+    plans = [result.point.plan for result in search.results if result.point and result.point.plan]
+    return [
+        *([FABRIC_HINT] if search.ranked and _format_shared_fabric(search) else []),
+        *(f"Note: {line}." for line in describe_guesses(*plans)),
     ]
 
 
 def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[str]:
     assert winner.point and winner.best  # noqa: PT018 - narrows types
     run = get_run(winner.point)
-    totals = f": {describe_run(winner.point)}" if run else ""
+    totals = (
+        f": {describe_run(winner.point)}" if run else f": {format_step_time(winner.best)} per step"
+    )
     layout = describe_layout(Layout.from_point(winner.point))
     lines = [
         f"Best: {format_settings(winner.settings)}{totals}.",
@@ -211,7 +226,8 @@ def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[s
     ]
     if run and run.cost_low_usd and run.cost_high_usd:
         interval = format_interval((run.cost_low_usd, run.cost_high_usd), format_dollars)
-        lines.append(f"90 % interval of its cost: {interval}.")
+        duration = DURATION_INTERVAL.format_cell(winner.point)
+        lines.append(f"90 % interval of its cost: {interval}; of its duration: {duration}.")
     upper_bounds = {
         "deadline": (run and run.duration_high_s, search.limits.get("days")),
         "budget": (run and run.cost_high_usd, search.limits.get("money")),
@@ -234,7 +250,7 @@ def _format_shared_fabric(search: HardwareSearchData) -> list[str]:
             f"On a shared fabric, {format_settings(other.settings)} is the best cluster, with"
             f" {format_step_time(other.best)} per step: {layout}."
         )
-    return lines and [*lines, FABRIC_HINT]
+    return lines
 
 
 def _compare_with_winner(search: HardwareSearchData) -> list[str]:

@@ -11,10 +11,10 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
+    build_hardware_report,
     build_hardware_rows,
     format_hardware_conclusion,
-    format_hardware_html,
-    format_hardware_search,
+    format_hardware_details,
 )
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
@@ -32,6 +32,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
     Fields:
         results: one for each configuration, in the requested order.
         limits: maximum `days` [s], `money` [$] or `energy` [J] of the training run.
+        shows_energy: whether the report has the energy of each run.
     """
 
     @property
@@ -50,7 +51,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
     @property
     def answer(self) -> str:
         """The winner, its equals and what was left out, in words."""
-        return "\n".join(format_hardware_conclusion(self))
+        return "\n".join([*format_hardware_conclusion(self), *format_hardware_details(self)])
 
     @property
     @override
@@ -60,7 +61,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
 
     def text(self, *, energy: bool = False) -> str:
         """Return the report of `simulate search` with `--over`; `energy` adds that column."""
-        return format_hardware_search(self, energy=energy)
+        return build_hardware_report(self, has_energy=energy).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -99,4 +100,4 @@ class HardwareSearch(HardwareSearchData, Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return format_hardware_html(self)
+        return build_hardware_report(self).to_html()

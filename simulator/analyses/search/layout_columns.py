@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from operator import attrgetter
+from textwrap import fill
 from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import (
@@ -30,7 +33,14 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
-from rehearsal.simulator.output.table import Column, all_are, build_row, membership_column
+from rehearsal.simulator.output.table import (
+    DASH,
+    Column,
+    all_are,
+    build_row,
+    is_constant,
+    membership_column,
+)
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
@@ -38,7 +48,9 @@ from rehearsal.topologies.units import convert_to_unit
 
 def _layout_column(heading: str, get: Callable[[Layout], Any], **options: Any) -> PointColumn:
     """Declare a displayed column of a point's `Layout`."""
-    return Column(None, heading, lambda point: get(Layout.from_point(point)), **options)
+    return Column(
+        None, heading, lambda point: get(Layout.from_point(point)), role="setting", **options
+    )
 
 
 def _format_generator_gpus(layout: Layout) -> int | str | None:
@@ -67,40 +79,86 @@ def _format_recompute(layout: Layout) -> str:
     return f"{len(modules)} mod." if modules else layout.recompute
 
 
-_ALL_ONE, _ALL_UNSET = all_are("1"), all_are("-")
+def _format_stages(point: SweepPoint) -> str:
+    """Format the layers per stage as runs, such as `2 25x3 1`."""
+    runs = ((size, len([*run])) for size, run in groupby(get_layers_per_stage(point) or []))
+    text = " ".join(f"{count}x{size}" if count > 1 else str(size) for size, count in runs)
+    return fill(text, _MAX_LIST_WIDTH)
 
-NODES = _layout_column("nodes", attrgetter("nodes"), is_redundant=lambda cells: len(cells) == 1)
-STEP_TIME = metric_column(None, "step", format_step_time)
-LAYOUT_COLUMNS = (
-    NODES,
-    _layout_column("gen", _format_generator_gpus, is_optional=True),
-    _layout_column("gTP", _format_generator_tp_size, is_optional=True),
-    _layout_column("TP", attrgetter("tensor"), is_redundant=_ALL_ONE),
+
+def _format_modules(layout: Layout) -> str | None:
+    return fill(" ".join(layout.recompute_modules or ()), _MAX_LIST_WIDTH) or None
+
+
+_MAX_LIST_WIDTH = 16
+_ALL_ONE, _ALL_UNSET = all_are("1"), all_are(DASH)
+
+NODES = _layout_column("nodes", attrgetter("nodes"), is_redundant=is_constant)
+SETTING_COLUMNS = (
+    _layout_column("gen", _format_generator_gpus, is_optional=True, priority=30),
+    _layout_column("gTP", _format_generator_tp_size, is_optional=True, priority=30),
+    _layout_column("TP", attrgetter("tensor"), is_redundant=_ALL_ONE, priority=30),
     _layout_column(
-        "SP", lambda layout: "yes" if layout.sequence else "-", is_redundant=_ALL_UNSET, priority=8
+        "SP",
+        lambda layout: "yes" if layout.sequence else None,
+        is_redundant=_ALL_UNSET,
+        priority=22,
     ),
-    _layout_column("PP", attrgetter("pipeline"), is_redundant=_ALL_ONE),
-    _layout_column("CP", _format_cp_size, is_redundant=_ALL_ONE),
-    _layout_column("DP", attrgetter("data"), priority=10),
-    _layout_column("EP", _format_ep_size, is_redundant=_ALL_ONE),
-    _layout_column("ETP", attrgetter("expert_tensor"), is_redundant=_ALL_UNSET, priority=7),
-    _layout_column("order", _format_order, is_redundant=_ALL_UNSET, priority=6),
+    _layout_column("PP", attrgetter("pipeline"), is_redundant=_ALL_ONE, priority=30),
+    _layout_column("CP", _format_cp_size, is_redundant=_ALL_ONE, priority=30),
+    _layout_column("DP", attrgetter("data"), priority=29),
+    _layout_column("EP", _format_ep_size, is_redundant=_ALL_ONE, priority=30),
+    _layout_column("ETP", attrgetter("expert_tensor"), is_redundant=_ALL_UNSET, priority=21),
+    _layout_column("order", _format_order, is_redundant=_ALL_UNSET, priority=20),
     _layout_column(
         "sites",
         lambda layout: SITE_AXIS_LABELS.get(layout.site_axis or ""),
         is_redundant=_ALL_UNSET,
+        priority=28,
     ),
-    _layout_column("ZeRO", attrgetter("zero")),
-    _layout_column("shard", partial_shard_size, is_redundant=_ALL_UNSET, priority=9),
-    _layout_column("MBS", attrgetter("micro")),
-    _layout_column("schedule", format_schedule),
-    _layout_column("recompute", _format_recompute),
-    STEP_TIME,
-    metric_column(
-        None, "GiB", lambda metrics: f"{convert_to_unit(metrics.memory_peak_bytes, 'GiB'):.1f}"
-    ),
+    _layout_column("ZeRO", attrgetter("zero"), priority=27),
+    _layout_column("shard", partial_shard_size, is_redundant=_ALL_UNSET, priority=23),
+    _layout_column("MBS", attrgetter("micro"), priority=26),
+    _layout_column("schedule", format_schedule, is_redundant=_ALL_UNSET, priority=25),
+    _layout_column("recompute", _format_recompute, priority=24),
 )
-"""What text and HTML show of a layout: its settings, step time and peak memory."""
+"""What text and HTML show of a layout besides its node count."""
+_STAGES: PointColumn = Column(None, "stages x layers", _format_stages)
+_TIE_BREAKERS = (
+    _layout_column("modules", _format_modules),
+    _STAGES,
+    _layout_column("CP method", attrgetter("context_method")),
+    _layout_column("overlap", attrgetter("overlap_passes")),
+    _layout_column("balance", attrgetter("balance")),
+)
+STEP_TIME = metric_column(None, "step", format_step_time, role="answer")
+MEMORY_GIB = metric_column(
+    None,
+    "GiB",
+    lambda metrics: f"{convert_to_unit(metrics.memory_peak_bytes, 'GiB'):.1f}",
+    role="answer",
+    priority=31,
+)
+
+
+def list_layout_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the settings to display, such that no two layouts look alike at any width."""
+
+    def count_distinct(columns: Sequence[PointColumn]) -> int:
+        return len({tuple(column.format_cell(point) for column in columns) for point in points})
+
+    shown = [NODES, *SETTING_COLUMNS]
+    for column in _TIE_BREAKERS:
+        if count_distinct(shown) < len(points) and count_distinct(
+            [*shown, column]
+        ) > count_distinct(shown):
+            shown.append(column)
+    needed, num_distinct = shown, count_distinct(shown)
+    for column in sorted(SETTING_COLUMNS, key=lambda column: column.priority or 0):
+        others = [other for other in needed if other is not column]
+        if count_distinct(others) == num_distinct:
+            needed = others
+    return [replace(column, priority=None) if column in needed else column for column in shown]
 
 
 def _setting_column(key: str) -> PointColumn:

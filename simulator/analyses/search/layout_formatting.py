@@ -81,5 +81,5 @@ def get_layers_per_stage(point: SweepPoint) -> list[int] | None:
 
 
 def format_step_time(metrics: PointMetrics) -> str:
-    """Format a step time, prefixed with `~` if it is an estimate."""
-    return "~" * metrics.is_estimate + format_quantity(metrics.step_time_s, "s")
+    """Format a step time, after `about` if it is an estimate."""
+    return "about " * metrics.is_estimate + format_quantity(metrics.step_time_s, "s")

@@ -1,27 +1,35 @@
-"""Format a search result as a text or HTML table."""
+"""The report of a layout search."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from textwrap import wrap
 
 from rehearsal.simulator.analyses.point_columns import RELATIVE_ERROR, list_run_table_columns
-from rehearsal.simulator.analyses.search.layout_columns import LAYOUT_COLUMNS
+from rehearsal.simulator.analyses.search.layout_columns import (
+    MEMORY_GIB,
+    STEP_TIME,
+    list_layout_columns,
+)
+from rehearsal.simulator.analyses.search.layout_evaluation import is_estimate
 from rehearsal.simulator.analyses.search.layout_formatting import (
+    GENERATOR_LEGEND,
     format_gpu_count,
 )
-from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
+from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.analyses.search.search_summary import (
     bottleneck_label,
-    format_advice,
-    format_incomplete_warning,
+    format_conclusion,
+    format_details,
+    format_rank,
 )
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Table
+from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Table, all_are, describe_groups
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 
-_OBJECTIVE_LABELS = {
+OBJECTIVE_LABELS = {
     "time": "step time",
     "throughput": "throughput per GPU",
     "devices": "GPU count",
@@ -31,32 +39,33 @@ _OBJECTIVE_LABELS = {
 }
 
 
-def format_search(search: SearchData, *, energy: bool = False) -> str:
-    """Format a layout search as text: title, table of layouts and advice."""
-    titles = (*format_incomplete_warning(search), format_title(search))
-    heading = [line for title in titles for line in _wrap_to_report_width(title)]
-    table_lines = _build_layout_table(search).fit(REPORT_WIDTH)
-    if runs := list(filter(get_run, search.points)):
-        table_lines += ["", *_build_run_table(search, runs, energy=energy).wrap(REPORT_WIDTH)]
-    lines = [
-        line
-        for paragraph in format_advice(search)
-        for line in _wrap_to_report_width(paragraph) or [""]
+def build_search_report(search: SearchData, *, has_energy: bool = False) -> TableReport:
+    """Return the best layout, a table of all valid ones, and the alternatives."""
+    points = [point for point in search.points if point.plan]
+    has_energy = has_energy or search.shows_energy or search.request.has_energy
+    columns = [
+        Column(None, "", partial(format_rank, search), role="label"),
+        *list_layout_columns(points),
+        STEP_TIME,
+        RELATIVE_ERROR,
+        MEMORY_GIB,
+        *(list_run_table_columns(has_energy=has_energy) if any(map(get_run, points)) else ()),
+        Column(
+            None,
+            "note",
+            partial(bottleneck_label, search),
+            is_redundant=all_are(""),
+            priority=12,
+            is_text=True,
+        ),
     ]
-    return "\n".join([*heading, "", *table_lines, *[""] * bool(table_lines), *lines])
-
-
-def format_search_html(search: SearchData) -> str:
-    """Format a layout search as HTML for a notebook, with all table columns."""
-    valid_points = [point for point in search.points if point.plan]
-    table = _build_run_table(search, valid_points, energy=False) | _build_layout_table(search)
-    title = " ".join([*format_incomplete_warning(search), format_title(search)])
-    return table.to_html(title, format_advice(search))
-
-
-def _wrap_to_report_width(text: str) -> list[str]:
-    indent = " " * (5 if text.startswith("  ") else 2)
-    return wrap(text, REPORT_WIDTH, subsequent_indent=indent, break_on_hyphens=False)
+    return TableReport(
+        title=format_title(search),
+        conclusion=format_conclusion(search),
+        table=Table.build(columns, points).hide_constants().fit(REPORT_WIDTH),
+        legend=_format_legend(search, points),
+        details=format_details(search),
+    )
 
 
 def format_title(search: SearchData) -> str:
@@ -67,32 +76,18 @@ def format_title(search: SearchData) -> str:
     if not plan.title and len(request.nodes) == 1:
         name += f" on {format_gpu_count(request.nodes[0] * plan.cluster.devices_per_node)}"
     library = f" for {request.library}" if request.library else ""
-    return f"{name}: layouts{library} by {_OBJECTIVE_LABELS[request.objective]}"
+    return f"{name}: layouts{library} by {OBJECTIVE_LABELS[request.objective]}"
 
 
-def _build_layout_table(search: SearchData) -> Table:
-    """Return each valid layout with its label, its marks and a note on its bottleneck."""
-    pareto_ids = {*map(id, search.front)}
-
-    def format_marked_label(point: SweepPoint) -> str:
-        is_on_front = len(pareto_ids) > 1 and id(point) in pareto_ids
-        return _format_label(search, point) + "*" * is_on_front + "?" * is_unvalidated(point)
-
-    columns = [
-        Column(None, "", format_marked_label),
-        *LAYOUT_COLUMNS,
-        RELATIVE_ERROR,
-        Column(None, "note", partial(bottleneck_label, search), priority=1),
-    ]
-    return Table.build(columns, [point for point in search.points if point.plan])
-
-
-def _build_run_table(search: SearchData, points: list[SweepPoint], *, energy: bool) -> Table:
-    """Return the label and the whole run of each of `points`; no columns without a run."""
-    label = Column(None, "", partial(_format_label, search))
-    figures = list_run_table_columns(has_energy=energy or search.request.has_energy)
-    return Table.build([label, *figures] if any(map(get_run, points)) else [], points)
-
-
-def _format_label(search: SearchData, point: SweepPoint) -> str:
-    return "yours" if point is search.own else str(get_rank(search, point))
+def _format_legend(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
+    # A front of one layout would only repeat which is best.
+    front_ids = {*map(id, search.front)} if len(search.front) > 1 else set()
+    groups = {
+        "Pareto-optimal in step time, memory and GPU count": [id(p) in front_ids for p in points],
+        "Not validated, since no published run has this kind of layout": [
+            *map(is_unvalidated, points)
+        ],
+        "Estimated without contention between collectives": [*map(is_estimate, points)],
+    }
+    lines = describe_groups([format_rank(search, point) for point in points], groups)
+    return [GENERATOR_LEGEND, *lines] if search.request.plan.rollout and points else lines

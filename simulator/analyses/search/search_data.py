@@ -33,6 +33,7 @@ class SearchData:
     nearest: str = ""
     closest: SweepPoint | None = None
     fabric: FabricCheck | None = None
+    shows_energy: bool = False
 
     @property
     def to_try(self) -> tuple[SweepPoint, ...]:

@@ -14,11 +14,11 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     get_resolved_point_plan,
 )
-from rehearsal.simulator.analyses.search.report import format_search, format_search_html
+from rehearsal.simulator.analyses.search.report import build_search_report
 from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.analyses.search.search_summary import (
-    format_advice,
-    format_incomplete_warning,
+    format_conclusion,
+    format_details,
 )
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
@@ -51,6 +51,7 @@ class Search(SearchData, Tabular):
         closest: that layout.
         fabric: the best layout on a shared fabric, and the one to use there. None if the
             plan or its profile states its fabric, or if the best layout has one node.
+        shows_energy: whether the report has the energy of each run.
     """
 
     @property
@@ -87,15 +88,15 @@ class Search(SearchData, Tabular):
 
     @property
     def answer(self) -> str:
-        """The layouts to try and what was pruned, in words."""
-        return "\n".join(filter(None, [*format_incomplete_warning(self), *format_advice(self)]))
+        """The best layout, its alternatives and what was left out, in words."""
+        return "\n".join([*format_conclusion(self), *format_details(self)])
 
     def text(self, *, energy: bool = False) -> str:
-        """Return the report that `simulate search` prints, at most 80 columns wide.
+        """Return the report that `simulate search` prints, at most 100 columns wide.
 
-        With `[run]`, `energy` adds that column to the table of whole runs.
+        With `[run]`, `energy` adds that column to the table.
         """
-        return format_search(self, energy=energy)
+        return build_search_report(self, has_energy=energy).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -147,4 +148,4 @@ class Search(SearchData, Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return format_search_html(self)
+        return build_search_report(self).to_html()

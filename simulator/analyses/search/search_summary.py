@@ -1,21 +1,19 @@
-"""Summarize a layout search in words: layouts to try, table legend and pruning counts."""
+"""Summarize a layout search in words: the best layout, its alternatives and what was pruned."""
 
 from __future__ import annotations
 
 from math import isclose
 
-from rehearsal.simulator.analyses.run_summary import format_run_notes
+from rehearsal.simulator.analyses.run_summary import describe_run_interval, format_run_notes
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS, find_bottleneck
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
 from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, format_fabric_check
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_memory,
     fits_with_error_margin,
-    is_estimate,
     is_launchable,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
-    GENERATOR_LEGEND,
     describe_layout,
     format_gpu_count,
     format_step_time,
@@ -24,7 +22,6 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.training_budget import describe_run_totals
-from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
@@ -58,47 +55,52 @@ def format_incomplete_warning(search: SearchData) -> list[str]:
     return [f"Incomplete search: {reason}. Better layouts may exist."]
 
 
-def format_advice(search: SearchData) -> list[str]:
-    """Return the text below the search table: layouts to try, comparison, legend and counts."""
-    fabric_lines = format_fabric_check(search.fabric)
-    paragraphs = [
-        _format_layouts_to_try(search) if search.ranked else _format_no_result(search),
-        _format_near_oom(search),
-        [*_format_best_layout(search), *_format_user_layout(search)],
-        fabric_lines and [*fabric_lines, FABRIC_HINT],
-        [*_format_legend(search), *_format_pruning_counts(search)],
-        [f"Note: {line}." for line in describe_guesses(search.request.plan)],
+def format_conclusion(search: SearchData) -> list[str]:
+    """Return what precedes the table: the best layout, what it depends on, and the user's own."""
+    return [
+        *format_incomplete_warning(search),
+        *(_format_best_layout(search) if search.ranked else _format_no_result(search)),
+        *_format_user_layout(search),
+        *format_fabric_check(search.fabric),
     ]
-    lines = [line for paragraph in paragraphs if paragraph for line in ("", *paragraph)]
-    return lines[1:]
 
 
-def _format_list_item(search: SearchData, point: SweepPoint, bullet: str) -> list[str]:
-    layout, metrics = Layout.from_point(point), point.measures
-    assert metrics
-    gpu_count_text = (
-        f"{format_gpu_count(metrics.devices)}, " if len(search.request.nodes) > 1 else ""
-    )
-    memory = format_memory(metrics.memory_peak_bytes)
-    lines = [
-        (
-            f"  {bullet} {format_step_time(metrics)}, {memory}:"
-            f" {gpu_count_text}{describe_layout(layout)}"
-        )
+def format_details(search: SearchData) -> list[str]:
+    """Return what follows the table: alternatives, pruning counts and an import's guesses."""
+    return [
+        *_format_alternatives(search),
+        *_format_near_oom(search),
+        *([FABRIC_HINT] if search.fabric and search.fabric.needs_tuned_fabric else []),
+        *_format_pruning_counts(search),
+        *(f"Note: {line}." for line in describe_guesses(search.request.plan)),
     ]
+
+
+def format_rank(search: SearchData, point: SweepPoint) -> str:
+    """Return the label of a layout's row."""
+    return "yours" if point is search.own else str(get_rank(search, point))
+
+
+def _describe_point(search: SearchData, point: SweepPoint) -> str:
+    """Describe all that the search chose for a point."""
+    layout = Layout.from_point(point)
+    text = describe_layout(layout)
+    if len(search.request.nodes) > 1 and point.devices:
+        text = f"{format_gpu_count(point.devices)}, {text}"
     if layout.pipeline > 1:
-        stage_sizes = format_stage_sizes(get_layers_per_stage(point) or [])
-        lines.append(f"     layers per stage: {stage_sizes}")
-    return lines
+        text += f"; layers per stage: {format_stage_sizes(get_layers_per_stage(point) or [])}"
+    return text
 
 
-def _format_layouts_to_try(search: SearchData) -> list[str]:
-    points = search.to_try
-    heading = "Layouts to try (prediction error can change their order):"
-    lines = [heading if len(points) > 1 else "Best layout:"]
-    for number, point in enumerate(points, 1):
-        lines += _format_list_item(search, point, f"{number}.")
-    return lines
+def _format_list_item(search: SearchData, point: SweepPoint, bullet: str) -> str:
+    assert point.measures
+    time, memory = format_step_time(point.measures), format_memory(point.measures.memory_peak_bytes)
+    return f"  {bullet} {time}, {memory}: {_describe_point(search, point)}"
+
+
+def _format_alternatives(search: SearchData) -> list[str]:
+    items = [_format_list_item(search, p, f"{get_rank(search, p)}.") for p in search.to_try[1:]]
+    return items and ["Other layouts to try, since prediction error can change the order:", *items]
 
 
 def _format_near_oom(search: SearchData) -> list[str]:
@@ -106,12 +108,10 @@ def _format_near_oom(search: SearchData) -> list[str]:
         return []
     heading = "Faster, but close to OOM:" if search.ranked else "Close to OOM:"
     items = (_format_list_item(search, point, " -") for point in search.risky)
-    return [heading, *(line for item in items for line in item)]
+    return [heading, *items]
 
 
 def _format_best_layout(search: SearchData) -> list[str]:
-    if not search.ranked:
-        return []
     best = search.ranked[0].measures
     assert best
     largest_components = sorted(TIME_COMPONENTS, key=best.share, reverse=True)[:2]
@@ -120,15 +120,16 @@ def _format_best_layout(search: SearchData) -> list[str]:
         for component in largest_components
     )
     summary = (
-        f"Best layout: {format_rate(best.samples_per_s)} samples/s on"
+        f"{format_step_time(best)} per step, {format_rate(best.samples_per_s)} samples/s on"
         f" {format_gpu_count(best.devices)}, MFU {best.mfu:.1%}. Step time: {breakdown_text}."
         f" Peak memory per GPU: {format_memory(best.memory_peak_bytes)} of"
         f" {format_memory(best.memory_capacity_bytes)}."
     )
-    lines = [summary]
+    lines = [f"Best layout: {_describe_point(search, search.ranked[0])}.", summary]
     if best.run and best.run.goodput:
         totals = describe_run_totals(search.ranked[0])
-        lines.append(f"The whole run {totals}. Goodput: {best.run.goodput:.1%}.")
+        interval = describe_run_interval(search.ranked[0])
+        lines.append(f"The whole run {totals} ({interval}). Goodput: {best.run.goodput:.1%}.")
     return [*lines, *format_run_notes(search.ranked[:1])]
 
 
@@ -170,17 +171,6 @@ def _format_no_result(search: SearchData) -> list[str]:
     if search.relaxations:
         return [f"{verdict} What would help:", *(f"  {hint}" for hint in search.relaxations)]
     return [f"{verdict} Dropping a kept key or using 32 times the nodes does not help."]
-
-
-def _format_legend(search: SearchData) -> list[str]:
-    lines = [GENERATOR_LEGEND] if search.request.plan.rollout and search.ranked else []
-    if len(search.front) > 1:
-        lines.append("* Pareto-optimal in step time, memory and GPU count.")
-    if any(map(is_unvalidated, search.points)):
-        lines.append("? Not validated: no published run has this kind of layout.")
-    if any(map(is_estimate, (*search.points, *search.risky))):
-        lines.append("~ Estimate without contention between collectives.")
-    return lines
 
 
 def _format_pruning_counts(search: SearchData) -> list[str]:
