@@ -108,7 +108,7 @@ def test_comparison_renders_html_a_dataframe_and_a_plot(tmp_path):
     pandas = pytest.importorskip("pandas")
     first = make_small_plan()
     comparison = compare(first, first.replace({"batch.micro": 2}))
-    assert "<td>micro 1 -&gt; 2</td>" in comparison._repr_html_()
+    assert ">micro 1 -&gt; 2</td>" in comparison._repr_html_()
     assert isinstance(comparison.to_pandas(), pandas.DataFrame)
     assert list(comparison.to_pandas()["keys"]) == ["batch.micro"]
     assert comparison.plot(tmp_path / "moved.svg").axes

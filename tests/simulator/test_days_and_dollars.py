@@ -198,7 +198,8 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     plan = small_plan({"run": None, "training.precision": "fp16"})
     result = search(plan, over={"cluster.gpu": ["h100", "v100-sxm2-32gb"]}, keep=KEEP_LAYOUT)
     assert [row["has_measured_rates"] for row in result.rows] == [True, False]
-    assert re.search(r"2! +v100", result.text())
+    assert re.search(r"\n2 +v100", result.text())
+    assert "No measured rates for the GPU or its links: row 2." in result.text()
     assert len(result.plot().axes[0].patches) == 2
 
 

@@ -85,8 +85,9 @@ def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, t
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 100
-    assert {"GiB", "schedule", "recompute"} <= set(lines[2].split())
-    assert sum("yours" in line for line in lines) == 1
+    assert lines[2].startswith("Best layout: ")
+    assert sum("  GiB" in line for line in lines) == 1
+    assert sum(line.startswith("yours ") for line in lines) == 1
     assert [row["is_own"] for row in search_result.rows].count(True) == 1
     times = [row["step_time_s"] for row in search_result.rows if row["rank"]]
     assert times == sorted(times)
@@ -121,7 +122,7 @@ def test_layouts_unlike_any_published_run_are_marked_not_validated():
     user_plan = small_plan().replace(pipeline=2, data=4, schedule="zb-h1")
     result = search(user_plan, keep=layout_keys("schedule", "tensor", "pipeline", "micro"))
     assert not any(entry["is_measured"] for entry in result.to_json()["plans"])
-    assert "? Not validated" in result.text()
+    assert "Not validated, since" in result.text()
 
 
 def test_suggested_first_change_applies_one_setting_of_the_best_layout():
@@ -219,16 +220,16 @@ def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):
         search(path)
 
 
-def test_report_starts_with_a_warning_when_the_time_budget_runs_out():
+def test_conclusion_starts_with_a_warning_when_the_time_budget_runs_out():
     result = search(small_plan(), budget=1e-6)
     assert result.best
-    assert result.text().startswith("Incomplete search: the time budget ran out")
+    assert result.text().splitlines()[2].startswith("Incomplete search: the time budget ran out")
     assert not result.to_json()["is_complete"]
 
 
-def test_report_starts_with_a_warning_when_the_work_limit_is_reached(monkeypatch):
+def test_conclusion_starts_with_a_warning_when_the_work_limit_is_reached(monkeypatch):
     monkeypatch.setattr(layout_search, "MAX_WORK", layout_optimizer.MAX_WORK / 10_000)
-    assert search(small_plan()).text().startswith("Incomplete search: work limit")
+    assert search(small_plan()).text().splitlines()[2].startswith("Incomplete search: work limit")
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import inspect
 import json
 import pickle
 import tomllib
+from functools import partial
 from pathlib import Path
 
 import click
@@ -38,8 +39,8 @@ FUNCTIONS = {
     "export": [rh.export_plan, rh.export_one_rank],
     "predict": [rh.simulate, rh.Result.text],
     "check": [Plan.load],
-    "scale": [rh.scale, rh.Scaling.text],
-    "search": [rh.search, rh.Search.text],
+    "scale": [rh.scale],
+    "search": [rh.search],
     "compare": [rh.compare, rh.compare_trace],
     "learn": [rh.learn],
     "score": [rh.score],
@@ -125,6 +126,7 @@ def test_every_option_has_an_argument_with_the_same_default(command, option):
     ("arguments", "call"),
     [
         ("scale --over nodes=1,2", lambda plan: rh.scale(plan, {"nodes": [1, 2]})),
+        ("scale --over nodes=1 --energy", lambda plan: rh.scale(plan, {"nodes": [1]}, energy=True)),
         ("compare --set gpu=b200", lambda plan: rh.compare(plan, overrides={"gpu": "b200"})),
         (
             "search --for cost --over gpu=h100,b200 --keep " + " --keep ".join(KEEP),
@@ -140,6 +142,23 @@ def test_command_and_function_agree_for_a_plan_a_path_and_a_dict(simulate, path,
         result = call(source)
         assert result.text() + "\n" == text
         assert json.loads(json.dumps(result.to_json())) == json.loads(json_text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    [
+        partial(rh.scale, [TABLES, TABLES], {"nodes": [1, 2]}),
+        partial(rh.scale, TABLES, {"gpu": ["h100", "b200"], "precision": ["bf16", "fp16"]}),
+        partial(rh.search, TABLES, keep=KEEP),
+        partial(rh.search, TABLES, over={"gpu": ["h100"]}, keep=KEEP),
+    ],
+)
+def test_energy_is_an_argument_of_the_function_and_of_its_text(call):
+    plain, with_energy = call(), call(energy=True)
+    assert with_energy.text() == plain.text(energy=True)
+    assert "energy" in with_energy._repr_html_()
+    assert "energy" not in plain._repr_html_()
 
 
 def test_simulate_prints_what_the_command_prints(simulate, path):

@@ -73,7 +73,7 @@ def test_every_format_has_the_range(scaling):
     row = scaling.rows[-1]
     cell = f"{row['efficiency_low']:.0%} … {row['efficiency_high']:.0%}"
     assert cell in scaling.answer
-    assert any("1,024" in line and cell in line for line in scaling.text().splitlines()[:14])
+    assert any("1,024" in line and cell in line for line in scaling.text().splitlines())
     assert f"<td>{cell}</td>" in scaling._repr_html_()
     point = json.loads(json.dumps(scaling.to_json()))["points"][-1]
     *_, record = csv.DictReader(io.StringIO(scaling.to_csv()))

@@ -1,12 +1,27 @@
 """One declaration of a column serves rows of data, text and HTML."""
 
+import re
+from dataclasses import replace
+from functools import partial
 from operator import itemgetter
 
-import rehearsal
-from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
+import pytest
 
+import rehearsal
+from rehearsal.simulator.analyses.search.layout_columns import list_layout_columns
+from rehearsal.simulator.analyses.search.parallel_layout import get_layout
+from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+
+JOB = {
+    "model": {"name": "llama3.2-1b", "layers": 4, "sequence_length": 512},
+    "batch": {"global": 8, "micro": 1},
+    "cluster": {"gpu": "h100", "nodes": 2, "gpus_per_node": 2},
+    "run": {"tokens": 1e10},
+}
+LINKS, KEEP = ["ethernet-10", "infiniband-ndr"], ["tp", "pp", "cp", "recompute"]
 ITEMS = [("first", 0.5, None), ("<second>", None, None)]
-NAME = Column("name", "name", itemgetter(0))
+NAME = Column("name", "name", itemgetter(0), role="label")
 SHARE = Column("share", "share", itemgetter(1), "{:.0%}".format)
 
 
@@ -18,12 +33,12 @@ def test_one_declaration_gives_data_text_and_html():
     columns = [NAME, SHARE, Column("hidden", None, len), constant_column("shown")]
     assert build_row(columns, ITEMS[0]) == {"name": "first", "share": 0.5, "hidden": 3}
     table = Table.build(columns, ITEMS)
-    assert table.fit(80) == [
+    assert table.wrap(80) == [
         "    name  share  shown",
         "   first    50%      1",
         "<second>      -      1",
     ]
-    assert "<tr><td>&lt;second&gt;</td><td>-</td><td>1</td></tr>" in table.to_html("title")
+    assert "<tr><td>&lt;second&gt;</td><td>-</td><td>1</td></tr>" in table.to_html()
 
 
 def test_an_optional_column_is_displayed_only_with_a_value():
@@ -31,17 +46,34 @@ def test_an_optional_column_is_displayed_only_with_a_value():
     assert Table.build(columns, ITEMS).grid == [("1",), ("0.5",), ("-",)]
 
 
-def test_only_text_omits_a_redundant_column():
-    table = Table.build([NAME, constant_column("TP", is_redundant=all_are("1"))], ITEMS)
-    assert table.fit(80)[0].split() == ["name"]
-    assert "<th>TP</th>" in table.to_html("title")
+def test_a_constant_column_is_stated_once_unless_it_is_redundant_or_an_answer():
+    columns = [
+        NAME,
+        constant_column("TP", is_redundant=all_are("1")),
+        constant_column("MBS"),
+        constant_column("step", role="answer"),
+    ]
+    table = Table.build(columns, ITEMS).hide_constants()
+    assert (table.grid[0], table.notes) == (("name", "step"), ["In every row: MBS = 1."])
+    assert Table.build(columns, ITEMS[:1]).hide_constants().grid[0] == ("name", "MBS", "step")
 
 
-def test_wide_text_omits_the_lowest_priorities_first():
+def test_a_missing_value_is_a_difference_unless_its_row_failed():
+    table = Table.build([NAME, SHARE], [*ITEMS, ITEMS[0]])
+    assert table.hide_constants().grid[0] == ("name", "share")
+    assert table.hide_constants(failed_rows={1}).grid[0] == ("name",)
+
+
+def test_a_wide_table_omits_the_lowest_priorities_first():
     columns = [NAME, constant_column("high", priority=2), constant_column("low", priority=1)]
     table = Table.build(columns, ITEMS)
-    headings = [table.fit(width)[0].split() for width in (19, 18, 1)]
-    assert headings == [["name", "high", "low"], ["name", "high"], ["name"]]
+    headings = [table.fit(width).grid[0] for width in (19, 18, 1)]
+    assert headings == [("name", "high", "low"), ("name", "high"), ("name",)]
+
+
+def test_a_setting_without_room_becomes_a_sentence():
+    table = Table.build([NAME, replace(SHARE, role="setting", priority=1)], ITEMS).fit(10)
+    assert (table.grid[0], table.notes) == (("name",), ["share: 50% (row first)."])
 
 
 def test_wrapped_text_repeats_the_labels():
@@ -49,14 +81,57 @@ def test_wrapped_text_repeats_the_labels():
     assert [lines[0], lines[3], lines[4]] == ["    name  share", "", "    name  more"]
 
 
-def test_joined_tables_show_a_common_heading_once():
-    joined = Table.build([NAME, SHARE], ITEMS) | Table.build([NAME, constant_column("x")], ITEMS)
-    assert joined.grid[0] == ("name", "share", "x")
+def test_stacked_tables_leave_the_cells_of_a_missing_column_empty():
+    table = Table.stack([Table.build([NAME], ITEMS[1:]), Table.build([NAME, SHARE], ITEMS[:1])])
+    assert table.grid == [("name", "share"), ("<second>", ""), ("first", "50%")]
 
 
-def test_a_remark_follows_its_row():
-    html = Table.build([NAME], ITEMS).to_annotated_html(["a < b", ""])
-    assert '<td>first</td></tr><tr><td colspan="1"><i>a &lt; b</i></td></tr><tr><td>' in html
+@pytest.mark.parametrize(
+    ("first", "second", "heading"),
+    [
+        ({"stages": [1, 3]}, {"stages": [3, 1]}, "stages x layers"),
+        ({}, {"order": "tensor-pipeline-data"}, "order"),
+        (
+            {"recompute": "selective", "recompute_modules": ["mlp"]},
+            {"recompute": "selective", "recompute_modules": ["layernorm"]},
+            "modules",
+        ),
+    ],
+)
+def test_the_only_difference_of_two_layouts_is_shown_at_any_width(first, second, heading):
+    plans = [rehearsal.Plan(**JOB, parallelism={"pipeline": 2} | keys) for keys in (first, second)]
+    points = [
+        SweepPoint(settings=get_layout(plan).settings, devices=4, plan=plan, status="completed")
+        for plan in plans
+    ]
+    table = Table.build(list_layout_columns(points), points).hide_constants().fit(1)
+    assert table.grid[0] == (heading,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "answer"),
+    [
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "nodes": [1, 2, 3]}), "Cheapest run"),
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "gpu": ["a100", "h100"]}), "Cheapest run"),
+        (
+            partial(rehearsal.scale, [JOB, JOB | {"title": "long " * 30}], {"link": LINKS}),
+            "Fastest",
+        ),
+        (partial(rehearsal.search, JOB, "cost", keep=KEEP), "Best layout"),
+        (partial(rehearsal.search, JOB, "cost", over={"link": LINKS}, keep=KEEP), "Best: "),
+        (partial(rehearsal.compare, JOB, overrides={"link": LINKS[0], "gpu": "a100"}), "A step"),
+    ],
+)
+def test_every_report_has_its_answer_then_one_narrow_table_then_its_notes(call, answer):
+    result = call()
+    text, (above, table, _) = result.text(), re.split("</?table>", result._repr_html_())
+    assert max(map(len, text.splitlines())) <= 100
+    assert answer in above
+    assert "Note:" not in above
+    assert "$" in table
+    assert not set(table) & set("*?~!")
+    assert text.index(answer) < re.search(r"\S  +\S", text).start()
 
 
 def test_membership_goes_by_identity():

@@ -342,7 +342,7 @@ def test_compare_and_search_report_run_cost():
     assert comparison.costs
     assert comparison.costs[1].money == 2 * comparison.costs[0].money
     assert price.run.money == comparison.costs[0].money
-    assert "run time" in comparison.text()
+    assert "duration" in comparison.text()
     pinned_keys = [
         key for key in LAYOUT_KEYS.values() if key not in {"batch.micro", LAYOUT_KEYS["data"]}
     ]

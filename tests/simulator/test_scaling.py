@@ -397,7 +397,7 @@ def test_the_table_is_aligned_and_shows_tokens_only_for_sequences(resnet, gpt):
     text = scale(resnet, {NODES_KEY: [1, 2]}).text()
     assert "tokens/s" not in text
     assert "tokens/s" in scale(gpt, {NODES_KEY: [8]})._repr_html_()
-    heading, *rows = text.split("\n\n")[1].splitlines()
+    heading, *rows = text.split("\n\n")[2].splitlines()
     assert {len(row) for row in rows} == {len(heading)}
 
 
@@ -437,7 +437,7 @@ def test_scaling_report_fits_80_columns_and_lists_each_failure_reason_once(resne
 
 def test_a_wide_scaling_report_keeps_the_column_of_a_swept_dp_size(resnet):
     over = {(NODES_KEY, "parallelism.data"): [(2, 8), (4, 16)], "cluster.network.link": LINKS}
-    headings = scale(resnet, over).text().split("\n\n")[1].split()
+    headings = scale(resnet, over).text().split("\n\n")[2].split()
     assert headings[:3] == ["nodes", "data", "link"]
 
 
@@ -457,7 +457,7 @@ def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates(
 
 def test_rows_are_sorted_by_device_count_then_throughput(resnet):
     scaling = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 2]})
-    table = scaling.text().split("\n\n")[1].splitlines()
+    table = scaling.text().split("\n\n")[2].splitlines()
     row_keys = [line.split()[:2] for line in table[1:]]
     assert row_keys == [[link, nodes] for nodes in "24" for link in LINKS[::-1]]
 

@@ -56,7 +56,7 @@ def find_row(sweep, **settings):
 
 def split_table(text, first_heading):
     """Return the cells of the printed table whose first column has this heading."""
-    table = re.search(rf"^ +{first_heading}  .*?(?=\n\n)", text, re.MULTILINE | re.DOTALL)[0]
+    table = re.search(rf"^{first_heading}  .*?(?=\n\n|\Z)", text, re.MULTILINE | re.DOTALL)[0]
     return [re.split(" {2,}", line.strip()) for line in table.splitlines()]
 
 
@@ -74,7 +74,7 @@ def list_cells(figure):
 
 
 def test_grid_has_the_first_categorical_key_across_and_each_step_time_in_its_cell(grid):
-    heading, *rows = split_table(grid.text(), "scheme")
+    heading, *rows = (row[:5] for row in split_table(grid.text(), "scheme")[:5])
     assert heading == ["scheme", "period", *GRAPHS]
     assert [row[:2] for row in rows] == [[name, period] for name in SCHEMES for period in "18"]
     for scheme, period, *cells in rows:
@@ -94,7 +94,7 @@ def test_rows_have_the_bytes_of_a_ring_all_reduce_divided_by_the_period(plan, gr
 def test_cables_per_node_are_the_mean_degree_of_the_graph(grid):
     rows = [find_row(grid, topology=name, scheme="local-sgd", period=1) for name in GRAPHS]
     assert [row["cables_per_node"] for row in rows] == pytest.approx([2, (4 + 4 * 3) / 5, 1])
-    assert split_table(grid.text(), "topology")[:2] == [["topology", "cables/node"], ["ring", "2"]]
+    assert split_table(grid.text(), "scheme")[-1] == ["cables/node", "2", "3.2", "1"]
 
 
 def test_dedicated_servers_also_receive_the_shard_that_a_node_would_keep(plan):
@@ -109,7 +109,7 @@ def test_json_csv_and_html_have_the_differences_and_the_ties(grid):
     assert names <= json.loads(json.dumps(grid.to_json()))["points"][0].keys()
     assert names <= set(grid.to_csv().splitlines()[0].split(","))
     html = grid._repr_html_()
-    assert all(part in html for part in ("<th>wheel", "cables/node", "a cycle", "<pre>"))
+    assert all(part in html for part in (">wheel</th>", "cables/node", "a cycle", "<pre>"))
 
 
 def test_a_cached_point_keeps_its_exchange(plan, monkeypatch):
@@ -188,9 +188,9 @@ def test_grid_marks_points_that_run_out_of_memory(plan):
 
 def test_keys_that_vary_together_are_one_axis(plan):
     over = {("link", "nics_per_node"): [("ethernet-1", 1), ("ethernet-10", 2)]}
-    assert "step time by" not in scale(plan, over).text()
+    assert "Step time by" not in scale(plan, over).text()
     text = scale(plan, over | {"precision": ["fp16", "bf16"]}).text()
-    assert split_table(text, "precision")[0] == ["precision", "ethernet-1+1", "ethernet-10+2"]
+    assert split_table(text, "precision")[0][:3] == ["precision", "ethernet-1+1", "ethernet-10+2"]
 
 
 def test_only_a_relaxed_winner_comes_with_the_warning_and_the_command(plan, grid):
@@ -251,9 +251,9 @@ def test_each_of_several_plans_has_its_grid_and_its_command(path, plan):
 def test_many_curves_over_the_gpu_count_become_a_grid_with_their_efficiency(plan):
     links = ["ethernet-1", "ethernet-10", "ethernet-25", "infiniband-edr"]
     sweep = scale(plan, {"link": links, "precision": ["fp16", "bf16"], "nodes": [1, 5]})
-    assert "step time and scaling efficiency by link" in sweep.text()
+    assert "Step time, scaling efficiency (90 % range) by link" in sweep.text()
     assert "link = ethernet-1, precision = fp16:" not in sweep.text()
-    assert sum("100%" in cell for cell in list_cells(sweep.plot())) == 8
+    assert sum("\n100%" in cell for cell in list_cells(sweep.plot())) == 8
 
 
 @pytest.mark.slow
@@ -278,7 +278,8 @@ def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
     sweep = scale(tmp_path / "plan.toml", over)
     text = sweep.text()
     assert max(len(line) for line in text.splitlines() if str(tmp_path) not in line) <= 100
-    assert "synchronization.period = 1" in text
+    assert "In every row: period = 1, workers = 32." in text
+    assert all(name in text for name in ("sent/GPU/step", "cables/node", "staleness"))
     assert sum(" s" in cell for cell in list_cells(sweep.plot())) == 40
     for row in sweep.rows:
         scheme = row["synchronization.scheme"]
