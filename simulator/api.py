@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import asdict, fields
 from functools import partial
 from os import PathLike, fspath
 from typing import TYPE_CHECKING, Any, overload
@@ -16,13 +16,15 @@ from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
-from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.summary import collect_warnings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.any_plan import to_any_plan
+from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
@@ -51,10 +53,15 @@ class Result(Unread, Prediction):
 
     @property
     def notes(self) -> list[str]:
-        """Notes and warnings, such as defaults used and keys that have no effect."""
+        """Notes and warnings, such as keys that have no effect."""
         seed = int(self.provenance["seed"])
         notes = plan_notes(get_resolved_plan(self), self.engine, seed)
-        return [*notes, *plausibility_warnings(self)]
+        return [*notes, *collect_warnings(self)]
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, the largest effect first; predicted when first read."""
+        return rank_assumptions(self)
 
     @property
     def duration_s(self) -> Seconds | None:
@@ -80,19 +87,24 @@ class Result(Unread, Prediction):
         """Return the report that `simulate` prints.
 
         Args:
-            explain: add the critical path, and how each operation on it was estimated.
+            explain: add all assumptions, the collectives, and the critical path with its formulas.
             sources: add the sources of the hardware and calibration constants.
         """
-        sections = format_optional_sections(self, explain=explain, sources=sources)
-        return "\n\n".join(
-            filter(None, [text_report(self), *sections.values(), _format_trials(self)])
-        )
+        sections = format_optional_sections(self, explain=False, sources=sources)
+        report = text_report(self, explain=explain)
+        return "\n\n".join(filter(None, [report, *sections.values(), _format_trials(self)]))
 
     @override
-    def to_json(self) -> dict[str, Any]:
-        """Return the object that `--json` prints, in SI base units, without `notes`."""
-        trials = {"replicas": self.trials} if self.trials else {}
-        return super().to_json() | guesses_to_json(self) | trials
+    def to_json(self, *, assumptions: bool = True) -> dict[str, Any]:
+        """Return the object that `--json` prints, in SI base units, without `notes`.
+
+        Args:
+            assumptions: include the assumptions, whose effects take several more predictions.
+        """
+        content = super().to_json() | guesses_to_json(self)
+        if assumptions:
+            content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
+        return content | ({"replicas": self.trials} if self.trials else {})
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
         """Plot the step time and memory breakdown, and save it to `path` if given.
@@ -152,7 +164,7 @@ class Result(Unread, Prediction):
         from rehearsal.simulator.output.page.notebook_summary import render_summary
 
         notes = plan_notes(get_resolved_plan(self), self.engine, int(self.provenance["seed"]))
-        return render_summary(self, text_report(self), notes, _format_trials(self))
+        return render_summary(self, text_report(self, explain=True), notes, _format_trials(self))
 
 
 @overload
@@ -255,9 +267,9 @@ def format_optional_sections(result: Result, *, explain: bool, sources: bool) ->
     """Return the texts for `explain` and `sources`, by option name."""
     texts = {}
     if explain:
-        from rehearsal.simulator.output.reporting.critical_path import format_critical_path
+        from rehearsal.simulator.output.reporting.explanation import format_explanation
 
-        texts["explain"] = format_critical_path(result)
+        texts["explain"] = format_explanation(result)
     if sources:
         from rehearsal.simulator.output.reporting.citations import format_sources
 

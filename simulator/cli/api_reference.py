@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison
 from rehearsal.simulator.interop.importing.importer import Imported
 from rehearsal.simulator.output.reporting.benchmark_prediction import BenchmarkPrediction
 from rehearsal.simulator.output.reporting.catalogue_listing import Catalog
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 _INTRODUCTION = """\
@@ -34,7 +35,7 @@ by key, or `KEY=VALUE` strings. Quantities are in SI base units (seconds, bytes,
 """
 _RETURN_ONLY_CLASSES = (
     *(BenchmarkPrediction, Catalog, HardwareSearch, Imported, Learning, ScalingStudy),
-    TraceComparison,
+    *(Assumption, TraceComparison),
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {

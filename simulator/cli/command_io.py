@@ -77,8 +77,10 @@ def print_stderr(text: str) -> None:
 
 def print_notes(notes: Iterable[str]) -> None:
     """Print each note to stderr."""
+    from rehearsal.simulator.output.reporting.text_layout import wrap_line
+
     for note in notes:
-        print_stderr(f"note: {note}")
+        print_stderr(wrap_line(note, "note: "))
 
 
 def print_result(text: str) -> None:

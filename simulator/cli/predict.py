@@ -75,20 +75,20 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
         check_num_trials(loaded_plan, trials, "--trials")
     resolved = resolve_plan(loaded_plan)
     notes = plan_notes(resolved, engine, seed)
-    print_notes(notes)
     from rehearsal.simulator.api import format_optional_sections, wrap_prediction
-    from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+    from rehearsal.simulator.output.reporting.summary import collect_warnings
     from rehearsal.simulator.prediction.predict import predict as predict_resolved
 
     options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
     result = wrap_prediction(predict_resolved(resolved, seed=seed, **options), trials, options)
     needs_json = as_json or loaded_plan.expect.model_fields_set  # building it takes time
-    result_json: dict[str, Any] = result.to_json() if needs_json else {"status": result.status}
+    result_json = result.to_json(assumptions=as_json) if needs_json else {"status": result.status}
     if as_json:
         texts = format_optional_sections(result, explain=explain, sources=sources)
-        print_json({**result_json, "notes": [*notes, *plausibility_warnings(result)], **texts})
+        print_json({**result_json, "notes": [*notes, *collect_warnings(result)], **texts})
     else:
         print_result(result.text(explain=explain, sources=sources))
+    print_notes(notes)
     for path, write in (
         (trace, result.save_trace),
         (plot, result.plot),
@@ -189,7 +189,7 @@ def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
 @click.option(
     "--explain",
     is_flag=True,
-    help="Also print the critical path and how each operation on it was estimated.",
+    help="Also print all assumptions, the collectives, and the critical path with its formulas.",
 )
 @click.option(
     "--sources",

@@ -10,8 +10,6 @@ layer need `grouped_gemm = "loop"`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from rehearsal.models.model import Model
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
@@ -53,17 +51,6 @@ def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
     if _select_router(plan) == "megatron":
         return "transformer-engine"
     return "triton" if plan.model.kernels in {"liger", "unsloth"} else "torch"
-
-
-def iter_grouped_gemm_settings(plan: Plan, model: Model) -> Iterator[str]:
-    """Yield the grouped GEMM of the other release of transformers, if the plan may use either."""
-    is_open = plan.training.grouped_gemm is None and plan.model.kernels in HF_MODULE_KERNELS
-    if not is_open or plan.training.traits.stacks_experts or not has_experts(model):
-        return
-    if resolve_grouped_gemm(plan) == "loop":
-        yield 'training.grouped_gemm = "torch" (transformers 5)'
-    else:
-        yield 'training.grouped_gemm = "loop" (transformers 4)'
 
 
 def _select_router(plan: Plan) -> MoeRouter:

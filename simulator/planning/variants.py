@@ -1,7 +1,7 @@
 """Variants of a plan: labelled changes, applied without the keys that they make obsolete.
 
 The HTML report's sensitivity chart and sliders, the OOM remedies, the suggested calibration runs
-and the warnings about guessed values all ask what would happen with other settings. Each lists its
+and the assumptions of a prediction all ask what would happen with other settings. Each lists its
 `Variant`s. `prediction.predict.predict_variant` predicts one.
 """
 

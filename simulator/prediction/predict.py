@@ -19,6 +19,9 @@ from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+_MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an estimate
 
 
 @gc_disabled()
@@ -53,10 +56,28 @@ def predict(  # noqa: PLR0913 - a plan and five options
     return predict_rollout(resolved, predict_one_step, seed)
 
 
+def estimate_if_large(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
+    """Return `estimate_step` for a plan on a large topology graph, and None for other plans."""
+    if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_FOR_FULL_SIMULATION:
+        return None
+    from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step  # noqa: PLC0415 - NumPy
+
+    return estimate_step(plan, max_overlap)
+
+
+def predict_like(result: Prediction, plan: Plan | ResolvedPlan) -> Prediction:
+    """Predict another plan with the engine, seed and calibration profile of `result`."""
+    profile, seed = get_resolved_plan(result).explicit_profile, int(result.provenance["seed"])
+    # The engines agree on a step in which nothing is shared, and the analytical one is faster.
+    needs_events = plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores
+    return predict(
+        plan, engine=result.engine if needs_events else "analytical", seed=seed, profile=profile
+    )
+
+
 def predict_variant(result: Prediction, variant: Variant) -> Prediction | None:
-    """Predict a variant with the engine and profile of `result`; None if it cannot run."""
-    profile = get_resolved_plan(result).explicit_profile
+    """Predict a variant of the plan of `result` in the same way; None if it cannot run."""
     try:
-        return predict(variant.apply(result.plan), engine=result.engine, profile=profile)
+        return predict_like(result, variant.apply(result.plan))
     except RehearsalError:
         return None

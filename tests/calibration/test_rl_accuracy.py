@@ -44,10 +44,10 @@ def test_speedup_of_one_step_of_staleness(scored):
     assert median(map(abs, errors.values())) < 0.15
 
 
-def test_interval_covers_the_runs_that_the_report_counts(scored):
+def test_interval_covers_the_published_runs(scored):
     timed = [(run, prediction) for run, prediction in scored if STEP in run.measured]
-    assert len(timed) == rollout.NUM_RUNS
-    assert len({run.source for run, _ in timed}) == rollout.NUM_SOURCES
+    assert len(timed) == 23
+    assert len({run.source for run, _ in timed}) == 3
     for run, prediction in timed:
         assert prediction.interval.contains(run.measured[STEP] / prediction.step_time_s - 1)
 

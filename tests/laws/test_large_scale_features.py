@@ -4,7 +4,10 @@ import pytest
 
 from rehearsal import Plan, PlanError, search, simulate
 from rehearsal.simulator.interop.exporting import export_plan
-from rehearsal.simulator.output.reporting.default_notes import hardware_default_warnings
+from rehearsal.simulator.output.reporting.default_notes import (
+    describe_automatic_defaults,
+    hardware_default_warnings,
+)
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -33,7 +36,9 @@ def predict_step_time(base, **changes):
 
 
 def notes_text(base, **changes):
-    return " ".join(plan_notes(freeze_plan(make_plan(base, **changes)), "event"))
+    plan = make_plan(base, **changes)
+    defaults = [*describe_automatic_defaults(plan), *hardware_default_warnings(plan)]
+    return " ".join([*defaults, *plan_notes(freeze_plan(plan), "event")])
 
 
 @pytest.mark.parametrize(("device", "gain"), [("gb200", 1.5), ("gb300-nvl72", 1.3)])  # faster NICs

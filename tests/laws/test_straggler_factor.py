@@ -4,10 +4,10 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import make_small_plan
+from tests.simulator.reports import explained_report
 
 V100 = "v100-sxm2-16gb"
 
@@ -61,4 +61,4 @@ def test_straggler_delay_is_not_multiplied_by_intra_node_contention():
 
 def test_report_shows_the_wait_for_the_slowest_gpu():
     result = simulate(make_small_plan(device=V100, data=8, hidden=1024, length=512))
-    assert "for the slowest of 8 GPUs" in text_report(result)
+    assert "for the slowest of 8 GPUs" in explained_report(result)

@@ -46,7 +46,7 @@ class PlanCase:
     def json(self):
         if is_collective(self.plan):
             return collective_json(self.plan)
-        return self.result.to_json()
+        return self.result.to_json(assumptions=False)
 
     @property
     def time(self):
@@ -354,7 +354,11 @@ def folding_equals_full(case):
 def _max_lockstep_delay(folded, full, op):
     """Return what folding adds to a longer step by timing all groups' messages of `op` as one."""
     folded_time, full_time = (
-        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == op)
+        sum(
+            row["alone_s"]
+            for row in result.to_json(assumptions=False)["messages"]
+            if row["op"] == op
+        )
         for result in (folded, full)
     )
     is_longer = folded.step_time_s > full.step_time_s

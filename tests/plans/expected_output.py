@@ -20,14 +20,14 @@ def expected_output_path(plan):
 
 
 def run_cli(plan):
-    """Return the command, its exit code and its report as one text."""
+    """Return the command, its exit code, its report and its notes as one text."""
     command = plan.relative_to(ROOT).as_posix()
     report = io.StringIO()
     previous_dir = Path.cwd()
     os.chdir(ROOT)
     code = 0
     try:
-        with contextlib.redirect_stdout(report):
+        with contextlib.redirect_stdout(report), contextlib.redirect_stderr(report):
             cli.main([command])
     except SystemExit as exit_info:
         code = exit_info.code

@@ -24,6 +24,13 @@ def test_example_plan_succeeds_or_reports_oom(plan):
     assert exit_line in {"exit code 0", "exit code 3"}
 
 
+@pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)
+def test_example_plan_report_fits_on_a_screen(plan):
+    _command, _exit_code, _, *lines = expected_output_path(plan).read_text("utf-8").splitlines()
+    assert len(lines) <= 35
+    assert max(map(len, lines)) <= 100
+
+
 def test_every_expected_output_file_belongs_to_an_example_plan():
     assert sorted(EXPECTED_DIR.glob("*.txt")) == sorted(map(expected_output_path, example_plans()))
 

@@ -10,6 +10,7 @@ from rehearsal.simulator.output.plot import plot_timeline
 from rehearsal.simulator.output.reporting.chrome_trace import write_trace
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.rollout import generators
+from tests.simulator.reports import explained_report
 
 EXAMPLE = Path(__file__).parents[2] / "plans" / "grpo-qwen3-32b-128gpu.toml"
 COLOCATED = Plan.from_mapping(
@@ -47,7 +48,7 @@ def predict_phases(changes, plan=COLOCATED):
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_json_has_phases_idle_shares_and_staleness(results, scheme):
-    data = json.loads(json.dumps(results[scheme].to_json()))
+    data = json.loads(json.dumps(results[scheme].to_json(assumptions=False)))
     assert list(data["phases"]) == ["generation_s", "logprob_s", "update_s", "weight_sync_s"]
     assert data["rollout"]["scheme"] == scheme
     assert all(0 <= share < 1 for share in data["rollout"]["idle"].values())
@@ -168,7 +169,9 @@ def test_generator_that_cannot_hold_its_weights_is_oom_with_a_working_remedy():
     result = simulate(plan)
     assert (result.status, result.fits) == ("out_of_memory", "no")
     assert "OOM: a generator needs" in text_report(result)
-    assert simulate(plan.replace(result.to_json()["remedy"]["change"])).fits == "yes"
+    assert (
+        simulate(plan.replace(result.to_json(assumptions=False)["remedy"]["change"])).fits == "yes"
+    )
 
 
 @pytest.mark.slow
@@ -234,12 +237,12 @@ def test_invalid_rollout_names_the_key_and_the_fix(changes, key, text):
     assert any(issue.key == key and text in issue.format() for issue in caught.value.faults)
 
 
-def test_report_states_phases_staleness_and_how_little_data_there_is(results):
-    report = text_report(results["asynchronous"])
+def test_report_states_phases_staleness_and_accuracy(results):
+    report = explained_report(results["asynchronous"])
     for text in (
         "phases of an RL step",
-        "staleness    mean",
-        "little data",
+        "staleness mean",
+        "unseen jobs (RL)",
         "assumed 90% interval",
     ):
         assert text in report

@@ -88,8 +88,8 @@ def test_peers_exchange_stored_parameters(scheme, op, dtypes):
 
 def test_report_names_the_types_only_if_parameters_and_gradients_differ():
     line = "parameters bf16, gradients fp32"
-    assert line in predict("local-sgd", MASTER_WEIGHTS[0]).text()
-    assert "data types" not in predict("local-sgd", AUTOCAST[0]).text()
+    assert line in predict("local-sgd", MASTER_WEIGHTS[0]).text(explain=True)
+    assert "data types" not in predict("local-sgd", AUTOCAST[0]).text(explain=True)
 
 
 def test_payload_overrides_the_type_of_the_parameters():

@@ -289,7 +289,7 @@ def test_explain_and_sources_options_append_text_to_the_report(simulate):
     base_report = simulate(MLP)[1]
     code, out, _ = simulate(MLP, "--explain", "--sources")
     assert code == 0
-    assert out.startswith(base_report.rstrip("\n"))
+    assert out.startswith(base_report.partition("  --explain adds")[0])
     assert len(out) > len(base_report)
 
 

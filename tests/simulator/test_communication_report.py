@@ -11,10 +11,10 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.output.reporting.communication_table import format_communication_table
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.results.message_stats import mean_message_count
 from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
 from tests.laws.small_plans import make_networked_plan, make_small_plan, random_plans
+from tests.simulator.reports import explained_report
 
 LARGE_MODEL_OPTIONS = {"hidden": 512, "data": 8}
 AUTO_ALGORITHM = {"algorithm": "auto"}
@@ -64,7 +64,7 @@ def test_exposed_message_times_sum_to_the_total_for_moe_fsdp_and_hybrid_plans(na
 def test_overlap_slowdown_appears_only_with_overlap():
     fsdp = simulate("plans/llama3-8b-128gpu-fsdp.toml")
     assert fsdp.messages[1] > 0
-    assert "overlap slowdown" in text_report(fsdp)
+    assert "overlap slowdown" in explained_report(fsdp)
     assert simulate(make_small_plan(data=2)).messages[1] == 0
 
 
@@ -136,7 +136,7 @@ def test_report_names_the_algorithm_that_auto_selects_without_a_topology():
     (kind,) = message_kinds(result)
     assert (kind.op, kind.axis, kind.ranks) == ("all-reduce", "data", 8)
     assert ("all-reduce", kind.algorithm) in COLLECTIVE_ALGORITHMS
-    assert f"{kind.algorithm}, simple" in text_report(result)
+    assert f"{kind.algorithm}, simple" in explained_report(result)
 
 
 def test_reported_algorithm_is_the_one_that_was_timed():
@@ -172,10 +172,10 @@ def test_json_lists_each_distinct_message_once_with_count_and_times(topology):
 
 
 def test_report_omits_an_explicit_algorithm_unless_the_plan_has_a_topology():
-    assert "ring, simple" not in text_report(
+    assert "ring, simple" not in explained_report(
         simulate(make_networked_plan("switch", **LARGE_MODEL_OPTIONS))
     )
-    assert "ring, simple" in text_report(
+    assert "ring, simple" in explained_report(
         simulate(make_networked_plan("ring", **LARGE_MODEL_OPTIONS))
     )
 
@@ -211,4 +211,4 @@ def test_report_marks_collectives_above_the_message_limit_as_approximate(monkeyp
     result = simulate(small_plan, engine=engine)
     (text,) = result.to_json()["network"]["approximate"]
     assert "10 messages" in text
-    assert f"approximate: {text}" in text_report(result)
+    assert f"approximate: {text}" in explained_report(result)

@@ -78,7 +78,7 @@ def test_every_critical_path_contribution_has_a_formula_and_a_citation():
 
 def test_critical_path_text_has_footnotes_and_a_line_for_omitted_contributions():
     text = format_critical_path(simulate(make_small_plan(tensor=2)), num_shown=3)
-    assert text.startswith("critical path, longest first (")
+    assert text.startswith("  critical path, longest first (")
     assert "[1]" in text
     assert " others" in text
 

@@ -10,11 +10,11 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.sample_lengths import (
     computed_work_fractions,
     non_padding_work_fractions,
 )
+from tests.simulator.reports import explained_report
 
 PARAMETERS_70B = 70_553_706_496
 
@@ -167,8 +167,8 @@ def test_optimizer_offload_reports_cpu_time_and_host_memory():
     assert min_time < result_json["breakdown"]["cpu_optimizer_s"] < 3 * min_time
     assert result.breakdown.total == pytest.approx(result.step_time_s)
     assert result.breakdown.compute_s <= on_gpu.breakdown.compute_s
-    assert "CPU optimizer step" in text_report(result)
-    assert "host RAM per node for offloading: 1050 GiB" in text_report(result)
+    assert "CPU optimizer step" in explained_report(result)
+    assert "host RAM 1050 GiB per node for offloading" in explained_report(result)
 
 
 @pytest.mark.parametrize("num_gpus", [1, 4])

@@ -8,12 +8,11 @@ from rehearsal import Plan, PlanError, capture, export_plan, simulate
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
-from rehearsal.simulator.output.reporting.plan_notes import optional_setting_notes
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from tests.importing.helpers import MEGATRON_COMMAND, import_files
+from tests.simulator.reports import explained_report, find_assumption
 
 PLAN = {
     "model": {"name": "qwen3-30b-a3b", "layers": 2, "sequence_length": 8192},
@@ -213,10 +212,11 @@ def test_captured_experts_and_their_config_take_the_same_time(tmp_path):
 
 def test_report_names_the_implementation_and_its_source():
     result = predict({KEY: "triton", "cluster.device": "h200"})
-    assert "triton grouped GEMMs" in text_report(result)
+    assert "triton grouped GEMMs" in explained_report(result)
     assert "grouped GEMM triton, measured on h100-sxm5-80gb: " in format_sources(result)
-    (note,) = optional_setting_notes(resolve_plan(make_plan({"training.library": "hf-fsdp"})))
-    assert f'{KEY} = "loop" (transformers 4)' in note
+    assumption = find_assumption(predict({"training.library": "hf-fsdp"}), KEY)
+    assert (assumption.value, assumption.alternative) == ("torch", {KEY: "loop"})
+    assert assumption.time_ratio > 1
 
 
 def test_key_is_reported_as_unused_in_a_dense_model():

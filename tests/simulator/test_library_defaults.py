@@ -10,9 +10,9 @@ from rehearsal import Plan, simulate
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.output.reporting.plan_notes import library_notes
 from rehearsal.simulator.planning.libraries.application import library_defaults
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
@@ -198,23 +198,23 @@ def test_example_plans_accept_every_library_except_parameter_servers_with_shardi
         with pytest.raises(PlanError, match=f'library = "{library}" sets'):
             plan.replace({"training.library": library})
     else:
-        assert library_notes(plan.replace({"training.library": library}))
+        assert list(iter_library_defaults(plan.replace({"training.library": library})))
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_defaults_of_each_library_match_the_golden_table(library):
     page = (ROOT / "tests" / "golden" / "libraries.md").read_text("utf-8")
-    (note,) = library_notes(library_plan(library))
+    descriptions = (each.description for each in iter_library_defaults(library_plan(library)))
+    settings = ", ".join(text.partition(".")[2].partition(", from")[0] for text in descriptions)
 
-    assert f"| `{library}` | {note.partition(' sets ')[2]} |" in page
+    assert f"| `{library}` | {settings} |" in page
 
 
-def test_library_note_lists_the_defaults_that_the_library_sets():
-    (note,) = library_notes(library_plan("ddp"))
+def test_defaults_that_the_library_sets_are_assumptions():
+    descriptions = [each.description for each in iter_library_defaults(library_plan("ddp"))]
 
-    assert note.startswith('library = "ddp" sets framework = "torch"')
-    assert 'bucket = "26.2 MB"' in note
-    assert library_notes(Plan.from_mapping(EIGHT_GPU_SECTIONS)) == []
+    assert 'synchronization.bucket = "26.2 MB", from library = "ddp"' in descriptions
+    assert list(iter_library_defaults(Plan.from_mapping(EIGHT_GPU_SECTIONS))) == []
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from tests.simulator.reports import unwrap
 
 INTERLEAVED = {"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}
 RECOMPUTE_FIRST_TWO = [{"match": "block", "stage_blocks": ":2", "recompute": "full"}]
@@ -99,12 +100,12 @@ def test_layout_that_the_library_cannot_launch_is_simulated_with_a_warning(tmp_p
     ]
 
     assert run_command([str(path)]) == 0
-    lines = capsys.readouterr().out.splitlines()
+    _, *warnings = unwrap(capsys.readouterr().out).split("WARNING")
     assert run_command([str(path), "--json"]) == 0
     notes = json.loads(capsys.readouterr().out)["notes"]
 
     for text in expected:
-        assert any("WARNING" in line and text in line for line in lines)
+        assert any(text in warning for warning in warnings)
         assert any(text in note for note in notes)
 
 

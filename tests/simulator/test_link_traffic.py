@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.results.prediction import get_link_load
 from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import make_networked_plan, random_parallel_options
+from tests.simulator.reports import explained_report
 
 TOLERANCE = 1e-12
 property_settings = settings(derandomize=True, deadline=None, max_examples=15, database=None)
@@ -129,9 +129,9 @@ def test_utilization_is_bytes_over_link_capacity():
 
 def test_the_report_and_json_name_the_busiest_links():
     result = simulate(make_networked_plan("ring", data=4, hidden=512))
-    text, data = text_report(result), result.to_json()
+    text, data = explained_report(result), result.to_json()
     assert "network: ring of 4" in text
-    assert "all-reduce  DP 4" in text
+    assert "all-reduce DP 4" in text
     assert "host 0 → host 1" in text
     network = json.loads(json.dumps(data, allow_nan=False))["network"]
     assert set(network) == {"ring_orders", "busiest_links", "approximate"}

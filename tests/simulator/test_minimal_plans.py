@@ -5,8 +5,7 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.output.reporting.plan_notes import plan_notes
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.output.reporting.default_notes import describe_automatic_defaults
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 GPT = {"family": "gpt", "sequence_length": 2048, "vocabulary": 51200}
@@ -53,7 +52,7 @@ def test_recomputation_is_enabled_only_to_avoid_oom():
 
     assert resolved.parallelism.recompute == "full"
     assert resolve_plan(small).source.parallelism.recompute == "none"
-    assert any("to avoid OOM" in note for note in plan_notes(freeze_plan(resolved), ""))
+    assert any("to avoid OOM" in note for note in describe_automatic_defaults(resolved))
     assert "recompute = " not in resolved.dump()
 
 
@@ -91,7 +90,7 @@ def test_default_nic_count_is_reported_and_follows_device_changes():
     v100_plan = plan.replace({"cluster.device": "v100"})
 
     assert any(
-        "8 infiniband-hdr NICs per node" in note for note in plan_notes(freeze_plan(plan), "")
+        "8 infiniband-hdr NICs per node" in note for note in describe_automatic_defaults(plan)
     )
     assert v100_plan.cluster.network.adapters_per_node == 1
     assert "adapters_per_node" not in plan.dump()
@@ -111,7 +110,7 @@ def test_notes_list_optional_settings_that_depend_on_the_software_release():
     explicit = plan.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})
 
     def optional_notes(plan):
-        return "".join(note for note in plan_notes(freeze_plan(plan), "") if "optional" in note)
+        return "".join(note for note in describe_automatic_defaults(plan) if "optional" in note)
 
     assert "flash-1" in optional_notes(plan)
     assert "flash-1" not in optional_notes(plan.replace({"training.attention_kernel": "flash-2"}))

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.default_notes import hardware_default_warnings
 from rehearsal.simulator.output.reporting.plan_notes import (
     algorithm_notes,
     link_notes,
@@ -401,15 +400,6 @@ def test_note_explains_why_a_topology_has_no_effect(plan_factory, expected_note)
     notes = topology_notes(freeze_plan(plan_factory()))
     assert len(notes) == bool(expected_note)
     assert expected_note in "".join(notes)
-
-
-def test_warning_when_eight_gpus_share_the_default_single_nic():
-    gpt_plan = Plan.load("plans/gpt-175b-512gpu.toml")
-    assert hardware_default_warnings(gpt_plan) == []
-    (note,) = hardware_default_warnings(
-        gpt_plan.replace({"cluster.network.adapters_per_node": None})
-    )
-    assert "the 8 GPUs of a node share 1 NIC" in note
 
 
 def test_report_notes_that_cpu_copy_rate_limits_tcp_bandwidth():

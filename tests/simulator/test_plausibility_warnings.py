@@ -7,8 +7,8 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
-from rehearsal.simulator.output.reporting.report import text_report
 from tests.simulator.plan_fuzzer import check_mutated_plan
+from tests.simulator.reports import explained_report
 
 PLANS = Path(__file__).parents[2] / "plans"
 
@@ -36,7 +36,7 @@ def test_implausible_result_warns_with_its_cause(name, change, cause):
     result = simulate(plan, engine="analytical")
     (note,) = plausibility_warnings(result)
     assert cause in note
-    assert note in text_report(result)
+    assert note in explained_report(result)
 
 
 def test_single_rank_collective_warns_that_nothing_is_sent(simulate, tmp_path):

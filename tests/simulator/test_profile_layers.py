@@ -7,11 +7,11 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.kernel_rates.elementwise import memory_pass_rates
 from rehearsal.topologies.kernel_rates.references import load_kernel_rates
 from rehearsal.topologies.layers import default_parameter_values, layer_parameters
+from tests.simulator.reports import explained_report
 
 DENSE = {
     "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 8192},
@@ -55,7 +55,7 @@ def test_gpu_that_lacks_requested_attention_kernel_uses_its_fastest():
     a100 = {"cluster.device": "a100-sxm4-80gb"}
     result = predict({**a100, "training.attention_kernel": "flash-3"})
     assert result.step_time_s == step_time({**a100, "training.attention_kernel": "flash-2"})
-    assert "flash-2 attention" in text_report(result)
+    assert "flash-2 attention" in explained_report(result)
 
 
 def test_legacy_calibration_profile_names_select_attention_kernel_and_library_age():
@@ -70,7 +70,7 @@ def test_deepep_sends_a_token_once_to_each_node():
     assert deepep.plan.parallelism.expert_neighbours == 8
     assert deepep.step_time_s == step_time({**MOE, "parallelism.expert_neighbours": 8})
     assert deepep.step_time_s < step_time({**MOE, "training.moe_dispatcher": "nccl"})
-    assert "a balanced MoE router" in text_report(deepep)
+    assert "a balanced MoE router" in explained_report(deepep)
 
 
 def test_a_small_moe_step_is_launch_bound_unless_it_is_a_cuda_graph():

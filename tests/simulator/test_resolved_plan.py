@@ -9,7 +9,7 @@ import pytest
 from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import TooExpensive
-from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.summary import format_summary
 from rehearsal.simulator.planning import model_customization
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.predict import predict
@@ -46,12 +46,12 @@ def count_requests(plans, plan):
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_a_prediction_and_its_report_build_the_model_once(name, plans_built):
+def test_a_prediction_and_its_summary_build_the_model_once(name, plans_built):
     plan = Plan.load(PLANS / f"{name}.toml")
     model_customization._customize_model.cache_clear()
     result = simulate(plan)
-    text_report(result)
-    result.to_json()
+    format_summary(result)
+    result.to_json(assumptions=False)  # their alternatives are other models
     assert model_customization._customize_model.cache_info().misses == 1
     assert count_requests(plans_built, plan) == 1
 

@@ -243,7 +243,7 @@ def test_prices_and_carbon_intensities_have_a_date_and_a_citation():
 
 def test_report_asks_for_price_and_power_if_device_has_none(simulate):
     arguments = ("plans/alexnet-k20.toml", "--set", "run.epochs=90")
-    code, stdout, _ = simulate(*arguments, "--set", "run.dataset=1281167")
+    code, stdout, _ = simulate(*arguments, "--set", "run.dataset=1281167", "--explain")
     assert code == 0
     assert "set run.price" in stdout
     assert "set run.power" in stdout
@@ -270,7 +270,7 @@ def test_cli_reports_run_steps_and_cost(simulate):
     assert cost["steps"] == 4_577_637
     assert cost["money"] == pytest.approx(cost["price"] * cost["device_hours"])
     code, stdout, _ = simulate(LLAMA_PLAN, "--set", "run.tokens=300e9")
-    assert f"full run: {cost['steps']:,} steps in" in stdout
+    assert f"for {cost['steps']:,} steps" in stdout
 
 
 def test_run_report_in_docs_matches_cli_output(simulate):

@@ -11,10 +11,11 @@ from rehearsal.simulator.output.reporting.plan_notes import engine_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
 from tests.laws.small_plans import make_small_plan
+from tests.simulator.reports import explained_report
 
 
 def report_text(test_plan):
-    return text_report(simulate(test_plan))
+    return text_report(simulate(test_plan), explain=True)
 
 
 def test_heading_shows_title_hardware_and_layout():
@@ -23,7 +24,7 @@ def test_heading_shows_title_hardware_and_layout():
             tensor=2, pipeline=2, data=2, schedule="interleaved", chunks=2, sequence=True
         ).replace({"title": "A title"})
     )
-    assert text.startswith("A title\n")
+    assert text.startswith("A title (")
     assert "on 8 GPUs: 1 node x 8 a100-sxm4-80gb" in text
     assert "TP 2 (SP) x PP 2 (VPP 2) x DP 2" in text
 
@@ -47,7 +48,7 @@ def test_large_throughputs_avoid_scientific_notation():
 
 def test_memory_bar_is_clipped_at_the_capacity():
     too_large = make_small_plan(layers=64, hidden=8192)
-    assert max(line.count("█") for line in report_text(too_large).splitlines()) == 24
+    assert max(word.count("█") for word in report_text(too_large).split()) == 8
 
 
 def test_report_omits_the_pipeline_bubble_line_without_a_pipeline():
@@ -87,14 +88,14 @@ def test_peak_memory_near_capacity_is_labelled_oom_risk_or_likely_oom(
 
 
 def test_report_names_the_pipeline_rank_with_peak_memory():
-    assert "(pipeline rank " in report_text(make_small_plan(pipeline=2))
-    assert "(pipeline rank " not in report_text(make_small_plan())
+    assert "on pipeline rank " in report_text(make_small_plan(pipeline=2))
+    assert "on pipeline rank " not in report_text(make_small_plan())
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
 def test_report_names_the_engine_and_calibration_profile(engine):
     result = simulate(make_small_plan(), engine=engine)
-    text = text_report(result)
+    text = explained_report(result)
     assert f"{engine} engine, plan hash " in text
     assert f"profile {result.job.profile.name}" in text
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, export_plan, search
-from rehearsal.simulator.output.reporting.plan_notes import library_notes
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
+from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -40,7 +40,7 @@ def test_defaults_override_the_librarys_but_not_the_plans(plan):
     assert plan.replace(WITHOUT_TOOL).parallelism.recompute == "none"
     assert plan.parallelism.recompute == "full"
     assert plan.replace({"parallelism.recompute": "none"}).parallelism.recompute == "none"
-    assert 'with tool = "trl" sets' in library_notes(plan)[0]
+    assert 'with tool = "trl"' in next(iter_library_defaults(plan)).description
 
 
 def test_dumped_plan_keeps_the_tool_and_its_defaults(plan):

@@ -17,6 +17,7 @@ from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.conftest import disable_nccl_model
 from tests.laws.small_plans import make_networked_plan
+from tests.simulator.reports import explained_report
 
 RTOL = 1e-9
 LARGE_MODEL_OPTIONS = {"hidden": 512, "data": 4}
@@ -52,7 +53,7 @@ def test_a_ring_order_that_skips_hosts_puts_two_sends_on_every_link():
     assert order.load == pytest.approx(2 * order.initial_load, rel=RTOL)
     expected = best.step_time_s + ring_transfer_time(best, link_bandwidth(best))
     assert worst.step_time_s == pytest.approx(expected, rel=RTOL)
-    assert "ring order of nodes: 0-2-4-1-3" in text_report(worst)
+    assert "ring order of nodes: 0-2-4-1-3" in explained_report(worst)
 
 
 @pytest.mark.parametrize("topology", ["mesh", "torus", "wheel", "hypercube"])
@@ -77,7 +78,7 @@ def test_report_states_how_much_the_best_ring_order_reduces_link_load():
     assert order.initial_load == pytest.approx(3 * order.load, rel=RTOL)
     order_text = "-".join(map(str, order.hosts))
     gain = "rank order would put 3x the load on the busiest link"
-    assert f"ring order of nodes: {order_text}; {gain}" in text_report(result)
+    assert f"ring order of nodes: {order_text}; {gain}" in explained_report(result)
 
 
 def test_explicit_node_order_applies_to_every_group():

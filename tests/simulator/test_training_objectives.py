@@ -9,6 +9,7 @@ from rehearsal.simulator.prediction import post_training_passes as passes
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop, model_flop
+from tests.simulator.reports import unwrap
 
 BASE = Plan.from_mapping(
     {
@@ -122,7 +123,7 @@ def test_a_run_counts_the_tokens_of_both_sequences_and_the_pairs_as_samples():
 
 def test_the_report_names_the_objective_and_says_that_its_interval_is_assumed():
     result = simulate(BASE.replace(FSDP | DPO))
-    text = result.text()
+    text = unwrap(result.text())
     assert "DPO on pairs" in text
     assert "a frozen copy, 667 MiB of weights per GPU" in text
     assert "no DPO or distillation run has been scored" in text

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.stage_balance import balance_stages
-from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, step_time
+from tests.simulator.reports import explained_report
 
 block_time_lists = st.lists(st.integers(1, 9).map(float), min_size=1, max_size=8)
 
@@ -103,7 +103,7 @@ def test_time_balancing_accepts_a_layer_count_not_divisible_by_the_pp_size():
 
 def test_the_report_and_the_json_give_layers_per_stage():
     even = make_small_plan(pipeline=4, layers=8).replace({"parallelism.stages": [2, 2, 2, 2]})
-    assert "layers per stage: 2\n" in text_report(simulate(even))
+    assert "layers per stage: 2 " in explained_report(simulate(even))
     result = simulate(even.replace({"parallelism.stages": [1, 1, 1, 5]}))
     assert result.to_json()["layers_per_stage"] == [1, 1, 1, 5]
-    assert "layers per stage: 1 (3 stages), 5\n" in text_report(result)
+    assert "layers per stage: 1 (3 stages), 5 " in explained_report(result)

@@ -133,6 +133,7 @@ def render_page(result: Prediction) -> str:
         _render_what_if(slider_grid),
         report_sections.render_timeline(result),
         report_sections.render_memory(result),
+        report_sections.render_assumptions(result),
         report_sections.render_provenance(result),
     )
     return (

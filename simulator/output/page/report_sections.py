@@ -15,6 +15,10 @@ from rehearsal.simulator.output.page.html_elements import (
     render_section,
 )
 from rehearsal.simulator.output.page.sensitivity import Sensitivity
+from rehearsal.simulator.output.reporting.assumptions import (
+    format_alternative,
+    format_other_guesses,
+)
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -34,21 +38,23 @@ from rehearsal.simulator.output.reporting.rollout import (
 from rehearsal.simulator.output.reporting.run_cost_report import format_cost_rows
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
-    collect_assumptions,
     collect_warnings,
     format_accuracy,
     format_bottleneck,
     format_calibration,
     format_causal_mfu,
-    format_heading,
+    format_hardware,
     format_interval_label,
     format_memory_fit,
     get_throughput,
+    list_layout_lines,
     list_memory_advice,
     memory_verdict,
     scale_interval,
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.reporting.text_layout import label_lines
+from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions, select_leading
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_resolved_plan,
@@ -63,9 +69,7 @@ from rehearsal.topologies.units import (
 
 def render_headline(result: Prediction) -> str:
     """Render the title, the predicted step or training time, and its prediction interval."""
-    title, hardware_line, _, *layout_lines = (
-        line.strip() for line in format_heading(result).splitlines()
-    )
+    title, hardware_line = result.plan.title or result.job.model.name, format_hardware(result)
     lead_in, headline = "One step takes", _spell_out_unit(format_quantity(result.step_time_s, "s"))
     low, high = map(format_seconds, result.interval_s)
     if cost := result.cost:
@@ -79,12 +83,13 @@ def render_headline(result: Prediction) -> str:
     return "".join(
         [
             f"<header><h1>{escape(title)}</h1>{render_paragraph(hardware_line)}</header>",
-            *(render_paragraph(text, "warning") for text in _iter_warnings(result)),
+            render_paragraph("" if result.fits == "yes" else format_memory_fit(result), "warning"),
             render_paragraph(lead_in, "what"),
             render_paragraph(headline, "answer"),
             render_paragraph(f"{interval_label}: {low} to {high}", "between"),
             render_definition_list(_iter_key_metrics(result), "figures"),
-            render_definition_list(_iter_context_rows(result, "; ".join(layout_lines)), "rows"),
+            *(render_paragraph(f"Warning: {text}", "warning") for text in collect_warnings(result)),
+            render_definition_list(_iter_context_rows(result), "rows"),
         ]
     )
 
@@ -109,13 +114,6 @@ def _format_rounded_cost(cost: float) -> str:
     return format_dollars(float(f"{cost:.3g}"))
 
 
-def _iter_warnings(result: Prediction) -> Iterator[str]:
-    if result.fits != "yes":
-        yield format_memory_fit(result)
-    yield from list_memory_advice(result)
-    yield from (f"Warning: {warning}" for warning in collect_warnings(result))
-
-
 def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
     device_name = cluster_noun(result.plan.cluster)
     peak_text = format_memory(result.memory_peak_bytes)
@@ -136,16 +134,28 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
     yield "MFU", f"{result.mfu:.1%}", format_causal_mfu(result)
 
 
-def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, str]]:
+def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
+    yield from label_lines("memory", list_memory_advice(result))
     yield "bottleneck", format_bottleneck(result)
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
-    yield "layout", layout
-    if assumed_defaults := collect_assumptions(result):
-        yield "assumed", "; ".join(assumed_defaults)
+    yield "layout", "; ".join(list_layout_lines(result))
+    for assumption in select_leading(result):
+        yield "assumed", assumption.description, format_alternative(result, assumption)
+    if guesses := format_other_guesses(result):
+        yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
     if advice := suggest_measurement(get_resolved_plan(result)):
         yield "narrow it", advice
+
+
+def render_assumptions(result: Prediction) -> str:
+    """Render all assumptions with their alternatives, the largest effect first."""
+    rows = [
+        (assumption.origin, assumption.description, format_alternative(result, assumption))
+        for assumption in rank_assumptions(result)
+    ]
+    return render_section("Assumptions", render_definition_list(rows, "rows") if rows else "")
 
 
 def render_run_cost(result: Prediction) -> str:
@@ -274,6 +284,6 @@ def render_provenance(result: Prediction) -> str:
         render_definition_list(provenance_rows, "rows"),
         notes_html,
         render_collapsible("Sources", format_sources(result)),
-        render_collapsible("Text report", text_report(result)),
-        render_collapsible("Plan file", result.plan.dump()),
+        render_collapsible("Text report", text_report(result, explain=True)),
+        render_collapsible("Plan file", str(result.plan)),
     )

@@ -23,6 +23,7 @@ from rehearsal.simulator.cost_models.formulas.kernel_time import (
 )
 from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
 from rehearsal.simulator.engines.op_graph import build_op_graph
+from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
@@ -151,7 +152,7 @@ def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
     """Format the longest parts of the critical path with their formulas and citations."""
     scope = " of one policy update" if result.rollout else ""
     result = result.rollout.update if result.rollout else result
-    lines = [f"critical path{scope}, longest first ({PASS_LEGEND})"]
+    lines = [f"  critical path{scope}, longest first ({PASS_LEGEND})"]
     contributions = compute_contributions(result)
     footnote_marks, footnotes = build_footnotes(contributions[:num_shown])
     for contribution, mark in zip(contributions, footnote_marks, strict=False):
@@ -162,8 +163,8 @@ def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
         step_fraction = remaining_time / result.step_time_s
         time = format_quantity(remaining_time, "s")
         lines.append(f"  {time:>10}  {step_fraction:6.1%}  {len(contributions) - num_shown} others")
-    lines += [f"  {note}" for note in footnotes]
-    return "\n".join(lines) + "\n"
+    lines += [wrap_line(note, "    ") for note in footnotes]
+    return "\n".join(lines)
 
 
 def build_footnotes(contributions: list[Contribution]) -> tuple[list[str], list[str]]:

@@ -6,31 +6,30 @@ from typing import Any
 
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
-from rehearsal.simulator.planning.text.toml_writer import toml_comment, toml_value
+from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.assumptions.effects import iter_variants
+from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_guesses
 from rehearsal.simulator.prediction.predict import predict_variant
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.topologies.units import Seconds
 
 _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text
 
 
 def describe_guesses(*plans: Plan) -> list[str]:
     """Return a line for each guess and dropped setting of imported plans, without duplicates."""
-    sections = [plan.imported for plan in plans if plan.imported]
-    lines = [
-        f"guessed {display_key(guess.key)} = {toml_value(guess.value)}: {guess.reason}"
-        for section in sections
-        for guess in section.guesses
-    ]
-    lines += [
-        f"not in the plan: {_shorten(entry.setting)}: {entry.reason}"
-        for section in sections
-        for entry in section.dropped
-    ]
+    lines = [guess.description for plan in plans for guess in iter_guesses(plan)]
+    lines += [line for plan in plans for line in _describe_dropped_settings(plan)]
+    return list(dict.fromkeys(lines))
+
+
+def _describe_dropped_settings(plan: Plan) -> list[str]:
     # Comments have no control characters, which a terminal would interpret.
-    return [toml_comment(line)[2:] for line in dict.fromkeys(lines)]
+    return [
+        toml_comment(f"not in the plan: {_shorten(entry.setting)}: {entry.reason}")[2:]
+        for entry in (plan.imported.dropped if plan.imported else ())
+    ]
 
 
 def _shorten(text: str) -> str:
@@ -38,17 +37,13 @@ def _shorten(text: str) -> str:
 
 
 def guess_warnings(result: Prediction) -> list[str]:
-    """Return the guesses behind a prediction, with its step time on plain Ethernet."""
-    warnings = describe_guesses(result.plan)
-    if step_times := predict_on_ethernet(result):
-        times_text = " and ".join(
-            f"{format_quantity(time, 's')} on {link}" for link, time in step_times.items()
-        )
-        warnings.append(
-            f"the network is a guess; with one plain Ethernet NIC per node (TCP), a step takes"
-            f" {times_text}"
-        )
-    return warnings
+    """Warn that an imported job may be misread, by dropped settings or guesses of unknown size."""
+    guesses = [
+        guess.description
+        for guess in iter_guesses(result.plan)
+        if not any(iter_variants(result, guess))
+    ]
+    return [*guesses, *_describe_dropped_settings(result.plan)]
 
 
 def guesses_to_json(result: Prediction) -> dict[str, Any]:

@@ -90,6 +90,13 @@ def format_speedup(gain: Ratio) -> str:
     return f"{gain:.1%} faster than" if gain < 1 else f"{1 + gain:.1f}x as fast as"
 
 
+def format_verdict(fits: str | None, *, is_oom: bool) -> str:
+    """Return `fits` or `OOM`, or a risk label if the peak is near the capacity."""
+    if fits == "close":
+        return "LIKELY OOM" if is_oom else "OOM RISK"
+    return "fits" if fits == "yes" else "OOM"
+
+
 def device_noun(device: Device) -> str:
     """Return `GPU`, `CPU`, `TPU` or `HPU`; `device` for an unknown architecture."""
     return _NON_GPU_NOUNS.get(device.architecture, "GPU")

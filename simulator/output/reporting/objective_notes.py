@@ -1,15 +1,11 @@
-"""Describe a plan's post-training objective, and what its prediction assumes."""
+"""Describe a plan's post-training objective, and where its trainer may differ."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.memory.other_models import reference_weight_bytes
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
-    is_reinforcement_learning,
     other_reference_name,
     reference_shares_weights,
 )
@@ -50,25 +46,18 @@ def describe_objective(plan: ResolvedPlan) -> list[str]:
     return [f"{_LABELS[training.objective]}; {reference}"]
 
 
-def iter_objective_assumptions(plan: ResolvedPlan) -> Iterator[str]:
-    """Yield what the prediction assumes about the trainer of DPO or distillation."""
-    training, shape = plan.training, plan.built_model.shape
-    if training.objective == "supervised" or is_reinforcement_learning(training) or shape is None:
-        return
-    is_tiled = find_tiled_logits(plan.built_model.layers[-1]) is not None
-    if (
-        shape.hf_implementation
-        and plan.model.fused_loss is None
-        and not (is_tiled or shape.is_classifier)
-    ):
-        yield "the loss holds all logits, as in TRL until 1.14 (later: model.fused_loss = true)"
-    is_fsdp2 = plan.parallelism.zero == 3 and plan.parallelism.fsdp_version == 2
-    is_separate = has_reference(training) and not reference_shares_weights(plan.model, training)
+def reference_warnings(plan: ResolvedPlan) -> list[str]:
+    """Warn if the trainer of DPO holds more of its reference model than the prediction counts."""
+    training, parallelism = plan.training, plan.parallelism
     is_trl = training.traits.gathers_whole_reference and training.objective == "dpo"
-    if is_trl and is_fsdp2 and is_separate and plan.parallelism.num_replicas > 1:
-        model = derive_role_plan(plan, "reference").built_model
-        size = get_dtype_bytes(training.precision) * model.parameters / plan.parallelism.tensor
-        yield (
-            "the reference is all-gathered layer by layer; TRL under FSDP2 gathers it whole,"
-            f" which takes {format_memory(size)} more"
-        )
+    is_fsdp2 = parallelism.zero == 3 and parallelism.fsdp_version == 2
+    is_separate = has_reference(training) and not reference_shares_weights(plan.model, training)
+    if not (is_trl and is_fsdp2 and is_separate and parallelism.num_replicas > 1):
+        return []
+    model = derive_role_plan(plan, "reference").built_model
+    size = get_dtype_bytes(training.precision) * model.parameters / parallelism.tensor
+    warning = (
+        "the reference is all-gathered layer by layer; TRL under FSDP2 gathers it whole,"
+        f" which takes {format_memory(size)} more"
+    )
+    return [warning]

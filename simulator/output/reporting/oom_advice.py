@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.key_aliases import display_key
-from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.topologies.units import format_memory
@@ -32,9 +31,6 @@ def list_oom_advice(plan: ResolvedPlan) -> list[str]:
 
 
 def _format_remedy(remedy: Remedy) -> str:
-    settings = ", ".join(
-        f"{display_key(key)} = {toml_value(value)}" for key, value in remedy.change.items()
-    )
     details = [f"peak {format_memory(remedy.memory_peak_bytes)}"]
     if remedy.fits != "yes":
         details.append("OOM risk")
@@ -46,4 +42,4 @@ def _format_remedy(remedy: Remedy) -> str:
         details.append("needs another library")
     if remedy.changes_training:
         details.append("changes the training")
-    return f"{settings} ({', '.join(details)})"
+    return f"{format_settings(remedy.change)} ({', '.join(details)})"

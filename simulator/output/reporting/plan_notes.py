@@ -1,27 +1,18 @@
-"""Notes on a plan: defaults, keys without effect, and what is not modelled."""
+"""Notes on a plan: keys without effect, and what is not modelled."""
 
 # ruff: noqa: PLC0415 - only plans with a topology graph need the graph modules
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.output.reporting.default_notes import (
     describe_automatic_defaults,
-    hardware_default_warnings,
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
-from rehearsal.simulator.planning.libraries.application import (
-    describe_default_source,
-    library_defaults,
-)
-from rehearsal.simulator.planning.libraries.record import Library
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
-from rehearsal.simulator.planning.moe_implementation import iter_grouped_gemm_settings
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
@@ -29,16 +20,13 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.key_aliases import display_key
-from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import AUTO_ALGORITHM, default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
-from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
-from rehearsal.topologies.kernel_rates.attention import attention_kernels
 from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
 from rehearsal.topologies.units import format_quantity
 
@@ -46,74 +34,12 @@ _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8
 _KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath")
 
-_FULLY_SHARDED_STAGE = 3  # the ZeRO stage that also shards parameters
-
-
-def optional_setting_notes(plan: ResolvedPlan) -> list[str]:
-    """Suggest optional settings that the user's job may use but `training.library` omits.
-
-    They depend on the software's release year or on launch flags. Each one moved the prediction of
-    a published run by more than five percentage points.
-    """
-    library = plan.training.library
-    if library is None or plan.stage_times or plan.device_step:
-        return []
-    if not has_attention(plan.built_model):
-        return []
-    suggestions = [*_iter_megatron_flags(plan, LIBRARIES[library]), *_iter_release_settings(plan)]
-    note = f"optional settings, if your job uses them: {'; '.join(suggestions)}"
-    return [note] if suggestions else []
-
-
-def _iter_megatron_flags(plan: ResolvedPlan, library: Library) -> Iterator[str]:
-    """Yield plan settings, unset here, that large Megatron-LM runs commonly use."""
-    parallelism = plan.parallelism
-    if not library.has_tuning_flags:
-        return
-    has_default_optimizer = library.sharded_recipe and "zero" not in parallelism.model_fields_set
-    if has_default_optimizer and parallelism.num_replicas > 1:
-        yield f'training.library = "{library.sharded_recipe}" (distributed optimizer)'
-    if not plan.model.fused_loss and "fused_loss" not in plan.model.model_fields_set:
-        yield "model.fused_loss = true"
-    num_blocks = len(plan.built_model.layers) - 2  # without the embedding and the head
-    if "schedule" not in parallelism.model_fields_set and 1 < parallelism.pipeline < num_blocks:
-        yield 'parallelism.schedule = "interleaved" with virtual_stages'
-
-
-def _iter_release_settings(plan: ResolvedPlan) -> Iterator[str]:
-    """Yield plan settings that match older or newer releases of the training software."""
-    model, cluster = plan.built_model, plan.cluster
-    has_default_profile = "profile" not in cluster.model_fields_set
-    device = plan.built_cluster.device
-    is_attention_set = "attention" in plan.model.model_fields_set
-    if materializes_attention_scores(model):
-        if not is_attention_set and "bf16" in device.peak:
-            yield 'model.attention = "flash" (most runs since 2023)'
-    elif has_default_profile and plan.training.attention_kernel is None:
-        profile = select_profile(plan.source, device)
-        default_kernel = resolve_attention_kernel(plan.source, device, profile)
-        kernels = attention_kernels(device, plan.training.precision)
-        if other_kernels := [kernel for kernel in kernels if kernel != default_kernel]:
-            kernel_names_text = " or ".join(f'"{kernel}"' for kernel in other_kernels)
-            yield f"training.attention_kernel = {kernel_names_text}"
-    yield from iter_grouped_gemm_settings(plan.source, model)
-    is_deepspeed_zero3 = (
-        plan.traits.has_zero_3_hooks and plan.parallelism.zero == _FULLY_SHARDED_STAGE
-    )
-    if has_default_profile and device.profile == "a100" and is_deepspeed_zero3:
-        yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 as of 2021)'
-
 
 def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
-    """Return the notes on defaults, unused keys and unmodelled features of a plan."""
+    """Return the notes on unused keys and unmodelled features of a plan."""
     notes = [
-        *automatic_default_notes(plan.source),
         *model_notes(plan),
         *node_file_notes(plan.cluster),
-        *library_notes(plan.source),
-        *optional_setting_notes(plan),
-        *launch_warnings(plan.source),
-        *hardware_default_warnings(plan.source),
         *profile_notes(plan),
         *link_notes(plan),
         *algorithm_notes(plan),
@@ -122,7 +48,7 @@ def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
         *engine_notes(plan.source, engine),
     ]
     # A note that starts with a key already explains it; do not report the key as unused too.
-    explained_keys = {note.partition(" ")[0] for note in notes}
+    explained_keys = {note.partition(" ")[0] for note in (*notes, *launch_warnings(plan.source))}
     if any(note.startswith("the topology") for note in notes):
         explained_keys.add("cluster.network.topology")
     unused_key_reasons = find_unused_keys(
@@ -181,23 +107,9 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
 
 
 def automatic_default_notes(*plans: Plan) -> list[str]:
-    """Return one note on the automatic defaults that affect the result."""
+    """Return one note on the automatic choices and default hardware of the plans of a sweep."""
     descriptions = describe_automatic_defaults(*plans)
     return [f"defaults used: {'; '.join(descriptions)}"] if descriptions else []
-
-
-def library_notes(plan: Plan) -> list[str]:
-    """List the values that `training.library` and `training.tool` assign to unset keys."""
-    assignments = []
-    for key, value in library_defaults(dict(plan)).items():
-        section, _, name = key.partition(".")
-        if value != type(getattr(plan, section)).model_fields[name].default:
-            is_size = isinstance(value, float)  # bucket sizes
-            display_value = format_quantity(value, "B") if is_size else value
-            assignments.append(f"{name} = {toml_value(display_value)}")
-    if not assignments:
-        return []
-    return [f"{describe_default_source(plan.training)} sets {', '.join(assignments)}"]
 
 
 def profile_notes(plan: ResolvedPlan) -> list[str]:

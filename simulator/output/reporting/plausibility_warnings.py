@@ -10,11 +10,11 @@ from rehearsal.models.operators import Split
 from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
-from rehearsal.simulator.output.reporting.sample_length_notes import sample_length_warnings
+from rehearsal.simulator.output.reporting.objective_notes import reference_warnings
 from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
@@ -97,7 +97,7 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
 
 def plausibility_warnings(result: Prediction) -> list[str]:
     """Return warnings about an implausible or approximate prediction, with causes."""
-    warnings = [*guess_warnings(result), *sample_length_warnings(result)]
+    warnings = [*guess_warnings(result), *reference_warnings(get_resolved_plan(result))]
     if is_reinforcement_learning(result.plan.training) and result.rollout is None:
         warnings.append(
             "without [rollout], this is only one policy update: generation and log-probabilities"
@@ -110,6 +110,11 @@ def plausibility_warnings(result: Prediction) -> list[str]:
         causes = _CAUSES_BY_COMPONENT[max(components, key=components.__getitem__)]
         time = format_quantity(result.step_time_s, "s")
         warnings.append(f"a step time of {time} is implausible: check {causes}")
+    if result.engine == "analytical" and result.routed:
+        from rehearsal.simulator.output.reporting.network import format_oversubscription  # noqa: PLC0415 - NumPy
+
+        step = result.rollout.update if result.rollout else result
+        warnings += filter(None, [format_oversubscription(step)])
     warnings += [*_pcie_warnings(result), *calibration_warnings(result.job)]
     return [*warnings, *capture_notes(result)]
 
@@ -139,8 +144,8 @@ def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) ->
 def _format_pcie_warning() -> str:
     slow_host, fast_host = host_bandwidth_range()
     return (
-        f"PCIe hosts reach {slow_host:.1f} to {fast_host:.1f} times the typical bandwidth assumed"
-        " here: measure yours with all_reduce_perf of nccl-tests, and fit the log with"
+        f"PCIe hosts reach {slow_host:.1f} to {fast_host:.1f} times the assumed bandwidth: run"
+        " all_reduce_perf of nccl-tests on yours, and then"
         " `simulate calibrate --from-nccl-tests LOG`"
     )
 

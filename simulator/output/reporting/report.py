@@ -1,170 +1,99 @@
-"""The text report of a training step: the summary, then time, memory and traffic."""
-
-# ruff: noqa: PLC0415 - optional sections import their modules only when printed
+"""The text report of a training step: the answer, its assumptions and the two breakdowns."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import asdict
 
-from rehearsal.simulator.output.reporting.communication_table import format_communication_table
-from rehearsal.simulator.output.reporting.critical_path import (
-    PASS_LEGEND,
-    build_footnotes,
-    compute_contributions,
+from rehearsal.simulator.output.reporting.assumptions import (
+    format_other_guesses,
+    list_assumption_lines,
 )
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     MEMORY_LABELS,
+    MIN_VISIBLE_FRACTION,
     cluster_noun,
     device_noun,
-    pluralize,
 )
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
-from rehearsal.simulator.output.reporting.rollout import format_rollout
+from rehearsal.simulator.output.reporting.rollout import PHASE_LABELS
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
     format_summary,
-    scale_interval,
 )
-from rehearsal.simulator.planning.node_devices import has_mixed_devices
+from rehearsal.simulator.output.reporting.text_layout import (
+    format_labelled_rows,
+    join_side_by_side,
+    label_lines,
+)
+from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 __all__ = ["format_heading", "format_memory_fit", "format_oom_hint", "text_report"]
 
-_BAR_WIDTH = 24
-_MIN_VISIBLE_FRACTION: Ratio = 5e-5  # smaller components of the step get no line
+_BAR_WIDTH = 8
+_PARTIAL_BLOCKS = " ▏▎▍▌▋▊▉"
+_EXPLAIN_HINT = "  --explain adds all assumptions, the collectives and the critical path"
 
 
-def text_report(result: Prediction, *, num_contributions: int = 5) -> str:
-    """Return the complete text report of a prediction."""
-    step = result.rollout.update if result.rollout else result
-    report_sections = [
+def text_report(
+    result: Prediction, *, explain: bool = False, num_contributions: int | None = None
+) -> str:
+    """Return the text report of a prediction.
+
+    Args:
+        explain: Add the sections of `--explain`.
+        num_contributions: Add them too, with this many parts of the critical path.
+    """
+    assumption_rows = [
+        *label_lines("assumed", list_assumption_lines(result, select_leading(result))),
+        ("also guessed", format_other_guesses(result)),
+    ]
+    sections = [
         format_heading(result),
         format_summary(result),
-        format_rollout(result.rollout) if result.rollout else "",
-        _format_breakdown(result),
-        _format_workers(result),
-        _format_cost(result),
-        _format_memory(result),
-        _format_host_memory(result),
-        "  one policy update in detail" if result.rollout else "",
-        format_communication_table(step),
-        _format_network(step),
-        _format_contributions(step, num_contributions),
-        f"  {result.engine} engine, plan hash {str(result.provenance['plan_sha256'])[:12]}",
+        format_labelled_rows(assumption_rows),
+        join_side_by_side(_list_time_lines(result), _list_memory_lines(result)),
     ]
-    return "\n\n".join(block for block in report_sections if block) + "\n"
+    report = "\n\n".join(filter(None, sections))
+    if not explain and num_contributions is None:
+        return f"{report}\n{_EXPLAIN_HINT}"
+    from rehearsal.simulator.output.reporting.explanation import format_explanation  # noqa: PLC0415 - most reports do without it
+
+    return f"{report}\n\n{format_explanation(result, num_contributions)}"
 
 
-def _format_workers(result: Prediction) -> str:
-    if result.run is None:
-        return ""
-    from rehearsal.simulator.output.reporting.workers import format_workers
-
-    return format_workers(result.run)
-
-
-def _format_cost(result: Prediction) -> str:
-    run_section, cost = result.plan.run, result.cost
-    if cost is None or run_section is None:
-        return ""
-    from rehearsal.simulator.output.reporting.run_cost_report import format_run_cost
-
-    interval = scale_interval(result, cost.time_s)
-    return format_run_cost(cost, run_section, interval, cluster_noun(result.plan.cluster))
+def _format_row(label: str, amount: str, fraction: Ratio) -> str:
+    """Format a row of a breakdown, with a bar for `fraction`."""
+    num_blocks, remainder = divmod(_BAR_WIDTH * min(fraction, 1), 1)
+    bar = "█" * int(num_blocks) + _PARTIAL_BLOCKS[int(remainder * len(_PARTIAL_BLOCKS))]
+    return f"    {label:<23}{amount:>9} {fraction:>4.0%} {bar}".rstrip()
 
 
-def _format_row(label: str, amount: str, fraction: Ratio, mark: str = "") -> str:
-    """Format a row of a breakdown, which ends with `mark` or else with a bar for `fraction`."""
-    mark = mark or "█" * round(_BAR_WIDTH * min(fraction, 1))
-    return f"    {label:<25}{amount:>9}{fraction:>8.1%}  {mark}".rstrip()
+def _list_time_lines(result: Prediction) -> list[str]:
+    """Return the breakdown of the step time, which is by phase for an RL step."""
+    if record := result.rollout:
+        overlap_text = " (generation overlaps)" if record.section.max_staleness else ""
+        heading = f"  phases of an RL step{overlap_text}"
+        times = {PHASE_LABELS[name]: time for name, time in record.phases._asdict().items()}
+    else:
+        heading = f"  step time breakdown (mean over {cluster_noun(result.plan.cluster)}s)"
+        times = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}
+    rows = (
+        _format_row(label, format_quantity(time, "s"), time / result.step_time_s)
+        for label, time in times.items()
+        if time >= MIN_VISIBLE_FRACTION * result.step_time_s
+    )
+    return [heading, *rows]
 
 
-def _format_breakdown(result: Prediction) -> str:
-    device_name = cluster_noun(result.plan.cluster)
-    lines = [f"  step time breakdown (mean over {device_name}s)"]
-    for component, seconds in asdict(result.breakdown).items():
-        step_fraction = seconds / result.step_time_s
-        if step_fraction < _MIN_VISIBLE_FRACTION:
-            continue
-        time_text = format_quantity(seconds, "s")
-        lines.append(_format_row(COMPONENT_LABELS[component], time_text, step_fraction))
-        if component == "compute_s":
-            lines += _iter_straggler_lines(result, device_name)
-    return "\n".join(lines)
-
-
-def _iter_straggler_lines(result: Prediction, device_name: str) -> Iterator[str]:
-    """Yield a line on the time spent waiting for the slowest device, if any."""
-    if result.rollout:  # its compute time is partly the generators'
-        return
-    straggler_fraction = 1 - 1 / result.job.cost_model.straggler_factor
-    # The cost model folds this wait into the compute time, so it is recovered from the factor.
-    wait_time = straggler_fraction * result.breakdown.compute_s
-    if wait_time / result.step_time_s >= _MIN_VISIBLE_FRACTION:
-        time_text = format_quantity(wait_time, "s")
-        devices_text = pluralize(result.job.plan.world_size, device_name)
-        yield f"      includes {time_text} waiting for the slowest of {devices_text}"
-
-
-def _format_memory(result: Prediction) -> str:
-    capacity = result.memory_device.memory
-    qualifiers = []
-    if has_mixed_devices(result.plan.cluster):
-        qualifiers.append(result.memory_device.name)
-    if result.job.plan.parallelism.pipeline > 1:
-        qualifiers.append(f"pipeline rank {result.memory_rank}")
-    location = f" ({', '.join(qualifiers)})" if qualifiers else ""
-    peak_text, capacity_text = format_memory(result.memory_peak_bytes), format_memory(capacity)
-    device_name = device_noun(result.memory_device)
-    lines = [
-        f"  peak memory per {device_name}{location}: {peak_text} of {capacity_text}",
-        f"    reached in the {result.memory_when}",
-    ]
-    lines += [
-        _format_row(MEMORY_LABELS[category], format_memory(num_bytes), num_bytes / capacity)
+def _list_memory_lines(result: Prediction) -> list[str]:
+    device = result.memory_device
+    rows = (
+        _format_row(MEMORY_LABELS[category], format_memory(num_bytes), num_bytes / device.memory)
         for category, num_bytes in result.memory.parts().items()
         if num_bytes
-    ]
-    if result.memory.updating:
-        states_text = format_memory(result.memory.states)
-        lines.append(f"    model states alone take {states_text} during the optimizer step")
-    return "\n".join(lines)
-
-
-def _format_host_memory(result: Prediction) -> str:
-    host_memory = result.host_memory
-    if not host_memory.total:
-        return ""
-    lines = [f"  host RAM per node for offloading: {format_memory(host_memory.total)}"]
-    lines += [
-        f"    {MEMORY_LABELS[category]:<25}{format_memory(num_bytes):>9}"
-        for category, num_bytes in asdict(host_memory).items()
-        if num_bytes
-    ]
-    return "\n".join(lines)
-
-
-def _format_network(result: Prediction) -> str:
-    if result.routed is None:
-        return ""
-    from rehearsal.simulator.output.reporting.network import format_network, format_oversubscription
-
-    text = format_network(result)
-    if result.engine == "analytical" and (reason := format_oversubscription(result)):
-        text += f"\n    {reason}"
-    return text
-
-
-def _format_contributions(result: Prediction, num_shown: int) -> str:
-    lines = [f"  largest contributions to the critical path ({PASS_LEGEND})"]
-    contributions = compute_contributions(result)[:num_shown]
-    footnote_marks, footnotes = build_footnotes(contributions)
-    for contribution, mark in zip(contributions, footnote_marks, strict=True):
-        time = format_quantity(contribution.time, "s")
-        lines.append(_format_row(contribution.name, time, contribution.step_fraction, mark))
-    lines += [f"    {note}" for note in footnotes]
-    return "\n".join(lines)
+    )
+    return [f"  peak memory per {device_noun(device)} (share of capacity)", *rows]

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.prediction.intervals.rollout import MEDIAN_ERROR, NUM_RUNS, NUM_SOURCES
-from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
+from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows
 from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
 from rehearsal.topologies.units import Ratio, Seconds, format_memory, format_quantity
 
@@ -23,13 +22,12 @@ PHASE_LABELS = {
     "update_s": "update",
     "weight_sync_s": "weight sync",
 }
-_BAR_WIDTH = 24
 _MIN_LISTED_SHARE: Ratio = 0.005  # of the samples
 _GROUP_LABELS = {"shard": "FSDP", "pipeline": "PP", "tensor": "TP", "expert": "EP"}
 
 
-def list_heading_lines(record: RolloutRecord | None) -> list[str]:
-    """Return the heading's lines on the samples and on the generators; none without RL."""
+def list_layout_lines(record: RolloutRecord | None) -> list[str]:
+    """Return the summary's lines on the samples and on the generators; none without RL."""
     if record is None:
         return []
     section, generators = record.section, record.generators
@@ -43,7 +41,7 @@ def list_heading_lines(record: RolloutRecord | None) -> list[str]:
     gpus_text = f" on {section.gpus} GPUs of their own" if section.gpus else ""
     return [
         (
-            f"{record.resolved.training.objective.upper()}: {pluralize(section.prompts, 'prompt')}"
+            f"{pluralize(section.prompts, 'prompt')}"
             f" x {pluralize(section.samples_per_prompt, 'response')} of {response_length:,.0f}"
             f" tokens (at most {section.max_response_length:,}),"
             f" {pluralize(record.num_updates, 'update')} per step"
@@ -78,28 +76,6 @@ def format_bottleneck(record: RolloutRecord) -> str:
     )
 
 
-def format_accuracy() -> str:
-    """State the error on published RL runs, and that there are only a few."""
-    return (
-        f"little data: {MEDIAN_ERROR:.0%} median error on {NUM_RUNS} RL runs from {NUM_SOURCES}"
-        " sources, nearly all NeMo-RL on H100, which also shaped the model"
-    )
-
-
-def describe_defaults(record: RolloutRecord) -> Iterator[str]:
-    """Describe the values assumed for unset keys of `[rollout]`."""
-    section, generators = record.section, record.generators
-    if section.length_spread is None and section.lengths_file is None:
-        yield (
-            f"log-normal response lengths with a spread of {DEFAULT_SPREAD};"
-            " the longest set the time, so give rollout.lengths_file if you can"
-        )
-    if section.tensor is None:
-        yield f"generator TP {generators.tp_size}, which leaves room for the KV cache"
-    if section.memory_fraction is None:
-        yield f"generators take {generators.memory_fraction:.0%} of GPU memory"
-
-
 def format_generator_oom(record: RolloutRecord) -> str:
     """Format a generator's OOM: the memory that it needs, its budget, and a remedy."""
     generators, advice = record.generators, "give generation more GPUs"
@@ -122,25 +98,12 @@ def list_phase_memory(record: RolloutRecord) -> list[str]:
 def format_rollout(record: RolloutRecord) -> str:
     """Format the phases with their memory, then idle time, staleness and details."""
     step_time, phases = record.run.step_time, record.phases._asdict()
-    rows = [("", "time", "of step", "peak memory")] + [
+    rows = [("phase", "time", "of step", "peak memory")] + [
         (PHASE_LABELS[name], format_quantity(time, "s"), f"{time / step_time:.1%}", memory)
         for (name, time), memory in zip(phases.items(), list_phase_memory(record), strict=True)
     ]
-    bars = ["", *("█" * round(_BAR_WIDTH * time / step_time) for time in phases.values())]
-    lines = align_columns(rows, num_left=1)
-    width = max(map(len, lines))
-    overlap_text = " (generation overlaps training)" if record.section.max_staleness else ""
-    return "\n".join(
-        [
-            f"  phases of an RL step{overlap_text}",
-            *(
-                f"    {line:<{width}}  {bar}".rstrip()
-                for line, bar in zip(lines, bars, strict=True)
-            ),
-            "",
-            *(f"    {label:<13}{text}" for label, text in iter_rollout_rows(record)),
-        ]
-    )
+    table = "\n".join(f"  {line}" for line in align_columns(rows, num_left=1))
+    return f"{table}\n\n{format_labelled_rows(iter_rollout_rows(record))}"
 
 
 def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.topologies.units import (
     Seconds,
     format_dollars,
@@ -28,7 +29,7 @@ def format_run_cost(cost: RunCost, run: RunSection, interval: Sequence[Seconds],
     time, low, high = map(format_duration, (cost.time_s, *interval))
     lines = [f"  full run: {pluralize(cost.steps, 'step')} in {time} ({low} … {high})"]
     for name, value, detail in format_cost_rows(cost, run, noun):
-        lines.append(f"    {name:<22}{value:>12}  {detail}".rstrip())
+        lines.append(wrap_line(detail, f"    {name:<20}{value:>12}  "))
     return "\n".join(lines)
 
 
@@ -39,7 +40,7 @@ def format_cost_rows(cost: RunCost, run: RunSection, noun: str) -> list[tuple[st
     carbon = "" if cost.carbon_kg is None else format_quantity(cost.carbon_kg, "kg")
     region = cost.carbon_source.partition(",")[0]
     rows = (
-        ("cost", money, _describe_price(cost, run, noun)),
+        ("cost", money, describe_price(cost, run, noun)),
         ("energy", energy, _describe_power(cost, run, noun)),
         ("carbon", carbon, f"CO2 equivalent, grid of {region}" if run.region else "CO2 equivalent"),
         ("goodput", f"{cost.goodput:.1%}", _describe_failures(cost, run)),
@@ -48,7 +49,8 @@ def format_cost_rows(cost: RunCost, run: RunSection, noun: str) -> list[tuple[st
     return [row for row in rows if row[1]]
 
 
-def _describe_price(cost: RunCost, run: RunSection, device_noun: str) -> str:
+def describe_price(cost: RunCost, run: RunSection, device_noun: str) -> str:
+    """Describe the hourly prices behind a cost, and where they come from."""
     if cost.price is None:
         return f"no price is known for this {device_noun}: set run.price"
     text = f"${cost.price:.2f} per {device_noun}-hour"

@@ -71,7 +71,7 @@ def _format_memory(result: SimilaritySearchResult) -> str:
         "codes": memory.codes,
         "IDs": memory.ids,
         "centroids": memory.centroids,
-        "lookup tables": memory.tables,
+        "tables": memory.tables,
     }
     breakdown_text = ", ".join(f"{name} {format_memory(size)}" for name, size in components.items())
     total, capacity = format_memory(memory.total), format_memory(device.memory)

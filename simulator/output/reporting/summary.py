@@ -11,8 +11,6 @@ from rehearsal.simulator.memory.oom_risk import peak_interval
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
-    describe_automatic_defaults,
-    describe_software_defaults,
     hardware_default_warnings,
     launch_warnings,
 )
@@ -21,18 +19,24 @@ from rehearsal.simulator.output.reporting.labels import (
     cluster_noun,
     device_noun,
     format_nodes,
-    format_stage_sizes,
+    format_verdict,
     pluralize,
 )
 from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
 from rehearsal.simulator.output.reporting.objective_notes import (
     describe_objective,
-    iter_objective_assumptions,
 )
 from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.plausibility_warnings import plausibility_warnings
+from rehearsal.simulator.output.reporting.run_cost_report import describe_price
 from rehearsal.simulator.output.reporting.sites import crosses_sites, iter_site_rows
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
+from rehearsal.simulator.output.reporting.text_layout import (
+    format_labelled_rows,
+    label_lines,
+    wrap_line,
+)
+from rehearsal.simulator.output.reporting.workers import summarize_workers
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
@@ -57,33 +61,62 @@ from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.units import PerSecond, Ratio, format_memory, format_quantity
+from rehearsal.topologies.units import (
+    PerSecond,
+    Ratio,
+    format_dollars,
+    format_duration,
+    format_memory,
+    format_quantity,
+)
 
 _MIN_CAUSAL_MFU_GAP: Ratio = 0.05  # relative; smaller gaps are not shown
 _MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
-_LABEL_WIDTH = 13  # columns
 
 
 def format_summary(result: Prediction) -> str:
-    """Format memory, step time, throughput, bottleneck and accuracy, after any warnings."""
-    labelled_lines = [
-        *(("WARNING", text) for text in collect_warnings(result)),
-        ("memory", format_memory_fit(result)),
-        *(("", line) for line in list_memory_advice(result)),
+    """Format the verdict, time and cost, then any warnings, the layout and the accuracy."""
+    rows = [
+        *label_lines("memory", [format_memory_fit(result), *list_memory_advice(result)]),
+        ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
+        *_iter_run_rows(result),
+        *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),
-        *_iter_utilization_rows(result),
+        ("MFU", _format_mfu(result)),
         ("bottleneck", format_bottleneck(result)),
         *iter_site_rows(result),
-        *(
-            ("" if index else "assumed", text)
-            for index, text in enumerate(collect_assumptions(result))
-        ),
+        *label_lines("layout", list_layout_lines(result)),
         ("accuracy", format_accuracy(result)),
-        *(("narrow it", text) for text in [suggest_measurement(get_resolved_plan(result))] if text),
-        ("calibration", f"{format_calibration(result)} (details: --sources)"),
+        ("narrow it", suggest_measurement(get_resolved_plan(result))),
     ]
-    return "\n".join(f"  {label:<{_LABEL_WIDTH}}{text}" for label, text in labelled_lines)
+    if _has_unusual_calibration(result):
+        rows.append(("calibration", format_calibration(result)))
+    return format_labelled_rows(rows)
+
+
+def _has_unusual_calibration(result: Prediction) -> bool:
+    """Return whether the rates come from a chosen profile, or the device has no measured ones."""
+    plan = get_resolved_plan(result)
+    is_chosen = bool(plan.explicit_profile or plan.cluster.profile)
+    return is_chosen or not has_measured_gemms(plan.built_cluster.device)
+
+
+def _format_host_memory(result: Prediction) -> str:
+    num_bytes = result.host_memory.total
+    return f"{format_memory(num_bytes)} per node for offloading" if num_bytes else ""
+
+
+def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
+    """Yield the duration and the cost of the whole run, if the plan has a `[run]`."""
+    run_section, cost = result.plan.run, result.cost
+    if cost is None or run_section is None:
+        return
+    time, low, high = map(format_duration, (cost.time_s, *scale_interval(result, cost.time_s)))
+    steps_text = f"{pluralize(cost.steps, 'step')}, goodput {cost.goodput:.1%}"
+    yield "full run", f"{time}   ({low} … {high}) for {steps_text}"
+    price = describe_price(cost, run_section, cluster_noun(result.plan.cluster))
+    yield "cost", price if cost.money is None else f"{format_dollars(cost.money)} at {price}"
 
 
 def collect_warnings(result: Prediction) -> list[str]:
@@ -91,17 +124,6 @@ def collect_warnings(result: Prediction) -> list[str]:
     plan = result.plan
     warnings = [*launch_warnings(plan), *hardware_default_warnings(plan)]
     return [*warnings, *plausibility_warnings(result)]
-
-
-def collect_assumptions(result: Prediction) -> list[str]:
-    """Describe the default values that the prediction assumed for unset plan keys."""
-    plan = get_resolved_plan(result)
-    return [
-        *(rollout_text.describe_defaults(result.rollout) if result.rollout else ()),
-        *describe_automatic_defaults(plan.source),
-        *describe_software_defaults(plan),
-        *iter_objective_assumptions(plan),
-    ]
 
 
 def list_memory_advice(result: Prediction) -> list[str]:
@@ -113,41 +135,45 @@ def list_memory_advice(result: Prediction) -> list[str]:
 
 
 def format_heading(result: Prediction) -> str:
-    """Format the title, then one line each on hardware, model size and layout."""
-    plan = result.plan
-    parallelism, training = plan.parallelism, plan.training
+    """Format the title with the parameter count, and a line on the hardware."""
+    model = result.job.model
+    title = f"{result.plan.title or model.name} ({format_parameter_count(model)})"
+    return f"{wrap_line(title)}\n{wrap_line(format_hardware(result), '  ')}"
+
+
+def format_hardware(result: Prediction) -> str:
+    """Format the model's name and the hardware."""
+    plan, model_name = result.plan, result.job.model.name
     devices_text = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes_text = " + ".join(
         format_nodes(num_nodes, plan.cluster.devices_per_node, device)
         for device, num_nodes in count_nodes_by_device(plan.cluster)
     )
+    return f"{model_name} on {devices_text}: {nodes_text}"
+
+
+def list_layout_lines(result: Prediction) -> list[str]:
+    """Return lines on the parallel layout, the micro-batches, the objective and the workers."""
+    plan = result.plan
+    parallelism, training = plan.parallelism, plan.training
+    schedule_text = f", {parallelism.schedule} schedule" if parallelism.pipeline > 1 else ""
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
+    microbatches_text += f" of size {plan.batch.micro}"
+    if result.rollout:
+        microbatches_text = rollout_text.format_micro_batches(result.rollout)
     recompute_labels = {"none": "no", "selective": "selective", "full": "full"}
     recompute = recompute_labels.get(parallelism.recompute, f"selective ({parallelism.recompute})")
     if parallelism.recompute == "selective" and parallelism.recompute_modules:
         recompute = f"selective ({', '.join(parallelism.recompute_modules)})"
-    stage_sizes_text = format_stage_sizes(result.job.layers_per_stage)
-    details = [
-        format_layout(result),
-        *([f"{parallelism.schedule} schedule"] if parallelism.pipeline > 1 else []),
-        rollout_text.format_micro_batches(result.rollout)
-        if result.rollout
-        else f"{microbatches_text} of size {plan.batch.micro}",
-        f"{recompute} activation checkpointing",
-        training.precision + ("" if training.fraction is None else f".{training.fraction}"),
+    precision = training.precision + ("" if training.fraction is None else f".{training.fraction}")
+    return [
+        format_layout(result) + schedule_text,
+        f"{microbatches_text}, {recompute} activation checkpointing, {precision}",
+        *map(format_layer_rule, parallelism.layers),
+        *describe_objective(result.job.resolved),
+        *rollout_text.list_layout_lines(result.rollout),
+        *([summarize_workers(result.run)] if result.run else []),
     ]
-    return "\n".join(
-        [
-            plan.title or result.job.model.name,
-            f"  {result.job.model.name} on {devices_text}: {nodes_text}",
-            f"  {format_parameter_count(result.job.model)}",
-            *(f"  {line}" for line in describe_objective(result.job.resolved)),
-            "  " + ", ".join(details),
-            *([f"  layers per stage: {stage_sizes_text}"] if parallelism.pipeline > 1 else []),
-            *(f"  {format_layer_rule(rule)}" for rule in parallelism.layers),
-            *(f"  {line}" for line in rollout_text.list_heading_lines(result.rollout)),
-        ]
-    )
 
 
 def format_layout(result: Prediction) -> str:
@@ -192,10 +218,8 @@ def format_parameter_count(model: Model) -> str:
 
 
 def memory_verdict(result: Prediction) -> str:
-    """Return `fits` or `OOM`, or a risk label if the peak is near the capacity."""
-    if result.fits == "close":
-        return "LIKELY OOM" if result.status == "out_of_memory" else "OOM RISK"
-    return "fits" if result.fits == "yes" else "OOM"
+    """Return the memory verdict of a prediction in words."""
+    return format_verdict(result.fits, is_oom=result.status == "out_of_memory")
 
 
 def format_memory_fit(result: Prediction) -> str:
@@ -257,7 +281,7 @@ def format_causal_mfu(result: Prediction) -> str:
     return f"{causal_mfu:.1%} with causal attention FLOPs halved"
 
 
-def _iter_utilization_rows(result: Prediction) -> Iterator[tuple[str, str]]:
+def _format_mfu(result: Prediction) -> str:
     text = f"{result.mfu:.1%}"
     if low_precision_format := LOW_PRECISION_FORMATS.get(result.job.plan.training.precision):
         text += f" of the {low_precision_format.peak_dtype.upper()} peak"
@@ -265,9 +289,7 @@ def _iter_utilization_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     text += f", {flop_rate} per {cluster_noun(result.plan.cluster)}"
     if causal_text := format_causal_mfu(result):
         text += f"   ({causal_text})"
-    yield "MFU", text
-    if result.hfu > result.mfu:
-        yield "HFU", f"{result.hfu:.1%}, including recomputation"
+    return text
 
 
 def format_bottleneck(result: Prediction) -> str:
@@ -276,7 +298,7 @@ def format_bottleneck(result: Prediction) -> str:
         return rollout_text.format_bottleneck(result.rollout)
     fractions = {key: time / result.step_time_s for key, time in asdict(result.breakdown).items()}
     largest, second, *_ = sorted(fractions, key=lambda key: -fractions[key])
-    text = _format_component(result, largest, f"{fractions[largest]:.0%} of the step")
+    text = _format_component(result, largest, f"{fractions[largest]:.0%}")
     if fractions[second] >= _MIN_SECOND_BOTTLENECK:
         text += ", then " + _format_component(result, second, f"{fractions[second]:.0%}")
     return text
@@ -300,8 +322,6 @@ def _format_component(result: Prediction, key: str, detail: str) -> str:
 
 def format_accuracy(result: Prediction) -> str:
     """State the step time error on unseen jobs of this kind, or where the interval comes from."""
-    if result.rollout:
-        return rollout_text.format_accuracy()
     if result.interval_kind == "profile":
         qualifier = "" if result.is_interval_measured else ", measured on other model types"
         return f"the interval is the profile's own error range{qualifier}"
@@ -313,16 +333,12 @@ def format_accuracy(result: Prediction) -> str:
     if result.interval_kind == "post-training":
         return "no DPO or distillation run has been scored; the interval spans supervised errors"
     scores = load_first_scores()
-    if job_kind := scores.find(result.interval_kind):
-        correction = job_kind.removed_overestimate
-        return (
-            f"first-try error on {job_kind.title}: {job_kind.median_error:.0%}"
-            f" ({len(job_kind.biases)} tables, commit {scores.commit}"
-            f"{correction and f', before {correction} got measured rates'})"
-        )
+    job_kind = scores.find(result.interval_kind)
+    title = "RL" if result.rollout else job_kind and job_kind.title
+    if title:
+        return f"{scores.latest_errors[title]:.0%} median error on unseen jobs ({title})"
     return (
-        f"first-try error on all kinds of job: {scores.median_error:.0%} (commit {scores.commit});"
-        " none of them resembles this one"
+        f"{scores.latest_errors['all']:.0%} median error on unseen jobs, but none was of this kind"
     )
 
 

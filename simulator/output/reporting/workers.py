@@ -15,16 +15,31 @@ _NUM_LISTED_LINKS = 3
 _SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
 
 
+def _describe_workers(run: RunRecord) -> str:
+    workers, sync = run.workers, run.plan.synchronization
+    devices_text = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
+    noun = "threads" if sync.spec.shares_memory else f"workers of {devices_text} each"
+    return f"{workers.num_workers} {noun}, scheme {sync.scheme}"
+
+
+def summarize_workers(run: RunRecord) -> str:
+    """Format the workers in one line, with what makes their steps unlike synchronous ones."""
+    sync, phrases = run.plan.synchronization, [_describe_workers(run)]
+    if "period" in sync.spec.keys:
+        phrases.append(f"period {sync.period}")
+    if run.all_staleness.max:
+        phrases.append(f"mean staleness {run.all_staleness.mean:.1f} updates")
+    return ", ".join(phrases)
+
+
 def format_workers(run: RunRecord) -> str:
     """Format the number of workers, their speed and their gradient staleness."""
     workers, sync = run.workers, run.plan.synchronization
-    devices_text = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
     is_threaded = sync.spec.shares_memory
-    worker_description = "threads" if is_threaded else f"workers of {devices_text} each"
     steps_per_second = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
     single_worker_rate = 1 / run.step_time_s
     lines = [
-        f"  {workers.num_workers} {worker_description}, scheme {sync.scheme}",
+        f"  {_describe_workers(run)}",
         f"    local step time          {format_quantity(run.step_time_s, 's')}",
         f"    speedup over one worker  {run.steps_per_s / single_worker_rate:.1f}x",
         f"    time in local steps      {run.compute_fraction:.1%}",

@@ -25,6 +25,8 @@ TOOLS: dict[str, Tool] = {
     for module in iter_modules(tools.__path__)
     for tool in import_module(f"{tools.__name__}.{module.name}").TOOLS
 }
+USUAL_LIBRARIES = ("fsdp", "megatron-recipe")
+"""What a job whose plan names no library may run on: the first that can launch its layout."""
 _TRAITS_WITHOUT_LIBRARY = Traits(defaults_to_fp32_gradients=True, moe_router=None)
 
 

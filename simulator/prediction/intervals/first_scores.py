@@ -7,7 +7,7 @@ Cross-validation is optimistic, because its tables shaped the model. Reports the
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,13 +43,18 @@ class JobKindScore(NamedTuple):
 
 
 class FirstScores(NamedTuple):
-    """The first scores of all tables at one commit; the fields are as in `JobKindScore`."""
+    """The first scores of all tables at one commit; most fields are as in `JobKindScore`.
+
+    Fields:
+        latest_errors: The median error of the latest scored release, by the title of a kind of job.
+    """
 
     commit: str
     runs: int
     median_error: Ratio
     coverage: Ratio
     kinds: Sequence[JobKindScore]
+    latest_errors: Mapping[str, Ratio]
 
     def find(self, regime: str) -> JobKindScore | None:
         """Return the scores of the kind of job that an interval kind belongs to, if any."""

@@ -1,16 +1,12 @@
 """The prediction interval of an RL step, which is based on only a few published runs.
 
-`tests/calibration/test_rl_accuracy.py` checks these figures against the score files.
+`tests/calibration/test_rl_accuracy.py` checks it against the score files.
 """
 
 from __future__ import annotations
 
 from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.topologies.units import Ratio
-
-NUM_RUNS, NUM_SOURCES = 23, 3
-MEDIAN_ERROR: Ratio = 0.09
-"""The median step-time error of the runs, each predicted with its source held out of the fit."""
 
 _BOUNDS: tuple[Ratio, Ratio] = (-0.38, 0.7)
 """The published runs took 0.73 to 1.41 times the prediction. The interval is 1.5 times as wide on

@@ -54,7 +54,7 @@ Engine = Literal["analytical", "event"]
 ENGINES: tuple[Engine, ...] = get_args(Engine)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False, weakref_slot=True)
 class Prediction:
     """The predicted time, throughput and memory of one training step.
 

@@ -12,7 +12,7 @@ from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
-from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.predict import estimate_if_large, predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
@@ -22,8 +22,6 @@ from rehearsal.simulator.prediction.results.prediction import (
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio, Seconds
-
-_MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an estimate
 
 
 class FastEstimate(NamedTuple):
@@ -39,12 +37,7 @@ class FastEstimate(NamedTuple):
 
     def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
         """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""
-        is_large = plan.cluster.has_graph and plan.world_size > _MAX_GPUS_FOR_FULL_SIMULATION
-        if not is_large:
-            return None
-        from rehearsal.simulator.prediction.results.fast_step_estimate import estimate_step  # noqa: PLC0415 - NumPy
-
-        result = estimate_step(plan, self.max_overlap)
+        result = estimate_if_large(plan, self.max_overlap)
         if result is None:
             return None
         return replace(extract_metrics(result).scale_times(self.correction), is_estimate=True)

@@ -1,0 +1,78 @@
+"""Describe the assumptions of a prediction and their effects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import isclose
+
+from rehearsal.simulator.output.reporting.labels import format_verdict
+from rehearsal.simulator.output.reporting.text_layout import wrap_line
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.prediction.assumptions.effects import (
+    MIN_CHANGE,
+    rank_assumptions,
+    select_leading,
+)
+from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.topologies.units import Ratio, format_memory
+
+
+def format_alternative(result: Prediction, assumption: Assumption) -> str:
+    """Format an assumption's alternative with its effect; empty if it has none."""
+    if assumption.alternative is None:
+        return ""
+    first, *others = assumption.alternative.items()
+    # The other keys are in the table of the first.
+    settings = dict([first, *((shortest_name(key), value) for key, value in others)])
+    return f"with {format_settings(settings)}: {_format_effect(result, assumption)}"
+
+
+def _format_effect(result: Prediction, assumption: Assumption) -> str:
+    """Format the changes of time and memory, such as `time +4%, peak 104 GiB, OOM`."""
+    time_ratio, peak = assumption.time_ratio, assumption.memory_peak_bytes
+    phrases = []
+    if time_ratio and not isclose(time_ratio, 1, abs_tol=MIN_CHANGE):
+        phrases.append(f"time {_format_ratio(time_ratio)}")
+    if peak and not isclose(peak, result.memory_peak_bytes, rel_tol=MIN_CHANGE):
+        phrases.append(f"peak {format_memory(peak)}")
+    if assumption.reverses_verdict or assumption.fits != result.fits:
+        is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
+        phrases.append(format_verdict(assumption.fits, is_oom=is_oom))
+    return ", ".join(phrases) or "no effect"
+
+
+def _format_ratio(ratio: Ratio) -> str:
+    """Format a ratio as a change, or as a factor once percentages get hard to read.
+
+    >>> _format_ratio(0.8), _format_ratio(1.05), _format_ratio(2.76)
+    ('-20%', '+5%', 'x 2.8')
+    """
+    return f"{ratio - 1:+.0%}" if ratio < 2 else f"x {ratio:.1f}"
+
+
+def list_assumption_lines(result: Prediction, assumptions: Iterable[Assumption]) -> list[str]:
+    """Return a line for each assumption, followed by an indented one with its alternative."""
+    lines = []
+    for assumption in assumptions:
+        lines.append(assumption.description)
+        if alternative := format_alternative(result, assumption):
+            lines.append(f"  {alternative}")
+    return lines
+
+
+def format_other_guesses(result: Prediction) -> str:
+    """Name the guesses that are not among the leading assumptions, each with its effect."""
+    leading = select_leading(result)
+    return ", ".join(
+        f"{shortest_name(each.key)} ({_format_effect(result, each)})"
+        for each in rank_assumptions(result)
+        if each.origin == "guess" and each.alternative and each not in leading
+    )
+
+
+def format_all_assumptions(result: Prediction) -> str:
+    """Format the section of `--explain` that lists every assumption; empty if there is none."""
+    lines = list_assumption_lines(result, rank_assumptions(result))
+    heading = "  all assumptions, largest effect first"
+    return "\n".join([heading, *(wrap_line(line, "    ") for line in lines)]) if lines else ""

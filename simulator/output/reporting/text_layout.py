@@ -1,0 +1,45 @@
+"""Fit the lines of a report into the width of a terminal."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterable, Sequence
+from itertools import zip_longest
+
+REPORT_WIDTH = 100  # columns
+_LABEL_WIDTH = 13
+_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
+# The spaces in `key = value` and `x 2.5`, and the one between a number and its unit.
+_BINDING_SPACE = re.compile(r" (?==)|(?<==) |(?<= x) (?=\d)|(?<=\d) (?=[A-Za-z]{1,3}\b)")
+
+
+def wrap_line(text: str, prefix: str = "") -> str:
+    """Wrap a line after a prefix, and align its continuation with its first word."""
+    words = text.lstrip()
+    prefix += text.removesuffix(words)
+    wrapped = textwrap.fill(
+        _BINDING_SPACE.sub(_NO_BREAK_SPACE, words),
+        REPORT_WIDTH,
+        initial_indent=prefix,
+        subsequent_indent=" " * len(prefix),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return wrapped.replace(_NO_BREAK_SPACE, " ")
+
+
+def label_lines(label: str, lines: Iterable[str]) -> list[tuple[str, str]]:
+    """Return rows for `format_labelled_rows`, of which only the first has the label."""
+    return [("" if index else label, line) for index, line in enumerate(lines)]
+
+
+def format_labelled_rows(rows: Iterable[tuple[str, str]]) -> str:
+    """Format `(label, text)` rows as two columns, without the rows that have no text."""
+    return "\n".join(wrap_line(text, f"  {label:<{_LABEL_WIDTH}}") for label, text in rows if text)
+
+
+def join_side_by_side(left: Sequence[str], right: Sequence[str]) -> str:
+    """Place two blocks of lines next to each other, each in half of the width."""
+    pairs = zip_longest(left, right, fillvalue="")
+    return "\n".join(f"{first:<{REPORT_WIDTH // 2}}{second}".rstrip() for first, second in pairs)

@@ -1,0 +1,1 @@
+"""What a prediction assumes where its plan is silent, and how much each assumption matters."""

@@ -1,0 +1,150 @@
+"""Propose what a user's job may have instead of an assumed value.
+
+The alternatives are common choices, not extremes, and none is fitted to a measurement. A key has
+none if it describes how a library is implemented, or which job this is, as the model's name does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.kernel_rates.attention import attention_kernels
+
+_FLAGS = frozenset(
+    {
+        *("model.fused_loss", "parallelism.reduce_each", "parallelism.async_tensor"),
+        *("training.cuda_graph", "training.master_weights", "training.reference_model"),
+        *("training.offload", "training.offload_parameters", "training.offload_activations"),
+        *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
+    }
+)
+"""Keys whose alternative is the opposite value."""
+
+_FACTORS: Mapping[str, Sequence[float]] = {
+    "batch.micro": (2, 1 / 2),
+    "batch.global": (2,),
+    "batch.mean_length": (1 / 4,),
+    "batch.length_deviation": (2,),
+    "model.sequence_length": (2, 1 / 2),
+    "model.adapter_rank": (4,),
+    "model.top_k": (2,),
+    "parallelism.expert_imbalance": (1.5,),
+    "synchronization.period": (16,),
+    "cluster.nodes": (2, 1 / 2),
+    "cluster.devices_per_node": (1 / 2, 8, 2),
+    "rollout.prompt_length": (2, 1 / 2),
+    "rollout.response_length": (1 / 4,),
+    "rollout.max_response_length": (1 / 2, 2),
+    "rollout.length_spread": (1 / 2,),
+    "rollout.oversampling": (2,),
+    "rollout.max_sequences": (4,),
+    "rollout.max_staleness": (2,),
+    "rollout.memory_fraction": (3 / 4,),
+    "rollout.tensor": (2, 1 / 2),
+    "rollout.gpus": (2, 1 / 2),
+}
+"""Factors on a number, of which the first that gives a valid plan is used."""
+
+_CHOICES: Mapping[str, Sequence[Any]] = {
+    "batch.padding": ("none", "max-length"),
+    "model.adapter_matrices": ("all", "attention"),
+    "model.quantization": ("none",),
+    "model.loss_chunks": (1,),
+    "parallelism.recompute": ("full", "none"),
+    "training.precision": ("bf16", "fp32"),
+    "training.gradient_precision": ("fp32", "bf16"),
+    "training.grouped_gemm": ("loop", "torch"),  # transformers 4 and 5
+    "cluster.profile": ("deepspeed-2021",),
+}
+"""Values, of which the first that differs and gives a valid plan is used."""
+
+_SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
+_LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
+_OLDER_PCIE = {"pcie-5-x16": "pcie-4-x16", "pcie-4-x16": "pcie-3-x16"}
+
+
+def iter_alternatives(
+    plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool
+) -> Iterator[dict[str, Any]]:
+    """Yield changes by dotted key, the most plausible first. Some may be invalid."""
+    key, value = assumption.key, assumption.value
+    library = LIBRARIES.get(plan.training.library or "")
+    if key == LINK_KEY:
+        if plan.built_cluster.network.kind != "ici":  # TPUs have no other network
+            link = SLOW_ETHERNET if value == FAST_ETHERNET else FAST_ETHERNET
+            yield {key: link, NICS_KEY: 1}
+            yield {key: link}  # rails need all their NICs
+    elif key == "parallelism.schedule":
+        yield {key: "interleaved", "parallelism.virtual_stages": 2}
+    elif key == "parallelism.zero" and not value and library and library.sharded_recipe:
+        yield {"training.library": library.sharded_recipe}
+    else:
+        values = _list_values(plan, assumption, is_oom=is_oom)
+        yield from ({key: other} for other in values if other != value)
+
+
+def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
+    key, value = assumption.key, assumption.value
+    if key in _FLAGS:
+        return (not value,)
+    if key in _FACTORS and isinstance(value, int | float):
+        scaled = [type(value)(round(factor * value, 2)) for factor in _FACTORS[key]]
+        # Of a job that is OOM, users ask whether it would fit with less, or on more GPUs.
+        return sorted(scaled, reverse=key.startswith("cluster.")) if is_oom else scaled
+    if key in _CHOICES:
+        return _CHOICES[key]
+    if key.startswith("cluster."):
+        return _list_hardware(plan, assumption, is_oom=is_oom)
+    return _list_software(plan, assumption)
+
+
+def _list_hardware(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
+    cluster, value = plan.cluster, assumption.value
+    match assumption.key:
+        case "cluster.device":
+            rented = _LARGER_RENTED_GPUS if is_oom else _SMALLER_RENTED_GPUS
+            others = rented if assumption.origin == "guess" else ()
+            return (*_list_memory_sizes(plan.built_cluster.device.name), *others)
+        case "cluster.fabric" if value in _OLDER_PCIE:
+            return (_OLDER_PCIE[value],)
+        case "cluster.nvlink_domain":
+            return (cluster.devices_per_node,)
+        case "cluster.network.adapters_per_node":
+            return (1, cluster.devices_per_node)
+    return ()
+
+
+def _list_memory_sizes(device_name: str) -> list[str]:
+    """Return the same GPU with half or twice the memory, as the A100 and V100 are sold.
+
+    >>> _list_memory_sizes("a100-sxm4-80gb"), _list_memory_sizes("h100-sxm5-80gb")
+    (['a100-sxm4-40gb'], [])
+    """
+    model, _, size = device_name.removesuffix("gb").rpartition("-")
+    sizes = (int(size) // 2, 2 * int(size)) if size.isdecimal() else ()
+    names = (f"{model}-{size}gb" for size in sizes)
+    return [name for name in names if name in catalogue.device_names()]
+
+
+def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
+    device = plan.built_cluster.device
+    match assumption.key, assumption.value:
+        case "training.library", None:
+            return USUAL_LIBRARIES
+        case "model.kernels", "huggingface" | "huggingface-autocast" | "eager" | "fused-norm":
+            return ("liger", "compiled") if plan.traits.runs_hf_trainer else ("compiled",)
+        case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
+            return ("flash",)
+        case "training.attention_kernel", _:
+            # FlashAttention 2 is the most widespread; the others are listed fastest first.
+            kernels = attention_kernels(device, plan.training.precision)
+            return sorted(kernels, key=lambda kernel: kernel != "flash-2")
+        case "parallelism.zero", _ if assumption.origin != "library":
+            return (3, 2) if assumption.origin == "guess" else (0,)
+    return ()

@@ -1,0 +1,149 @@
+"""List all assumptions of a prediction, without predicting anything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from rehearsal.models.objective_heads import find_tiled_logits
+from rehearsal.simulator.planning.libraries.application import (
+    describe_default_source,
+    library_defaults,
+)
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
+from rehearsal.simulator.planning.moe_implementation import has_experts, resolve_grouped_gemm
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.plan_defaults import (
+    iter_automatic_choices,
+    iter_default_hardware,
+    iter_guesses,
+)
+from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
+from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
+from rehearsal.topologies.profile_file import is_toml_path
+from rehearsal.topologies.units import format_quantity
+
+_Default = tuple[str, object, str]
+"""A dotted key, the value that it has if unset, and that value in words."""
+
+
+def list_assumptions(result: Prediction) -> list[Assumption]:
+    """Return one assumption for each key that the prediction used, but the user did not state."""
+    plan = get_resolved_plan(result)
+    source, from_library = plan.source, library_defaults(dict(plan.source))
+    defaults = chain(
+        _iter_rollout_defaults(result.rollout) if result.rollout else _iter_sample_lengths(plan),
+        _iter_software_defaults(plan),
+    )
+    assumptions = chain(
+        iter_guesses(source),
+        iter_automatic_choices(source),
+        _iter_device_variant(plan),
+        iter_default_hardware(source),
+        (
+            Assumption(key, value, "library" if key in from_library else "default", description)
+            for key, value, description in defaults
+            if not source.is_written(key)
+        ),
+        iter_library_defaults(source),
+    )
+    by_key: dict[str, Assumption] = {}
+    for assumption in assumptions:
+        by_key.setdefault(assumption.key, assumption)
+    return list(by_key.values())
+
+
+def iter_library_defaults(plan: Plan) -> Iterator[Assumption]:
+    """Yield the values that `training.library` and `training.tool` give to unset keys."""
+    for key, value in library_defaults(dict(plan)).items():
+        section, _, name = key.partition(".")
+        if value != type(getattr(plan, section)).model_fields[name].default:
+            is_size = isinstance(value, float)  # bucket sizes
+            setting = format_settings({key: format_quantity(value, "B") if is_size else value})
+            description = f"{setting}, from {describe_default_source(plan.training)}"
+            yield Assumption(key, value, "library", description)
+
+
+def _iter_device_variant(plan: ResolvedPlan) -> Iterator[Assumption]:
+    """Yield the variant of the GPU that a short name such as `a100` stands for."""
+    written, name = plan.cluster.device, plan.built_cluster.device.name
+    if not is_toml_path(written) and "-" not in written and name.startswith(f"{written}-"):
+        yield Assumption("cluster.device", name, "hardware", f"{written} stands for the {name}")
+
+
+def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:
+    if record.section.lengths_file is None:
+        description = f"log-normal response lengths with a spread of {DEFAULT_SPREAD}"
+        yield "rollout.length_spread", DEFAULT_SPREAD, f"{description} (see rollout.lengths_file)"
+    tp_size, fraction = record.generators.tp_size, record.generators.memory_fraction
+    yield "rollout.tensor", tp_size, f"generator TP {tp_size}, which leaves room for the KV cache"
+    yield "rollout.memory_fraction", fraction, f"generators take {fraction:.0%} of GPU memory"
+
+
+def _iter_sample_lengths(plan: ResolvedPlan) -> Iterator[_Default]:
+    if plan.built_model.shape is None or not _has_varying_samples(plan.source):
+        return
+    length = plan.built_model.tokens_per_sample
+    yield "batch.mean_length", length, f"every sample has the full length of {length:,} tokens"
+    if mean_length := plan.batch.mean_length:
+        description = "sample lengths whose standard deviation is half of their mean"
+        yield "batch.length_deviation", mean_length / 2, description
+
+
+def _has_varying_samples(plan: Plan) -> bool:
+    """Return whether a plan suggests a data set of documents, and not a stream of tokens."""
+    if plan.batch.padding is not None or plan.batch.mean_length is not None:
+        return True
+    if plan.run is None:
+        return False
+    # Megatron-LM's --train-samples counts full sequences.
+    is_finetuning = bool(plan.model.adapter_rank) or plan.training.traits.runs_hf_trainer
+    return plan.run.epochs is not None or (plan.run.samples is not None and is_finetuning)
+
+
+def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
+    """Yield the settings of a transformer that depend on launch flags or the software's release."""
+    model, parallelism, device = plan.built_model, plan.parallelism, plan.built_cluster.device
+    if not has_attention(model):
+        return
+    yield "training.library", None, "generic framework settings (training.library is not set)"
+    yield from _iter_loss(plan)
+    if parallelism.recompute == "none" and not parallelism.layers:
+        yield "parallelism.recompute", "none", "no activation checkpointing"
+    if materializes_attention_scores(model):
+        yield "model.attention", "materialized", "no FlashAttention (model.attention)"
+    elif kernel := resolve_attention_kernel(plan.source, device, plan.profile):
+        yield "training.attention_kernel", kernel, f"the {kernel} attention kernel"
+    if has_experts(model):
+        grouped_gemm = resolve_grouped_gemm(plan.source)
+        yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
+    if parallelism.expert > 1:
+        yield "parallelism.expert_imbalance", 1.0, "a balanced MoE router"
+    if plan.traits.has_zero_3_hooks and parallelism.zero == 3 and device.profile == "a100":
+        yield "cluster.profile", device.profile, "a recent release of DeepSpeed's ZeRO-3"
+    library = LIBRARIES.get(plan.training.library or "")
+    if library and library.sharded_recipe and parallelism.num_replicas > 1:
+        yield "parallelism.zero", 0, "no distributed optimizer"
+    if library and library.has_tuning_flags and 1 < parallelism.pipeline < model.num_blocks:
+        yield "parallelism.schedule", "1f1b", "a pipeline without virtual stages"
+
+
+def _iter_loss(plan: ResolvedPlan) -> Iterator[_Default]:
+    """Yield how the loss is computed, which decides how many copies of the logits exist."""
+    model, key = plan.built_model, "model.fused_loss"
+    shape = model.shape
+    if shape and shape.is_classifier:
+        return
+    if plan.model.kernels == "compiled" and plan.model.fused_loss is not False:
+        yield key, True, "a compiled loss: torch.compile covers it, and not only the blocks"
+    elif shape and shape.loss_kernels == "engine":
+        yield key, True, "a fused cross-entropy loss"
+    elif shape and shape.loss_chunks == 1 and not find_tiled_logits(model.layers[-1]):
+        is_trl = shape.hf_implementation and plan.training.objective in {"dpo", "distillation"}
+        release = ", as in TRL until 1.14" if is_trl else ""
+        yield key, False, f"an unfused loss that holds all logits{release}"

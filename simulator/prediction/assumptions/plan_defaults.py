@@ -1,0 +1,82 @@
+"""List the assumptions that a plan alone shows: guesses, automatic choices and hardware."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
+from rehearsal.simulator.planning.text.toml_writer import toml_comment
+from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+
+
+def iter_guesses(plan: Plan) -> Iterator[Assumption]:
+    """Yield the guesses of `simulate import` that the user has not yet confirmed."""
+    for key, value, reason in plan.imported.guesses if plan.imported else ():
+        # Comments have no control characters, which a terminal would interpret.
+        description = toml_comment(f"guessed {format_settings({key: value})}: {reason}")[2:]
+        yield Assumption(key, value, "guess", description)
+
+
+def describe_micro_batch_size(low: int, high: int) -> str:
+    """Describe the automatic micro-batch size of one plan, or its range over several."""
+    sizes = f"{low} to {high}" if low < high else str(low)
+    return f"micro-batch size {sizes}, chosen for speed and memory"
+
+
+def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
+    """Yield what `resolve_plan` has chosen, and the period of a scheme with local steps."""
+    parallelism, sync, micro = plan.parallelism, plan.synchronization, plan.batch.micro
+    if not plan.is_written("batch.micro"):
+        yield Assumption("batch.micro", micro, "automatic", describe_micro_batch_size(micro, micro))
+    key = "parallelism.zero"
+    if parallelism.zero and not (plan.is_written(key) or plan.training.library):
+        scope = " within each node" if parallelism.shard < parallelism.num_replicas else ""
+        description = f"{key} = {parallelism.zero}{scope}, the fastest layout that fits"
+        yield Assumption(key, parallelism.zero, "automatic", description)
+    key = "synchronization.period"
+    if "period" in sync.spec.keys and not plan.is_written(key):
+        yield Assumption(key, 1, "default", f"{key} = 1, so {sync.scheme} averages in every step")
+    key = "parallelism.recompute"
+    if parallelism.recompute == "full" and _is_chosen(plan, key):
+        description = f"full activation checkpointing ({key}), to avoid OOM"
+        yield Assumption(key, "full", "automatic", description)
+    key = "training.offload_activations"
+    if plan.training.offload_activations and _is_chosen(plan, key):
+        description = f"activations offloaded to the host ({key}), to avoid OOM"
+        yield Assumption(key, True, "automatic", description)
+
+
+def _is_chosen(plan: Plan, key: str) -> bool:
+    """Return whether neither the plan nor its library sets a key."""
+    return not plan.is_written(key) and key not in library_defaults(dict(plan))
+
+
+def iter_default_hardware(plan: Plan) -> Iterator[Assumption]:
+    """Yield the links that were taken from the GPU's usual node."""
+    cluster, network = plan.cluster, plan.cluster.network
+    if cluster.fabric and not (cluster.topology_file or plan.is_written("cluster.fabric")):
+        description = f"{cluster.fabric} within a node"
+        yield Assumption("cluster.fabric", cluster.fabric, "hardware", description)
+    num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
+    if num_domain_nodes > 1 and cluster.nvlink_domain is None:
+        size = num_domain_nodes * cluster.devices_per_node
+        description = f"NVLink domains of {size} GPUs across nodes (cluster.nvlink_domain)"
+        yield Assumption("cluster.nvlink_domain", size, "hardware", description)
+    has_default_p2p = cluster.peer_to_peer is None and cluster.devices_per_node > 1
+    if has_default_p2p and build_cluster(cluster).fabric.name == HOST_MEMORY_LINK_NAME:
+        description = f"no P2P on {cluster.device}: traffic goes through host memory"
+        yield Assumption("cluster.peer_to_peer", False, "hardware", description)
+    if network is None or cluster.topology_file:
+        return
+    num_nics = network.adapters_per_node
+    description = f"{num_nics} {network.link} {'NIC' if num_nics == 1 else 'NICs'} per node"
+    has_choice = cluster.nodes > 1 and cluster.devices_per_node > 1 and network.bandwidth is None
+    if not (plan.is_written("cluster.network") and plan.is_written(LINK_KEY)):
+        yield Assumption(LINK_KEY, network.link, "hardware", description)
+    elif has_choice and not plan.is_written(NICS_KEY):
+        yield Assumption(NICS_KEY, num_nics, "hardware", description)

@@ -1,0 +1,54 @@
+"""The record of one assumption."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from rehearsal.simulator.memory.oom_risk import FitVerdict
+from rehearsal.simulator.planning.tables.key_aliases import display_key
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+Origin = Literal["guess", "automatic", "hardware", "library", "default"]
+
+
+@dataclass(frozen=True, slots=True)
+class Assumption:
+    """A value that the user did not state, and what a plausible alternative would change.
+
+    The predicted fields are None if there is no alternative, or if it could not be predicted.
+
+    Fields:
+        key, value: the dotted plan key, and the value that the prediction used.
+        origin: an import's `guess`, an `automatic` choice, default `hardware`, a default of the
+            `library`, or another `default`.
+        description: the assumption in words.
+        alternative: other values by dotted key, as for `Plan.replace`.
+        step_time_s: the step time with the alternative [s].
+        time_ratio: the time with the alternative over the predicted one. With `[run]`, it also
+            counts a change in the number of steps.
+        memory_peak_bytes: the peak memory with the alternative [B].
+        fits: the memory verdict with the alternative, as in `Result.fits`.
+        reverses_verdict: whether only one of the two peaks exceeds the GPU's memory.
+    """
+
+    key: str
+    value: Any
+    origin: Origin
+    description: str
+    alternative: dict[str, Any] | None = None
+    step_time_s: Seconds | None = None
+    time_ratio: Ratio | None = None
+    memory_peak_bytes: Bytes | None = None
+    fits: FitVerdict | None = None
+    reverses_verdict: bool = False
+
+
+def format_settings(settings: dict[str, Any]) -> str:
+    """Format values by dotted key as a plan would state them.
+
+    >>> format_settings({"model.adapter_rank": 16, "training.precision": "bf16"})
+    'model.lora_rank = 16, training.precision = "bf16"'
+    """
+    return ", ".join(f"{display_key(key)} = {toml_value(value)}" for key, value in settings.items())
