@@ -352,7 +352,7 @@ def _order_costs(router: Router, orders: IntArray) -> RingCosts:
 def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]:
     """Yield candidate ring orders that suit the kind of topology, starting at host 0."""
     yield rotate_to_zero(np.argsort(ring, kind="stable"))
-    if isinstance(router, ClusterGraph):
+    if isinstance(router, ClusterGraph) and router.inter_node.num_endpoints > 1:
         yield from _iter_node_by_node_orders(router, ring)
     if not isinstance(router, RoutedNetwork):
         return
